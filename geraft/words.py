@@ -1,4 +1,4 @@
-"""Readable text for commands, for logs, audits and web pages."""
+"""Describes commands as readable text, for logs, audit trails and web pages."""
 
 from __future__ import annotations
 
@@ -16,9 +16,10 @@ DATABASE_COMMANDS = {
 
 
 def in_words(command: bytes) -> str | None:
-    """Describe a command of the key-value store, a replicated object, geraft.sql or geraft.db, or return its text.
+    """Describe a command of the key-value store, a replicated object, geraft.sql or geraft.db. A command that is
+    printable text is returned as it is.
 
-    None for other bytes, which only the app can decode. Needs neither the app nor its class.
+    Returns None for other bytes, which only the app can decode. The function needs neither the app nor its class.
     """
     from geraft.kv.commands import describe_command
 
@@ -48,7 +49,7 @@ def in_words(command: bytes) -> str | None:
 
 
 def _describe_database_command(command: bytes) -> str:
-    """Describe a command of geraft.db without its pages. The log has none of the SQL."""
+    """Describe a command of geraft.db without its pages. The SQL can't be shown, as the log does not contain it."""
     try:
         kind, name, _, body_at = decode_request(command)
     except ValueError:

@@ -1,4 +1,4 @@
-"""What all verbs share: groups, parameter types, options, and errors as one line.
+"""Building blocks of all verbs (subcommands): command groups, parameter types, options, and errors as one line.
 
 Errors go to stderr. The exit code is 2 for wrong arguments and 1 for other errors.
 """
@@ -43,7 +43,7 @@ VERB_SYNONYMS = {
     "set": "put",
     "start": "serve",
 }
-"""Names of verbs in other tools. The error for one of them names the verb of geraft."""
+"""Names that other tools use for our verbs. If the user types one, the error message suggests the verb of geraft."""
 
 
 class Failed(Exception):
@@ -56,7 +56,7 @@ def one_line(text: object) -> str:
 
 
 def for_terminal(value: bytes) -> str:
-    """Decode a stored value with its line breaks and tabs, and escape all other control characters for a terminal."""
+    """Decode a stored value for a terminal. Keep line breaks and tabs, and escape all other control characters."""
     lines = value.decode(errors="backslashreplace").split("\n")
     return "\n".join("\t".join(map(printable, line.split("\t"))) for line in lines)
 
@@ -134,10 +134,10 @@ class LazyCommands(MutableMapping[str, click.Command]):
 
 
 class LazyVerbGroup(VerbGroup):
-    """A group that loads only the verb that is called, and none to print its help. Includes the verbs of plugins.
+    """A command group that imports only the verb that is called, and no verb to print its help.
 
-    sections: by title, the verbs of a section with their module, which has a command of the same name, and their
-    summary.
+    The group includes the verbs of plugins. sections: maps the title of each section to its verbs, and the name of each
+    verb to (module, summary). The module defines a command with the name of the verb.
     """
 
     def __init__(self, *args: Any, sections: Mapping[str, Mapping[str, tuple[str, str]]], **options: Any) -> None:
@@ -195,7 +195,7 @@ class NodeIdParam(click.ParamType[str]):
 
 
 class TextParam(click.ParamType[str]):
-    """Any valid UTF-8. Arguments of a process may contain other bytes."""
+    """Text that must be valid UTF-8. The check is needed because the arguments of a process may contain any bytes."""
 
     name = "text"
 
@@ -204,7 +204,7 @@ class TextParam(click.ParamType[str]):
 
 
 class AddressParam(click.ParamType[str]):
-    """host:port"""
+    """An address in the form host:port."""
 
     name = "host:port"
 
@@ -213,7 +213,7 @@ class AddressParam(click.ParamType[str]):
 
 
 class AddressesParam(click.ParamType[tuple[str, ...]]):
-    """host:port,host:port,..."""
+    """A list of addresses in the form host:port,host:port,..."""
 
     name = "host:port,..."
 
@@ -227,7 +227,7 @@ class AddressesParam(click.ParamType[tuple[str, ...]]):
 
 
 class GroupParam(click.ParamType[str]):
-    """Name of a group, where processes run nodes of several."""
+    """The name of a Raft group, for processes that run nodes of several groups."""
 
     name = "name"
 
@@ -250,7 +250,7 @@ class CredentialsParam(click.ParamType["Tls"]):
 
 
 class MembersParam(click.ParamType[dict[str, str]]):
-    """id=host:port,id=host:port,..."""
+    """A list of members in the form id=host:port,id=host:port,..."""
 
     name = "id=host:port,..."
 
@@ -289,7 +289,7 @@ class SettingParam(click.ParamType[tuple[str, float]]):
 
 
 class DialParam(click.ParamType[dict[str, str]]):
-    """host:port=host:port,...: the address of a member, and the one to connect to instead."""
+    """A list of pairs host:port=host:port. Each maps the address of a member to the address to connect to instead."""
 
     name = "host:port=host:port,..."
 
@@ -332,7 +332,10 @@ def make_app(factory: Callable[[], Any]) -> Any:
 
 @contextmanager
 def explain_state_errors(place: object) -> Iterator[None]:
-    """Context for loading the state in place into an app. Raises Failed with advice if the app raises an exception."""
+    """Context for loading the state that is stored at `place` into an app.
+
+    Raises Failed with advice if the app raises an exception.
+    """
     try:
         yield
     except Exception as error:
@@ -395,7 +398,7 @@ def seeds_option(verb: Verb) -> Verb:
 
 
 def group_option(verb: Verb) -> Verb:
-    """--group and --tls-dir: what a verb that asks running nodes needs besides their addresses."""
+    """Add the options --group and --tls-dir, which a verb needs besides the addresses to reach running nodes."""
     return click.option(
         "--group",
         type=GroupParam(),
@@ -405,7 +408,7 @@ def group_option(verb: Verb) -> Verb:
 
 
 def tls_option(verb: Verb) -> Verb:
-    """--tls-dir. The verb gets no parameter for it, but calls current_credentials()."""
+    """Add the option --tls-dir. The verb gets no parameter for it, and calls current_credentials() instead."""
     return click.option(
         "--tls-dir",
         type=CredentialsParam(),
@@ -425,7 +428,10 @@ def _keep_tls(context: click.Context, parameter: click.Parameter, value: Tls | N
 
 
 class SiteCall(NamedTuple):
-    """The site whose command runs. has_other_seeds: GERAFT_SEEDS names the cluster instead of the site's settings."""
+    """The site for which the command runs, as in `manage.py geraft`.
+
+    has_other_seeds: whether GERAFT_SEEDS is set, which overrides the addresses in the site's settings.
+    """
 
     site: Site
     has_other_seeds: bool
@@ -467,7 +473,7 @@ def client_of(seeds: Sequence[str], timeout_seconds: float, group: str) -> Clien
 
 
 def cluster_options(verb: Verb) -> Verb:
-    """--seeds, --group and --tls-dir: options to reach a cluster."""
+    """Add the options that are needed to reach a cluster: --seeds, --group and --tls-dir."""
     return seeds_option(group_option(verb))
 
 

@@ -1,4 +1,4 @@
-"""LocalCluster: nodes of the key-value store in processes of their own on loopback, for demo and bench."""
+"""LocalCluster: key-value nodes in child processes on loopback, for demos and benchmarks."""
 
 from __future__ import annotations
 
@@ -32,7 +32,8 @@ def wait_until_started(node: NodeProcess, meanwhile: Callable[[], None] | None =
 
 
 def make_certificates(directory: str, members: Iterable[str]) -> None:
-    """Create an authority in the directory, and below it the credentials of each member and of an admin."""
+    """Create a certificate authority in the directory, and credentials for each member and an admin in
+    subdirectories."""
     from geraft.security.authority import CertificateAuthority, credentials_directory, identity_for, write_credentials
     from geraft.security.identity import SecurityRole
 
@@ -53,7 +54,10 @@ class LocalCluster:
     """
 
     node_kind: Callable[[str, list[str], Path], NodeProcess] = staticmethod(partial(NodeProcess, may_fork=False))
-    """Creates a node from its id, arguments and log file. Nodes start as in production, so that figures are real."""
+    """Creates a node process from its id, arguments and log file.
+
+    The process is not forked from a fork server, so that benchmarks measure a node as it runs in production.
+    """
 
     def __init__(
         self,
@@ -126,7 +130,7 @@ class LocalCluster:
 
 
 def directory_on_disk() -> Path:
-    """Return the usual directory for temporary files, or another one if that is in memory."""
+    """Return the usual directory for temporary files or, if that is on an in-memory file system, one on a disk."""
     import tempfile
 
     for candidate in (Path(tempfile.gettempdir()), Path("/var/tmp"), Path.cwd()):

@@ -1,4 +1,4 @@
-"""Combines the status of all members at two moments into a picture of the cluster: rates, lag, slow members, events."""
+"""Derives a picture of the cluster from two samples of its members' status: rates, lag, slow members and events."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from geraft.runtime.reports.measurements import BOUNDS_SECONDS, Durations, Measu
 LATENCIES = ("commit", "apply", "log_write", "read_confirm")
 SLOW_FACTOR = 4.0
 SLOW_MS = 20.0
-"""A member is slow if its median latency is at least SLOW_MS and SLOW_FACTOR times that of the others."""
+"""A member is slow if its median latency is at least SLOW_MS, and at least SLOW_FACTOR times that of the others."""
 LAG_ENTRIES = 1000
 HEARD_SECONDS = 3.0
 
@@ -23,8 +23,9 @@ Figures = dict[str, Any]
 class ClusterSample:
     """Status of all nodes at one moment.
 
-    at: time.monotonic(). nodes: NodeStatus fields, or address and error; in addition answer_seconds, and measured (the
-    Measurements, None if unknown).
+    at: time of the sample, by time.monotonic().
+    nodes: for each node the fields of its NodeStatus, or its address and an error. Each dict also has the keys
+    answer_seconds and measured (the node's Measurements, or None if they are unknown).
     """
 
     at: float
@@ -32,7 +33,7 @@ class ClusterSample:
 
 
 LEVELS = ("release", "log_version", "feature_level", "feature_level_supported", "feature_level_allowed")
-"""Fields that versions.levels_in reads. Nodes of release 0.1.0 have none of them."""
+"""Fields that describe_cluster_level reads. Nodes of earlier releases leave some of them empty."""
 
 
 def picture_of(now: ClusterSample, before: ClusterSample | None) -> Figures:
@@ -89,7 +90,7 @@ def leader_of(nodes: Sequence[dict[str, Any]]) -> dict[str, Any] | None:
 def lag_of(node: dict[str, Any], leader: dict[str, Any] | None) -> int | None:
     """Return the number of entries in the leader's log that the node lacks; None if unknown.
 
-    A new leader does not know the logs of the members yet. Members that answer report their own.
+    A new leader does not know the logs of the members yet. The last index that the node itself reports is used then.
     """
     if leader is None or node is leader:
         return None if leader is None else 0
@@ -141,7 +142,7 @@ def error_of(node: dict[str, Any]) -> str:
 
 
 def _between(now: Measurements | None, before: Measurements | None, name: str) -> list[int]:
-    """Histogram of the durations since the earlier measurements."""
+    """Return the histogram of the durations that were recorded between the two measurements."""
     if now is None or before is None:
         return []
     after: Durations = getattr(now, name)

@@ -18,9 +18,10 @@ PAUSE_SECONDS = 0.1
 
 
 def survey_members(query_status: Callable[[str], dict[str, Any]], seeds: Iterable[str]) -> list[dict[str, Any]]:
-    """Ask the nodes at the seeds, and all members that one of them knows. Return one dict per node, ordered by id.
+    """Request the status of the nodes at the seeds and of all members that they list.
 
-    ask: returns the NodeStatus fields of the node at an address, or its address and an error. Several threads call it.
+    Returns one dict per node, ordered by id. query_status: returns the NodeStatus fields of the node at an address, or
+    its address and an error. Several threads call it.
     """
     from concurrent.futures import ThreadPoolExecutor  # slow to import, and geraft kv does not need it
 
@@ -49,7 +50,8 @@ def survey_members(query_status: Callable[[str], dict[str, Any]], seeds: Iterabl
 def query_status(client: Client, address: str, timeout_seconds: float) -> dict[str, Any]:
     """Return the NodeStatus fields of a node, or its address and an error.
 
-    Beside the error, unknown_group or refused is true if the server answered but has no such group, or denied access.
+    With an error, the key unknown_group is set if the server has no such group, and the key refused if it denied
+    access.
     """
     deadline = time.monotonic() + timeout_seconds
     try:
@@ -70,9 +72,9 @@ def query_status(client: Client, address: str, timeout_seconds: float) -> dict[s
 
 
 def other_app_than_kv(client: Client) -> str:
-    """Return the name of the cluster's app if it is no key-value store, else "". Raises the errors of a read.
+    """Return the name of the cluster's app if it is not a key-value store, else "". Raises the errors of a read.
 
-    A read decides rather than the name, as an app of another class may implement the commands of the store.
+    The function tries a read instead of comparing names, as an app of another class may implement the same commands.
     """
     from google.protobuf.message import DecodeError
 

@@ -29,7 +29,11 @@ def tune_all(client: Client, nodes: dict[str, str], wanted: dict[str, float]) ->
 
 
 def _order(client: Client, nodes: dict[str, str], wanted: dict[str, float]) -> list[str]:
-    """Return the leader first, or last if heartbeats become rarer: followers must expect that before it begins."""
+    """Return the order in which to change the nodes.
+
+    The leader comes first, unless the heartbeat interval grows: followers must expect the longer interval before the
+    leader uses it.
+    """
     leader, *followers = nodes
     now = {setting.name: setting.value for setting in client.get_config(nodes[leader])}
     name = "heartbeat_interval_seconds"

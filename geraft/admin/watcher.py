@@ -23,16 +23,21 @@ INTERVAL_SECONDS = 1.0
 ANSWER_SECONDS = 1.0
 """Time limit for the answer of a member."""
 GRACE_SECONDS = 0.2
-"""Time that the poller waits beyond the limit of an answer, and for a member that did not answer the last time."""
+"""Extra time that the poller waits beyond the time limit of an answer. Also the whole wait for a member whose last
+answer was missing.
+"""
 IDLE_SECONDS = 15.0
-"""Time after the last request of a viewer at which polling stops."""
+"""Polling stops when no viewer has made a request for this long."""
 POINTS = 180
-"""Points kept for the plots, three minutes."""
+"""Number of points kept for each plot, which covers three minutes."""
 EVENTS = 200
 
 
 class ClusterEvent(NamedTuple):
-    """An event in the cluster. number: ascending. at: Unix time. kind: good, bad or plain."""
+    """An event in the cluster.
+
+    number: its sequence number. at: Unix time. kind: good, bad or plain.
+    """
 
     number: int
     at: float
@@ -41,17 +46,18 @@ class ClusterEvent(NamedTuple):
 
 
 class NumberedPicture(NamedTuple):
-    """A picture from picture_of with its ascending number."""
+    """A picture from picture_of with its sequence number."""
 
     number: int
     picture: Figures
 
 
 class StatusPoller:
-    """The last answer of each member. A slow member is still being asked while the others are shown."""
+    """Polls members and keeps the last answer of each, so that a slow member does not delay the display of the
+    others."""
 
     def __init__(self, query_status: Callable[[str], dict[str, Any]], patience_seconds: float) -> None:
-        """ask: returns the NodeStatus fields of the node at an address, or its address and an error."""
+        """query_status: returns the NodeStatus fields of the node at an address, or its address and an error."""
         self._ask = query_status
         self._patience_seconds = patience_seconds
         self._threads = ThreadPoolExecutor(max_workers=32, thread_name_prefix="geraft watcher")
@@ -59,10 +65,10 @@ class StatusPoller:
         self._last: dict[str, dict[str, Any]] = {}
 
     def poll(self, address: str) -> dict[str, Any]:
-        """Ask the node at the address, and return its answer, or the last one if it takes longer than the patience.
+        """Request the status of the node at the address. Return the answer, or the previous answer if this one is late.
 
-        Blocks for the patience at most, and for GRACE_SECONDS if the last answer was late or missing. Threads may call
-        it at the same time with different addresses.
+        Blocks for at most patience_seconds, or for GRACE_SECONDS if the previous answer was late or missing. Threads
+        may call this at the same time with different addresses.
         """
         last = self._last.get(address)
         asked = self._asked.get(address)
@@ -84,7 +90,8 @@ class StatusPoller:
 
 
 class Watcher:
-    """Collects pictures, plots and events of one cluster for all its viewers. Asks no member without viewers."""
+    """Collects pictures, plots and events of one cluster for all viewers. Sends no requests while there is no
+    viewer."""
 
     def __init__(
         self,
@@ -94,8 +101,10 @@ class Watcher:
         answer_seconds: float = ANSWER_SECONDS,
         earlier: Callable[[], Iterable[tuple[float, str, str]]] = tuple,
     ) -> None:
-        """client: returns the client to use. earlier: returns time, kind and sentence of the events that this process
-        knows from the time without viewers, the oldest first."""
+        """client: returns the client to use.
+        earlier: returns time, kind and message of the events that this process has logged, the oldest first. They fill
+        the periods without viewers.
+        """
         self._client = client
         self._interval_seconds = interval_seconds
         self._answer_seconds = answer_seconds
@@ -107,14 +116,14 @@ class Watcher:
         self._closed = False
         self.events: deque[ClusterEvent] = deque(maxlen=EVENTS)
         self.points: dict[str, deque[list[float | None]]] = {}
-        """Points of the plots by member, the oldest first, see point_of."""
+        """Points of the plots by member id, the oldest first. point_of describes a point."""
         self.addresses: frozenset[str] = frozenset()
         self._ids: dict[str, str] = {}
         self._earlier = earlier
         self._looked_until = 0.0  # in Unix time
 
     def next(self, after: int = 0, timeout_seconds: float = 10.0) -> NumberedPicture:
-        """Block until there is a picture later than that number, and return it; after the timeout, the latest one.
+        """Block until there is a picture with a number above `after`, and return it. On timeout return the latest one.
 
         Starts polling if it has stopped. Raises ReadTimeout if there is no picture at all.
         """
@@ -141,7 +150,9 @@ class Watcher:
 
     @property
     def newest_if_fresh(self) -> int:
-        """Number for next(): with it the latest picture is returned at once if it is recent, else the next new one."""
+        """The argument for next() that returns the latest picture at once if it is recent, and else waits for a new
+        one.
+        """
         look, number = self._look, self._seen.number
         return number - 1 if look is not None and time.monotonic() - look.at < 2 * self._interval_seconds else number
 
@@ -158,7 +169,7 @@ class Watcher:
         self.events.append(ClusterEvent(number, at, kind, sentence))
 
     def _take_in_earlier(self) -> None:
-        """Add the events since the last viewer. Called with the lock held."""
+        """Add the events that occurred while there was no viewer. Call this with the lock held."""
         for at, kind, sentence in list(self._earlier()):
             if at > self._looked_until:
                 self._add(at, kind, sentence)
@@ -233,7 +244,8 @@ class Watcher:
 
 
 def point_of(member: Figures) -> list[float | None]:
-    """Values of the plots: commits per second, median of log writes and of commits in ms, lag in entries."""
+    """Return a member's point in the plots: commits per second, median log write and commit in ms, and lag in
+    entries."""
     latencies = member.get("latency_ms") or {}
     medians = [(latencies.get(name) or {}).get("p50") for name in ("log_write", "commit")]
     return [member.get("commits_per_second"), *medians, member["lag_entries"]]

@@ -103,7 +103,7 @@ def main() -> None:
 
 
 def run_for(seeds: Iterable[str], arguments: Sequence[str], *, tls_dir: str = "", **options: Any) -> None:
-    """Run the command with these defaults for --seeds and --tls-dir, for a framework that knows the nodes.
+    """Run the command with these defaults for --seeds and --tls-dir. This is for frameworks that configure the nodes.
 
     The environment variables GERAFT_SEEDS and GERAFT_TLS_DIR take precedence. options: arguments of click.Command.main,
     such as prog_name and standalone_mode.

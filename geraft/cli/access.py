@@ -13,9 +13,9 @@ from geraft.admin.command import TextParam, VerbGroup, client_of, cluster_option
 def access() -> None:
     """Restrict clients to some keys.
 
-    A client with a rule may access only the keys in that rule. A client without one may do what its role allows, or
-    what the rule for * allows if there is one. Rules apply to the key-value store and to the names of structures.
-    Admins need no rule.
+    A client with a rule may access only the keys in that rule. A client without its own rule falls under the rule for
+    *. If there is no such rule either, only the client's role restricts it. Rules apply to the key-value store and to
+    the names of structures. Admins need no rule.
 
     \b
     Example
@@ -48,7 +48,7 @@ def set_(
     """Set the rule of CLIENT, replacing an earlier one.
 
     CLIENT is the name in a certificate or of a token; * stands for all clients without a rule. The options can be
-    repeated. Without any, the client may access no keys. The prefix "" stands for all keys.
+    repeated. Without any option, the client may access no keys. The prefix "" stands for all keys.
 
     \b
     Example
@@ -66,7 +66,7 @@ def set_(
 def drop(client: str, seeds: tuple[str, ...], group: str, timeout_seconds: float) -> None:
     """Remove the rule of CLIENT.
 
-    The client may then do what the rule for * allows, or what its role allows if there is none.
+    The rule for * then applies to the client. Without such a rule, only the client's role restricts it.
 
     \b
     Example

@@ -73,9 +73,13 @@ def backup(
 ) -> None:
     """Write the state of a running cluster to FILE, or to a new file below URL.
 
-    The leader creates a snapshot beside its normal work and sends it. It contains every write that was answered before.
-    The file appears under its name once it is complete and on disk, and only its owner can read it. URL can be any that
-    fsspec supports, such as s3://bucket/backups; files there are named after the time of the last write in them.
+    The leader creates a snapshot while it keeps working, and sends it. The snapshot contains every write that was
+    answered before the command began. The file appears under its name once it is complete and on disk, and only its
+    owner can read it. URL can be any URL that fsspec supports, such as s3://bucket/backups; files there are named after
+    the time of the last write in them.
+
+    With --node the leader is spared the work, but the state may be slightly older. To change the key, edit the file of
+    --key-file as you would for encrypted snapshots.
 
     \b
     Example
@@ -93,7 +97,7 @@ def backup(
     next(encrypt_backup(iter(()), key_file), b"")  # raises for an invalid key before the cluster creates a snapshot
 
     def write(path: str) -> Backup | None:
-        """Write the backup to the path. Return None if --if-leader leaves nothing to do."""
+        """Write the backup to the path. Return None if --if-leader is given and the node is not the leader."""
         with client_of(seeds if address is None else (address,), LEADER_SECONDS, group) as client:
             try:
                 made = client.backup(address or "", timeout_seconds, only_leader=if_leader)
@@ -161,8 +165,8 @@ def _describe(made: Backup) -> str:
 def snapshot(address: str, group: str, timeout_seconds: float) -> None:
     """Create a snapshot on the node at ADDRESS now, from its last snapshot and the log.
 
-    Prints the index of the last log entry in the snapshot. The node then truncates its log behind it. A node whose
-    state differs from that of the other nodes fetches a snapshot from the leader instead.
+    Prints the index of the last log entry in the snapshot. The node then deletes the log entries that it no longer
+    needs. A node whose state differs from that of the other nodes fetches a snapshot from the leader instead.
 
     \b
     Example

@@ -20,14 +20,14 @@ from geraft.pb import geraft_pb2 as pb
 
 CHUNK_BYTES = 1024 * 1024
 INDEX_MOST = 1 << 56
-"""Index of the last log entry that a backup may have. No cluster reaches it."""
+"""Highest log index that is accepted in a backup. No real cluster reaches it."""
 SEALED = "backup"
 SEALED_MAGIC = b"geraft encrypted 1\n"
 """Copy of the constant in geraft.security.at_rest, which takes long to import."""
 NAME = re.compile(r"(\d{4}-\d\d-\d\dT\d\d-\d\d-\d\d\.\d{6}Z)-(\d+)\.geraft")
 NAMED_TIME = "%Y-%m-%dT%H-%M-%S.%fZ"
 CLOCKS_DIFFER = timedelta(hours=1)
-"""Difference between two clocks that are both taken for correct."""
+"""Largest difference between two clocks that both count as correct."""
 
 
 class BackupDirectory:
@@ -79,7 +79,8 @@ class BackupDirectory:
         return [match[0] for match in sorted(found, key=lambda match: (match[1] <= latest, match[1], int(match[2])))]
 
     def keep(self, count: int, now: datetime) -> list[str]:
-        """Delete all but the newest backups, and return the deleted names. now: time of the latest backup."""
+        """Delete all but the newest backups, and return the names of the deleted ones. now: time of the latest
+        backup."""
         deleted = self.names(now)[:-count]
         with self._explaining_errors("cleaned up"):
             for name in deleted:
@@ -92,7 +93,7 @@ class BackupDirectory:
 
     @contextlib.contextmanager
     def _explaining_errors(self, action: str) -> Iterator[None]:
-        """Raise Failed for any exception: each fsspec file system has its own types."""
+        """Convert any exception to Failed, because each fsspec file system has its own exception types."""
         try:
             yield
         except Exception as error:
@@ -123,8 +124,8 @@ def encrypt_backup(pieces: Iterator[bytes], key_file: Path | None) -> Iterator[b
 def decrypted_backup(file: Path, key_file: Path | None) -> Iterator[Path]:
     """Yield the path of the decrypted backup, or of the file itself if it is not encrypted. Raises Failed.
 
-    With a key file, an unencrypted backup is rejected: anyone who can write to the place of the backups may have put it
-    there.
+    With a key file, an unencrypted backup is rejected: anyone who can write to the backup location could have forged
+    it.
     """
     if not file.is_file():  # a pipe can be read only once
         yield file
@@ -152,8 +153,8 @@ def decrypted_backup(file: Path, key_file: Path | None) -> Iterator[Path]:
 def fetched_backup(source: str, at: datetime | None) -> Iterator[Path]:
     """Yield a local file with the backup. Raises Failed.
 
-    source: a file, the URL of a backup, or the URL of a directory of backups, of which the newest is taken. at: take
-    the newest one that is not later than this.
+    source: a file, the URL of a backup, or the URL of a directory of backups, from which the newest is taken. at:
+    ignore backups that are later than this time.
     """
     if "://" not in source:
         if not os.path.exists(source):
@@ -230,7 +231,7 @@ def _head(file: Path) -> pb.BackupHead:
 
 
 def read_app_state(file: Path) -> Iterator[bytes]:
-    """Yield the state of the app in a backup, behind its head."""
+    """Yield the app's state, which follows the head of the backup file."""
     with file.open("rb") as opened:
         opened.seek(len(MAGIC))
         length, _ = HEAD.unpack(opened.read(HEAD.size))

@@ -31,7 +31,7 @@ KEYS = 1000
 TIMEOUT_SECONDS = 30.0
 
 Operation = Callable[[int], object]
-"""Executes the operation with this number, and returns when it is answered."""
+"""A function that executes the operation with the given number, and returns when it is answered."""
 
 
 @dataclass(frozen=True, kw_only=True)

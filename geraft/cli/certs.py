@@ -19,7 +19,8 @@ TOKENS = "tokens"
 def certs() -> None:
     """Create certificates for the members of a cluster and for its clients, and show when they expire.
 
-    Certificates give each member and each client a key of its own. For members, geraft secret is simpler.
+    Certificates give each member and each client a key of its own. If only members need credentials, geraft secret is
+    simpler.
 
     \b
     Example: certificates for a cluster of three nodes and an admin
@@ -67,8 +68,8 @@ def role_option(verb: Verb) -> Verb:
 def ca(cluster: str, directory: str, days: int) -> None:
     """Create an authority, which signs all certificates of a cluster.
 
-    The members trust its certificate. Anyone with ca.key can create a valid member. No node needs this file: store it
-    elsewhere.
+    The members trust its certificate. Anyone with ca.key can create a valid member. No node needs ca.key, so store it
+    away from the nodes.
 
     \b
     Example
@@ -128,9 +129,9 @@ def client(names: tuple[str, ...], role: str, directory: str, days: int, from_se
 def token(name: str, role: str, directory: str, days: int, withdraw: bool) -> None:
     """Create a token for a client.
 
-    A token is a secret that a client sends instead of a certificate, also over TLS. Nodes accept the tokens whose
-    digests are in the file `tokens` of their credentials. Those below the directory of the authority are updated at
-    once; copy the file to the others.
+    A token is a secret that a client sends instead of a certificate. The connection still uses TLS. Nodes accept the
+    tokens whose digests are in the file `tokens` of their credentials. The command updates these files in the
+    authority's directory. Copy the file to nodes that keep their credentials elsewhere.
 
     \b
     Example

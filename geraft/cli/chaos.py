@@ -135,16 +135,15 @@ def chaos(
     history: Path | None,
     quiet: bool,
 ) -> None:
-    """Run real nodes under load, kill, suspend, disconnect and slow them down, and check that the history is
-    linearizable.
+    """Run real nodes under load and faults, and check that the history of calls is linearizable.
 
-    The nodes are `geraft serve` processes on loopback. The links between them can be cut in one or both directions,
-    slowed down and reset. Some callers use a Client, others call the node in its process; reads use a quorum or a
-    lease. Prints the faults, figures, and the result of the check. The seed determines the plan of faults, but not its
-    effects.
+    The nodes are `geraft serve` processes on loopback, which are killed and suspended. The links between them can be
+    cut in one or both directions, slowed down and reset. Some callers use a Client, others call the node in its
+    process; reads use a quorum or a lease. Prints the faults, figures, and the result of the check. The seed determines
+    the plan of faults, but not its effects.
 
     Exits with 1 if the history is not linearizable, if nodes differ or don't recover, or if a node fails by itself. The
-    data to investigate is then kept.
+    logs and the history are then kept for investigation.
 
     \b
     Example

@@ -30,14 +30,15 @@ if TYPE_CHECKING:
 @click.option("--base64", "is_base64", is_flag=True, help="Lines are base64 instead of text.")
 @make_timeout_option(60.0, "Time limit for each process that replays the commands.")
 def check_app(factory: str, file: BinaryIO | None, is_base64: bool, timeout_seconds: float) -> None:
-    """Replay commands under all differences that nodes can have, and report where replies or states differ.
+    """Replay commands under all conditions that can differ between nodes, and report where replies or states differ.
 
     FACTORY is a class or function without arguments that creates the app. Each replay has another hash seed, clock and
     random numbers, and some save and install a snapshot after each entry. Exits with 1 if replies or states differ.
-    Without --commands, the generated ones are calls that fit the annotations of a ReplicatedObject, valid commands of
+    Without --commands, commands are generated: calls that fit the annotations of a ReplicatedObject, valid commands of
     geraft.kv, or random bytes for other apps.
 
-    Commands of a ReplicatedObject are written as calls with literals. Calls of queries are allowed too.
+    Commands of a ReplicatedObject are written as calls with literals. The file has one command on each line, and may
+    contain calls of queries too.
 
     \b
     Example
@@ -80,7 +81,7 @@ def _calls(factory: str, file: BinaryIO | None) -> Calls | None:
 
 
 def utf8_of(text: bytes) -> bytes:
-    """Return the text of a file in UTF-8 without its byte-order mark. UTF-16 is detected by its mark."""
+    """Convert the content of a file to UTF-8 without a byte-order mark. UTF-16 is detected by its byte-order mark."""
     if text.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         with contextlib.suppress(UnicodeDecodeError):  # binary data that happens to begin like UTF-16
             return text.decode("utf-16").encode()

@@ -46,7 +46,7 @@ def get(
     timeout_seconds: float,
     as_json: bool,
 ) -> None:
-    """Show the present settings of each node, by default all.
+    """Show the current values of the named settings on each node, or of all settings.
 
     Exits with 1 if nodes differ in a setting that must be equal on all of them, or if a member does not answer.
 
@@ -105,11 +105,12 @@ def set_(
     node_address: str | None,
     timeout_seconds: float,
 ) -> None:
-    """Change settings on every member while it runs. They last until the member restarts; see geraft serve --set.
+    """Change settings on every member while it runs. The changes last until the member restarts; see geraft serve
+    --set.
 
-    Each member applies all changes or none, and is printed once they are in force. A member that does not answer is
-    skipped and reported at the end: set it there later, or restart it with the same settings. If a member rejects a
-    change, the command stops and reports which members have changed. Exits with 1 in both cases.
+    Each member applies all changes or none, and is listed once the changes are in force. A member that does not answer
+    is skipped and reported at the end: repeat the command for that member later, or restart it with the new settings.
+    If a member rejects a change, the command stops and reports which members have changed. Exits with 1 in both cases.
 
     \b
     Example
@@ -128,8 +129,9 @@ def set_(
 def _nodes(
     seeds: tuple[str, ...], group: str, node_address: str | None, timeout_seconds: float
 ) -> tuple[dict[str, str], list[str]]:
-    """Return the addresses of reachable nodes by id, the leader first, and descriptions of the others. Raises Failed if
-    no node answers.
+    """Return the addresses of the reachable nodes by id, the leader first, and the errors of the unreachable nodes.
+
+    Raises Failed if no node answers.
     """
     asked = collect_statuses((node_address,) if node_address else seeds, timeout_seconds, group)
     if node_address:

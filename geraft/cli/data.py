@@ -1,4 +1,4 @@
-"""geraft data: shows the structures of a cluster. geraft replay shows those of an earlier state in the same way."""
+"""geraft data: shows the structures of a cluster. geraft replay uses this module to show an earlier state."""
 
 from __future__ import annotations
 
@@ -78,6 +78,9 @@ def data(name: str, limit: int, seeds: tuple[str, ...], group: str, timeout_seco
     as in Python (\\n, \\x1b). Other values are printed as Python writes them. For a queue it prints the numbers of
     messages, and for a lock its holders.
 
+    The cluster must hold Structures or a subclass. Values of the Django and Flask caches are shown as the signed bytes
+    that are stored.
+
     \b
     Example
       geraft data
@@ -88,7 +91,7 @@ def data(name: str, limit: int, seeds: tuple[str, ...], group: str, timeout_seco
 
 
 def structures_of(client: Client) -> Structures:
-    """Return the structures of the client's cluster, with the class of the site if there is one. Raises Failed."""
+    """Return the Structures object of the client's cluster, as the site's class if there is a site. Raises Failed."""
     from geraft.structures import Structures
 
     site = current_site()
@@ -102,7 +105,8 @@ def structures_of(client: Client) -> Structures:
 
 
 def structures_over(kind: Any, cluster: Any) -> Structures:
-    """Return the object of this class that calls the cluster. Raises Failed unless it has structures."""
+    """Return a proxy of this class that sends its calls to the cluster. Raises Failed unless the class has
+    structures."""
     from geraft.structures import Structures
 
     if not isinstance(kind, type) or not issubclass(kind, Structures):
@@ -111,7 +115,7 @@ def structures_over(kind: Any, cluster: Any) -> Structures:
 
 
 def print_data(store: Structures, name: str, limit: int) -> None:
-    """Print the items of a structure, or without a name the list of all structures. limit: 0 for all items."""
+    """Print the items of the named structure, or list all structures if there is no name. limit: 0 for all items."""
     if not name:
         while names := store.names(after=name):
             for name, kind in names.items():

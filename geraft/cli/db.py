@@ -41,6 +41,9 @@ if TYPE_CHECKING:
 def db() -> None:
     """Import and export databases of geraft.db as plain SQLite files.
 
+    Both commands need the extra db. With --app, a command runs the node itself, with default settings, until the
+    command ends. It refuses a class other than that of the node's snapshot or log.
+
     \b
     Example
       geraft db import db.sqlite3 --data-dir n1
@@ -48,7 +51,7 @@ def db() -> None:
 
 
 def _database_options(verb: Verb) -> Verb:
-    """The options that name a database and the node through which it is reached."""
+    """Add the options that name a database and the node through which it is reached."""
     options = [
         click.option("--name", type=TextParam(), default="default", show_default=True, help="Name of the database."),
         click.option(
@@ -84,10 +87,12 @@ def import_(
     timeout_seconds: float,
     replaces: bool,
 ) -> None:
-    """Make a database of the cluster a copy of the SQLite file FILE, in one transaction.
+    """Replace the content of a database of the cluster by the SQLite file FILE, in one transaction.
 
     FILE is not changed, and may be in use. It is copied to the temporary directory and checked for damage first. Other
     writers of the database wait until the import has ended, and readers see its earlier content until then.
+
+    Run the import on one machine only. Writes to FILE after it was copied are not imported.
 
     \b
     Example
@@ -145,10 +150,11 @@ def _require_apsw() -> None:
 def _opened(
     data_dir: Path | None, factory: Callable[[], Any] | None, timeout_seconds: float, *, may_create: bool
 ) -> Iterator[Any]:
-    """Yield the object of the directory: attached if a process runs the node, else with the node in this process.
+    """Yield the replicated object of the directory.
 
-    An attached command never takes the node over. may_create: permits the first start of a site's node. Errors of
-    SQLite within the block raise Failed.
+    If a process runs the node, the command attaches to it and never takes the node over. Otherwise the node runs in
+    this process. may_create: whether this may be the first start of a site's node. SQLite errors within the block raise
+    Failed.
     """
     from geraft.opening import storage_in
     from geraft.storage.store_lock import is_held
@@ -180,7 +186,8 @@ def _opened(
 
 
 def _attach(directory: str, storage: DiskStorage, timeout_seconds: float) -> Any:
-    """Attach to the process that runs the node. A stand-in with the name of its class is enough for that."""
+    """Attach to the process that runs the node. This needs only a placeholder class with the name of the node's
+    class."""
     from geraft import Config, opening
     from geraft.node.directory_client import directory_client
     from geraft.storage.store_lock import holder_of
@@ -201,7 +208,8 @@ def _attach(directory: str, storage: DiskStorage, timeout_seconds: float) -> Any
 
 
 def _run(directory: str, storage: DiskStorage, factory: Callable[[], Any] | None, timeout_seconds: float) -> Any:
-    """Run the node in this process. Its class is never guessed, as another one would skip commands of the log."""
+    """Run the node in this process. The class is never guessed, because a wrong class would skip commands of the
+    log."""
     from geraft import opening
 
     if factory is None:
@@ -218,9 +226,10 @@ def _run(directory: str, storage: DiskStorage, factory: Callable[[], Any] | None
 
 
 def _check_class(app: ObjectApp, storage: RaftStorage, state: StoredState) -> None:
-    """Raise unless the app can load the newest snapshot, or has the name of the class whose calls are in the log.
+    """Check that the app's class fits the store, and raise if it does not.
 
-    A node itself would skip both and go on.
+    The app must be able to load the newest snapshot. Without a snapshot, the calls in the log must name its class. A
+    node would not fail by itself: it would skip the data that does not fit, and continue.
     """
     from geraft.core.entries import EntryKind
     from geraft.objects import method_calls
@@ -255,7 +264,7 @@ def _make_structures(factory: Callable[[], Any]) -> ObjectApp:
 
 @contextmanager
 def _progress_bar() -> Iterator[OnProgress | None]:
-    """Yield a function that shows the progress on stderr; None if that is no terminal."""
+    """Yield a function that shows the progress on stderr, or None if stderr is not a terminal."""
     if not sys.stderr.isatty():
         yield None
         return

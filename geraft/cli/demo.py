@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 VALUE_BYTES = 100
 KEYS_PER_PAGE = 1000
 STALL_SECONDS = 60.0
-"""The demo fails after this time without an acknowledged write, or without a node catching up."""
+"""The demo fails if no write is acknowledged for this long, or if a node takes this long to catch up."""
 
 
 @click.command()
@@ -80,7 +80,7 @@ def demo(writes: int, callers: int, seed: int, directory: Path | None, encrypted
 
 
 class Demo:
-    """The three nodes, the clients, and the recorded acknowledgements."""
+    """One run of the demo: three nodes, their clients, and the acknowledged writes."""
 
     def __init__(self, directory: Path, writes: int, callers: int, seed: int, encrypted: bool = False) -> None:
         self.directory = directory
@@ -250,7 +250,7 @@ class Demo:
         return len(lost)
 
     def _read_all(self, client: Client, address: str) -> Iterator[tuple[str, bytes]]:
-        """Yield all keys and values of one node. Stale reads are answered by the node that is asked."""
+        """Yield all keys and values of one node. Uses stale reads, because the addressed node answers these itself."""
         from geraft.kv import commands
 
         for page in range(-(-self.writes // KEYS_PER_PAGE)):
@@ -284,7 +284,10 @@ def longest_silence(moments: list[float], since: float) -> float:
 
 
 class ProgressDisplay:
-    """Number of acknowledged writes: a bar on a terminal, else a line for each tenth. Other lines appear above it."""
+    """Shows the number of acknowledged writes: as a bar on a terminal, else as a line after each tenth of the writes.
+
+    Other output appears above the bar.
+    """
 
     def __init__(self, total: int) -> None:
         self._total = total

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from geraft.doctor.cluster import MemberReport
 
 REQUESTS = 3
-"""Requests to each member. The fastest answer shows the latency of the network."""
+"""Number of requests to each member. The fastest answer is taken as the latency of the network."""
 
 
 @click.command()
@@ -63,10 +63,17 @@ def doctor(
     timeout_seconds: float,
     as_json: bool,
 ) -> None:
-    """Find what would stop or slow down a node on this machine, in a planned cluster or in a running one.
+    """Find problems of this machine, and of a planned or running cluster, that would stop or slow down a node.
 
     Prints each finding with advice. Exits with 1 if one is serious. Measures the disk with a small temporary file, and
     changes nothing.
+
+    It checks the disk (slow or false syncs, file systems in memory or on the network, free space, permissions), file
+    descriptors, clocks, certificates, host names and ports.
+
+    With --seeds it also finds members that do not answer or belong to another cluster, a missing leader, an even number
+    of voters, firewalls between members, failing apps, differing states, lag, failed snapshots, unequal settings, and
+    timeouts that are too short for the network.
 
     \b
     Example

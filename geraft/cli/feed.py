@@ -32,8 +32,8 @@ def feed() -> None:
 def list_(seeds: tuple[str, ...], group: str, timeout_seconds: float, as_json: bool) -> None:
     """Print each feed with the lag of its consumer.
 
-    A line has the name, the owner, the position of the consumer, and the entries that it lags behind. The cluster keeps
-    the log for consumers that lag: drop feeds that are not needed.
+    A line has the name, the owner, the position of the consumer, and the number of entries by which it lags. The
+    cluster keeps the log for consumers that lag: drop feeds that are not needed.
 
     \b
     Example
@@ -58,8 +58,8 @@ def list_(seeds: tuple[str, ...], group: str, timeout_seconds: float, as_json: b
 def drop(name: str, seeds: tuple[str, ...], group: str, timeout_seconds: float) -> None:
     """Delete the feeds of this NAME.
 
-    Deletes those of the cluster and of all nodes. Running consumers of them get an error. A consumer that returns later
-    starts from the beginning. Exits with 1 if there is no such feed.
+    This covers the cluster's feed of that name and the feeds of single nodes. Their running consumers get an error. A
+    consumer that returns later starts from the beginning. Exits with 1 if there is no such feed.
 
     \b
     Example

@@ -235,7 +235,7 @@ def _bytes(value: str) -> bytes:
 
 @contextmanager
 def _client_of_store(seeds: tuple[str, ...], timeout_seconds: float, group: str) -> Iterator[Client]:
-    """Provide a client. Raises Failed if the cluster runs another app, in whose log a command would stay for ever."""
+    """Provide a client. Raises Failed if the cluster runs another app: a key-value command would stay in its log."""
     with client_of(seeds, timeout_seconds, group) as client:
         if other := other_app_than_kv(client):
             raise Failed(f"the cluster holds a {other}, and no key-value store: geraft data shows structures")

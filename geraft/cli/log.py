@@ -28,9 +28,9 @@ if TYPE_CHECKING:
     from geraft.storage.base import RaftStorage, StoredState
 
 READ_BYTES = 4 * 1024 * 1024
-"""Size of the entries read from the store at a time."""
+"""Number of bytes of entries that are read from the store at a time."""
 SHOWN_CHARACTERS_MAX = 80
-"""Characters of a command that the readable listing shows."""
+"""Maximum number of characters of a command in the readable listing."""
 
 
 @click.group()
@@ -100,9 +100,9 @@ def open_log_store(place: Path) -> Iterator[tuple[RaftStorage, StoredState]]:
 
 
 def find_store(place: Path) -> tuple[str, RaftStorage]:
-    """Return the kind of the store at a path, as `geraft serve --storage` calls it, and the store, not yet open.
+    """Return the kind of the store at a path, as a value of `geraft serve --storage`, and the unopened store.
 
-    The files decide the kind; nothing is created. Raises Failed if there is no store.
+    The kind is detected from the files, and nothing is created. Raises Failed if there is no store.
     """
     from geraft.storage import FileStorage, RocksdbStorage, SqliteStorage
     from geraft.storage.segment import FILE_NAME
@@ -205,7 +205,7 @@ def _entry(batch: EntryBatch, index: int, command: bytes) -> dict[str, Any]:
 
 
 def _of_session(encoded: bytes, index: int) -> tuple[dict[str, Any], bytes]:
-    """Describe what an entry does with a session or feed, and return the app's command if it is a write."""
+    """Describe the effect of an entry on a session or feed. If the entry is a write, also return the app's command."""
     from geraft.pb import geraft_pb2 as pb
 
     record = pb.SessionCommand.FromString(encoded)
@@ -291,8 +291,9 @@ ENTRIES: dict[str, type[Any]] = {
 
 @contextmanager
 def open_tables(path: Path) -> Iterator[Database]:
-    """Open the database at path, or create it. Raises Failed for a database with other tables, which may be that of a
-    node.
+    """Open or create the database at the path.
+
+    Raises Failed if the database has other tables than those of a dump, because it may be the store of a node.
     """
     from sqlite_utils import Database
 
@@ -322,8 +323,9 @@ def _are_ours(database: Database) -> bool:
 
 
 def write_tables(database: Database, store: dict[str, Any], entries: Iterable[dict[str, Any]]) -> int:
-    """Replace the rows of a node by a store and its entries, in the form of the dump's JSON. Return the number of
-    entries.
+    """Replace a node's rows by the given store and entries, which have the form of the dump's JSON.
+
+    Returns the number of entries.
     """
     node_id = store["node_id"]
     with database.atomic():

@@ -49,8 +49,9 @@ def add_server(
 ) -> None:
     """Add a member and print all members.
 
-    The node must run at the address, started with --join, which also adds it by itself. It begins as a learner and
-    becomes a voter once it has caught up. Adding a member again makes a learner a voter.
+    The node must already run at the address, started with --join. (Such a node also requests its admission by itself.)
+    The node begins as a learner and becomes a voter once it has caught up. Adding a member again makes a learner a
+    voter.
 
     \b
     Example
@@ -171,7 +172,7 @@ def transfer(target: str, leader_id: str, seeds: tuple[str, ...], group: str, ti
 def timeout_now(address: str, group: str, timeout_seconds: float) -> None:
     """Transfer leadership to the node at this address, and print the new leader.
 
-    The present leader first brings the node up to date and then tells it to start an election.
+    The present leader first brings the node up to date and then asks it to start an election.
 
     \b
     Example

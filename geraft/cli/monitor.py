@@ -68,6 +68,8 @@ def monitor(seeds: tuple[str, ...], group: str, interval_seconds: float, timeout
     On a terminal the display is interactive: it can sort, show one member in detail, and transfer leadership. Press "?"
     for help and "q" to quit. A pipe gets one frame after the other until Ctrl-C.
 
+    A transfer of leadership needs the role admin. A wider terminal shows more columns, and plots.
+
     \b
     Example
       geraft monitor --seeds 127.0.0.1:7001,127.0.0.1:7002
@@ -115,7 +117,10 @@ def _print(console: Console, shown: RenderableType) -> None:
 def _next(
     before: Sample, seeds: tuple[str, ...], group: str, interval_seconds: float, timeout_seconds: float
 ) -> Sample:
-    """Wait for the interval and take the next sample. Also asks earlier members, as all seeds may have failed."""
+    """Wait for the interval and take the next sample.
+
+    Also polls the members of the previous sample, as all seeds may have failed.
+    """
     time.sleep(max(0.0, before.taken_at + interval_seconds - time.monotonic()))
     known = {node["address"] for node in before.nodes}
     return _sample((*seeds, *sorted(known - set(seeds))), timeout_seconds, group)
@@ -127,9 +132,9 @@ def _sample(seeds: tuple[str, ...], timeout_seconds: float, group: str) -> Sampl
 
 
 def frame(now: Sample, before: Sample | None, width: int = PLAIN_WIDTH) -> RenderableType:
-    """Render one frame. Rates are those between the two samples; without an earlier one there are none.
+    """Render one frame. Rates are computed between the two samples, and are left out if `before` is None.
 
-    width: of the terminal. If it is too narrow for all columns, those in LEAST_FIRST are left out first.
+    width: width of the terminal. If it is too narrow for all columns, those in LEAST_FIRST are left out first.
     """
     from rich.console import Group
     from rich.text import Text
@@ -189,7 +194,7 @@ def _headline(now: Sample, leader: dict[str, Any] | None) -> RenderableType:
 
 
 def _peer(node: dict[str, Any], leader: dict[str, Any] | None) -> dict[str, Any] | None:
-    """Return what the leader reports of the node."""
+    """Return the leader's PeerStatus fields for the node, or None if there are none."""
     return next((peer for peer in leader["peers"] if peer["id"] == node["id"]), None) if leader else None
 
 
@@ -207,7 +212,7 @@ def _heard(node: dict[str, Any], leader: dict[str, Any] | None) -> str:
 
 
 def _rate(node: dict[str, Any], now: Sample, before: Sample | None, name: str) -> str:
-    """Format the growth per second since the earlier sample."""
+    """Format the growth per second of a status field since the earlier sample."""
     earlier = before.answering.get(node["id"]) if before is not None else None
     if earlier is None or before is None or now.taken_at <= before.taken_at:
         return ""

@@ -20,7 +20,7 @@ NAME = re.compile(r"[a-z][a-z0-9]*(-[a-z0-9]+)*")
 @click.command()
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 def plugins(as_json: bool) -> None:
-    """List what installed packages add to geraft, with errors.
+    """List the plugins that installed packages add to geraft, and their errors.
 
     Loads all plugins, and calls their hooks as the first node of a process does. Exits with 1 if one fails.
 

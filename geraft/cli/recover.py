@@ -31,13 +31,18 @@ ACCEPT = "--yes-i-accept-that-acknowledged-writes-may-be-lost"
 )
 @click.option(ACCEPT, "accepted", is_flag=True, help="Change the store. Without this flag, only show its state.")
 def recover(data_dir: Path, voters: dict[str, str] | None, accepted: bool) -> None:
-    """Continue with the store of one node after a cluster has lost most of its voters for good. Last resort.
+    """Continue with the store of one node after a cluster has lost most of its voters for good. This is the last
+    resort.
 
     Writes that this node does not have are lost, including acknowledged ones. First run the command without the long
-    flag on every node that is left, and choose the one with the latest last entry, compared by term, then by index.
+    flag on every node that is left, and choose the one with the newest last log entry. Compare terms first, then
+    indexes.
 
     The store becomes the beginning of a new cluster with a new id. Other nodes of the old cluster can't join it with
     their data: they have to start with empty stores.
+
+    The command detects SQLite, file and RocksDB stores, and changes the store in one atomic step. After an
+    interruption, run it without the flag to see whether the store was recovered.
 
     \b
     Example: look first, then recover

@@ -77,6 +77,10 @@ def replay(
     arguments that creates the app. If the log was truncated, the replay begins with the newest snapshot that is not
     later than --to. The last entries of the log of a failed leader may never have been committed.
 
+    The command reports the first entry after which the state differs from the hashes in the log. An exception of
+    process_write ends the replay at that entry. If the app keeps its state on disk, FACTORY must create it in an empty
+    location.
+
     \b
     Example: the value of a before entry 1000
       geraft replay n1 geraft.kv:KeyValueApp --to 999 --read-base64 $(python -c \\
@@ -155,7 +159,7 @@ def replay(
 
 
 class _ReadsOf:
-    """Stands in for the cluster of a replicated object, and answers its queries from an app of this process."""
+    """Replaces the cluster behind a replicated object: answers the object's queries from an app in this process."""
 
     def __init__(self, app: RaftApp) -> None:
         self._app = app
@@ -170,7 +174,7 @@ class _ReadsOf:
 
 
 def _write(target: Path, pieces: Iterable[bytes]) -> None:
-    """Write a file atomically, readable for its owner only; or write to a pipe or device."""
+    """Write a file atomically, readable only by its owner. A pipe or device is written directly."""
     if os.path.exists(target) and not os.path.isfile(target):  # the pipe behind /dev/stdout has no real path
         with open(target, "wb") as out:
             out.writelines(pieces)
@@ -182,7 +186,7 @@ def _write(target: Path, pieces: Iterable[bytes]) -> None:
 
 
 def _state_of(made: RaftApp | SimpleRaftApp, app: RaftApp, index: int) -> Iterable[bytes]:
-    """Return the state as pieces of bytes. app: runs what the factory has made. Raises Failed."""
+    """Return the app's state as chunks of bytes. app: the RaftApp that wraps the factory's result. Raises Failed."""
     from geraft.app import DiskRaftApp
     from geraft.replicated.app_files import databases_in
     from geraft.simple import SimpleRaftApp

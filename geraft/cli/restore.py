@@ -38,9 +38,9 @@ if TYPE_CHECKING:
     from geraft.core.snapshots import Snapshot
 
 RESTORING = ".restoring"
-"""Directory within the data directory for incomplete files."""
+"""Subdirectory of the data directory that holds the files until the restore is complete."""
 STATE_DIRECTORIES = ("snapshots", "databases")
-"""What a node has beside its log."""
+"""Directories that a node has besides its log store."""
 
 
 class TimestampParam(click.ParamType[datetime]):
@@ -119,10 +119,17 @@ def restore(
 ) -> None:
     """Create the data directory of one node of a new cluster from a backup. Run it once for each node.
 
-    The source is a FILE, its URL, or the URL of a directory of `geraft backup`, of which the newest backup is taken
-    that is not later than --at. Use the same backup, --bootstrap and --cluster-name for all nodes, then start them with
+    The source is a FILE, its URL, or the URL of a directory of `geraft backup`, from which the newest backup up to the
+    time of --at is taken. Use the same backup, --bootstrap and --cluster-name for all nodes, then start them with
     geraft serve. The result is a new cluster: running nodes of the old one can't join it. Nothing appears in the
     directory before the app has loaded the state.
+
+    The directory may exist already. geraft serve may get the same --bootstrap. Without --bootstrap, a node that was not
+    restored refuses to start.
+
+    --at is compared with the log's time, which `geraft log dump --json` shows as `at`. Backups with a time in the
+    future count as the oldest. The log of --log must begin before the backup ends; a node keeps its log from its
+    second-newest snapshot on. With --key-file, unencrypted files are rejected, as anybody could have written them.
 
     \b
     Example: the first of three nodes
@@ -182,7 +189,8 @@ def restore(
 def last_until(batches: Iterable[EntryBatch], until_us: float) -> EntryId | None:
     """Return the last entry written up to a Unix time in microseconds; None if there is none.
 
-    Entries after a period in which the clocks of a majority were ahead count by their own time.
+    The log's time goes back after the clocks of a majority were ahead. Entries after such a period are judged by their
+    own time, although earlier entries have later times.
     """
     last, wall_us, is_later = None, 0, False
     for batch in batches:
@@ -194,16 +202,15 @@ def last_until(batches: Iterable[EntryBatch], until_us: float) -> EntryId | None
 
 
 class _LaterLog:
-    """Log entries of a stopped node after a backup, up to a time."""
+    """The log entries of a stopped node that follow a backup, up to a given time."""
 
     def __init__(self, place: Path, at: datetime | None) -> None:
         self.place = place
         self._until_us = at.timestamp() * 1_000_000 if at is not None else float("inf")
 
     def apply(self, app: RaftApp, head: pb.BackupHead, begin: Snapshot) -> Snapshot:
-        """Apply the entries to the app, which holds the backup. Return the snapshot that the app then has. Raises
-        Failed.
-        """
+        """Apply the entries to the app, which holds the backup's state. Return a snapshot of the result. Raises
+        Failed."""
         from geraft.app import DiskRaftApp
 
         if not head.sessions:

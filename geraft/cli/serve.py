@@ -48,9 +48,9 @@ if TYPE_CHECKING:
 
 STORAGES = [*LOG_NAMES, "memory"]
 PEER_ANSWER_SECONDS = 0.5
-"""Time in which running members accept or reject a node that starts."""
+"""Time that a starting node waits for running members to accept or reject it."""
 NODES_CHECKED_MAX = 10
-"""Nodes checked before a process with many groups reports that it is ready."""
+"""Maximum number of nodes that a process with many groups checks before it reports that it is ready."""
 
 
 class StorageParam(click.Choice[str]):
@@ -401,7 +401,7 @@ def _start_callers(node: RaftNode, description: Path) -> None:
 
 
 def describe_readiness(nodes: Collection[RaftNode], address: str) -> str:
-    """Describe as part of a sentence whether the nodes are ready, or why the other members reject one of them.
+    """Return the part of the start message that states whether the nodes are ready, or why one of them is rejected.
 
     Blocks until each node has a leader or is rejected, for up to PEER_ANSWER_SECONDS: the other members may not run
     yet.
@@ -425,7 +425,7 @@ def describe_readiness(nodes: Collection[RaftNode], address: str) -> str:
 
 @contextmanager
 def explain_first_start(bootstrap: dict[str, str] | None, join: tuple[str, ...] | None) -> Iterator[None]:
-    """Context for the start of a node. An error about a missing member list names the options that provide one."""
+    """Context for the start of a node. Turns the error of a missing member list into one that names the options."""
     try:
         yield
     except BootstrapRefused:
@@ -444,10 +444,10 @@ def make_app_and_storage(
     factory: Callable[[], Any] | None = None,
     snapshots: str = "",
 ) -> tuple[RaftApp, RaftStorage]:
-    """Create the factory's app, by default a key-value store, and a log store, both in data_dir or both in memory.
+    """Create the app and the log store, both in data_dir or both in memory. The default app is a key-value store.
 
-    snapshots: URL of another place for them. Only a SimpleRaftApp can use it, as other apps store snapshots by
-    themselves.
+    snapshots: URL of another location for the snapshots. Only a SimpleRaftApp can use it, as other apps store snapshots
+    by themselves.
     """
     from geraft.app import RaftApp
     from geraft.kv import KeyValueApp
@@ -467,7 +467,7 @@ def make_app_and_storage(
 
 
 def _repository_at(url: str) -> SnapshotRepository:
-    """Open the repository at the URL, by the plugin for its scheme or else by fsspec."""
+    """Open the snapshot repository at the URL, through the plugin for its scheme or else through fsspec."""
     from geraft.plugins import REPOSITORIES, find
     from geraft.simple import FsspecRepository
 
@@ -500,8 +500,8 @@ def _durable_storage(storage: str, data_dir: Path, sync: str) -> RaftStorage:
 class StopRequest:
     """Request to end the process, made by a signal handler.
 
-    The handler may interrupt a thread that holds the lock of the event, or that sets it for an earlier signal. It never
-    waits for that lock, which would be a deadlock.
+    The handler may interrupt code that holds the lock of the event, such as the handler of an earlier signal. It
+    therefore never waits for that lock, which would be a deadlock.
     """
 
     def __init__(self) -> None:
@@ -509,7 +509,7 @@ class StopRequest:
         self._asked = False
 
     def ask(self) -> None:
-        """Request the end from a signal handler. Never blocks, and may be called again."""
+        """Request the end of the process. Safe in a signal handler: never blocks, and may be called again."""
         if self._asked:
             return
         self._asked = True
@@ -525,7 +525,7 @@ class StopRequest:
 
 
 def wait_for_stop(nodes: Sequence[RaftNode], stopping: StopRequest, line: str) -> None:
-    """Print the line, and block until the end is requested. Raises NodeStopped if a node fails before."""
+    """Print the line, and block until the end of the process is requested. Raises NodeStopped if a node fails first."""
     from geraft.threads.log_queue import is_full
 
     while True:

@@ -20,7 +20,7 @@ from geraft.simple import SimpleRaftApp
 
 
 class SeedRangeParam(click.ParamType[range]):
-    """FIRST:LAST, both included, or a single seed."""
+    """A range of seeds in the form FIRST:LAST, both included, or a single seed."""
 
     name = "first:last"
 
@@ -84,8 +84,8 @@ def simulate(
 ) -> None:
     """Simulate clusters under crashes, partitions, lost and late messages, slow and failing disks.
 
-    Each seed gives another history, and the same one at each run. Every step checks that no acknowledged write is lost,
-    no read is stale, and all invariants of Raft hold; the end checks that the cluster recovers. Exits with 1 after a
+    Each seed produces its own history, which is the same in every run. Every step checks that no acknowledged write is
+    lost, no read is stale, and all invariants of Raft hold. At the end the cluster must recover. Exits with 1 after a
     violation, which is printed with the last events before it.
 
     \b

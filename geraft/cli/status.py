@@ -1,6 +1,5 @@
-"""geraft status and cluster-info: state of all nodes, including unreachable ones, and the members as the leader knows
-them.
-"""
+"""geraft status shows the state of all nodes, reachable or not. geraft cluster-info shows the leader and the
+members."""
 
 from __future__ import annotations
 
@@ -37,7 +36,7 @@ COLUMNS = {
 @click.option("--json", "as_json", is_flag=True, help="Print JSON with all fields.")
 @click.option("--check", is_flag=True, help="Exit with 1 unless a leader accepts writes and finds no different states.")
 def status(seeds: tuple[str, ...], group: str, timeout_seconds: float, as_json: bool, check: bool) -> None:
-    """Show the state of each node: of all seeds, and of all members that one of them knows, reachable or not.
+    """Show the state of the nodes at the seeds and of all members that they list, reachable or not.
 
     Exits with 1 if no node answers.
 
@@ -112,7 +111,7 @@ def explain_silence(nodes: list[dict[str, Any]]) -> str:
 
 
 def collect_statuses(seeds: tuple[str, ...], timeout_seconds: float, group: str = "") -> list[dict[str, Any]]:
-    """Return the result of survey_members for a cluster."""
+    """Create a client, and return the result of survey_members for the cluster."""
     with client_of(seeds, timeout_seconds, group) as client:
         return survey_members(lambda address: query_status(client, address, timeout_seconds), seeds)
 
@@ -151,7 +150,7 @@ def _row(node: dict[str, Any]) -> list[str]:
 @timeout_option
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 def cluster_info(seeds: tuple[str, ...], group: str, timeout_seconds: float, as_json: bool) -> None:
-    """Show the leader and the members, as the leader knows them.
+    """Show the leader and the members, as the leader reports them.
 
     Without a leader, the node with the latest term answers. The state of each member is shown by geraft status.
 

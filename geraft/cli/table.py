@@ -9,7 +9,7 @@ from rich.text import Text
 
 GAP = "  "
 WRAPPED_WIDTH_MIN = 20
-"""Least width of a wrapped column. A terminal with less room breaks the lines itself."""
+"""Minimum width of a wrapped column. A terminal with less room breaks the lines itself."""
 
 
 def render_table(

@@ -17,7 +17,7 @@ from geraft.names import split_address
 SLOW_SECONDS = 1.0
 CONNECT_SECONDS = 3.0
 NOT_STARTED = frozenset({errno.ECONNREFUSED})
-"""Errors of a connection to a reachable machine whose node does not run yet."""
+"""Connection errors which mean that the machine is reachable, but its node does not run yet."""
 
 
 class ResolvedAddress(NamedTuple):
@@ -31,11 +31,11 @@ class ResolvedAddress(NamedTuple):
     names: frozenset[str] = frozenset()
     """Names of the IP addresses, by reverse lookup."""
     connect_error: str = ""
-    """Why the port gives no answer at all; "" also if the machine refuses the connection."""
+    """Error of a connection to the port. Empty if it succeeded, or if the machine refused it as no node runs yet."""
 
 
 def probe(members: Mapping[str, str]) -> dict[str, ResolvedAddress]:
-    """Resolve and connect to the address of each member, all at once. Blocks until the slowest one is done."""
+    """Resolve the address of each member and connect to it, all in parallel. Blocks until the slowest is done."""
     with ThreadPoolExecutor(max_workers=16) as threads:
         return dict(zip(members, threads.map(_probe_one, members.values()), strict=True))
 
@@ -100,7 +100,7 @@ def check(members: Mapping[str, str], resolved: Mapping[str, ResolvedAddress]) -
 
 
 def _loopback(members: Mapping[str, str], resolved: Mapping[str, ResolvedAddress]) -> Iterator[Finding]:
-    """Find addresses that mean another machine on each member."""
+    """Find loopback addresses in a cluster of several machines: other members can't reach a node there."""
     here = {id for id, found in resolved.items() if found.ips and all(map(_is_loopback, found.ips))}
     if len(here) == len(resolved):
         return  # the whole cluster runs on this machine, for a trial
@@ -118,7 +118,7 @@ def _is_loopback(ip: str) -> bool:
 
 
 def _swapped_names(members: Mapping[str, str], resolved: Mapping[str, ResolvedAddress]) -> Iterator[Finding]:
-    """Find names that lead to the machine of another member."""
+    """Find host names that resolve to the machine of another member."""
     hosts = {id: split_address(address)[0].lower() for id, address in members.items()}
     for id, found in resolved.items():
         others = sorted(other for other in members if hosts[other] in found.names and hosts[other] != hosts[id])
@@ -132,7 +132,7 @@ def _swapped_names(members: Mapping[str, str], resolved: Mapping[str, ResolvedAd
 
 
 def _shared(members: Mapping[str, str], resolved: Mapping[str, ResolvedAddress]) -> Iterator[Finding]:
-    """Find members with the same address, and majorities on one machine."""
+    """Find members that have the same address, and machines that hold a majority of the members."""
     by_place: dict[tuple[str, int], list[str]] = defaultdict(list)
     by_machine: dict[str, list[str]] = defaultdict(list)
     for id, found in resolved.items():

@@ -1,5 +1,4 @@
-"""A program that will run a node: what it does while it is imported, and which of that breaks with gevent or after a
-fork.
+"""Checks a program that will run a node for actions at import time that break with gevent or after a fork.
 
 The program is imported in a separate process, which then ends.
 """
@@ -48,7 +47,7 @@ class ImportReport(NamedTuple):
 
     module: str
     error: str = ""
-    """Why it can't be imported."""
+    """Why the module can't be imported; empty if it can."""
     late_patches: tuple[str, ...] = ()
     """Warnings of gevent about modules that were imported before it patched them."""
     threads: tuple[str, ...] = ()
@@ -75,7 +74,7 @@ def probe(module: str) -> ImportReport:
 
 
 def _unpatched_modules(warning: str) -> str:
-    """Subject of a sentence: the modules that a warning of gevent names."""
+    """Return the modules that a warning of gevent names, worded as the subject of a finding."""
     named = re.search(r"NOT patched\): \[(.*?)\]", warning)
     if named is None:
         return "other modules have"

@@ -1,4 +1,4 @@
-"""The certificate of a node or client: whether members accept it, when it expires, and which users can read its key."""
+"""Checks the certificate of a node or client: whether members accept it, when it expires, and who can read its key."""
 
 from __future__ import annotations
 

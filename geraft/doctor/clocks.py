@@ -1,4 +1,4 @@
-"""Wall clocks of the members, as their leader compares them, and the date and time that apps get."""
+"""Checks the members' wall clocks, as their leader compares them, and the date and time that apps get."""
 
 from __future__ import annotations
 
@@ -8,7 +8,9 @@ from typing import Any
 from geraft.doctor.findings import Finding
 
 TOLERATED_SECONDS = 1.0
-"""Difference from the clocks of a majority that is not reported: the leader knows a clock only from messages."""
+"""Largest difference from the clocks of a majority that is not reported. The leader can only estimate a clock from
+messages.
+"""
 UNITS = ((365.25 * 86400, "year"), (86400.0, "day"), (3600.0, "hour"), (60.0, "minute"), (1.0, "second"))
 
 
@@ -31,7 +33,7 @@ def check(statuses: Iterable[Mapping[str, Any]]) -> Iterator[Finding]:
 
 
 def summarize_clocks(statuses: Iterable[Mapping[str, Any]]) -> str:
-    """Describe the clocks in one line; "" without a leader that compares them."""
+    """Describe the clocks in one line. Returns "" if there is no leader that compares them."""
     for leader in statuses:
         if leader.get("role") == "leader":
             wrong = [sentence for _, sentence in _wrong_clocks(leader)]
@@ -57,7 +59,7 @@ def _time_ahead(leader: Mapping[str, Any]) -> str:
 
 
 def duration_in_words(seconds: float) -> str:
-    """Format a duration in the largest unit that gives at least 2: 3 years, 90 seconds."""
+    """Format a duration in the largest unit in which the number is at least 2, such as "3 years" or "90 seconds"."""
     for size, unit in UNITS:
         if seconds >= 2 * size:
             return f"{seconds / size:.0f} {unit}s"

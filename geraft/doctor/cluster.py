@@ -1,4 +1,4 @@
-"""A running cluster, by the status that its members report of themselves and of each other."""
+"""Checks a running cluster, using the status that the members report about themselves and each other."""
 
 from __future__ import annotations
 
@@ -13,25 +13,25 @@ from geraft.doctor import clocks
 from geraft.doctor.findings import Finding, with_unit
 
 APPLY_LAG_MAX = 10_000
-"""Committed entries that a healthy member may still have to apply."""
+"""Maximum number of committed entries that a healthy member has not applied yet."""
 FEED_LAG_MAX = 1_000_000
-"""Entries that the consumer of a feed may lag behind. The log is kept for it."""
+"""Maximum number of entries by which the consumer of a feed may lag. The cluster keeps these entries for it."""
 LOG_ENTRIES_MAX = 2_000_000
-"""A node applies so many entries again at a start, which takes some ten seconds."""
+"""Maximum number of entries in a healthy log. A node needs about ten seconds to apply that many again at a start."""
 ANSWERS_PER_ELECTION_TIMEOUT = 10
-"""Answer times that should fit into the election timeout."""
+"""Minimum number of round trips to a member that should fit into the election timeout."""
 
 
 class MemberReport(NamedTuple):
     """State of one member."""
 
     status: Mapping[str, Any]
-    """Fields of its NodeStatus; or id, address and error if it does not answer."""
+    """Fields of the member's NodeStatus, or only id, address and error if the member does not answer."""
     settings: Sequence[Setting] = ()
     answer_seconds: float = 0.0
-    """The shortest of several measurements."""
+    """Round-trip time to the member: the shortest of several measurements."""
     unreached: Mapping[str, str] = MappingProxyType({})
-    """Errors by id, for members to whose port it can't connect."""
+    """Connection errors by member id, for the members whose ports this member can't reach."""
 
     @property
     def id(self) -> str:
@@ -43,7 +43,7 @@ class MemberReport(NamedTuple):
 
     @property
     def error(self) -> str:
-        """Why it does not answer, without the address at the beginning."""
+        """Why the member does not answer, without the address at the beginning of the message."""
         return str(self.status["error"]).removeprefix(f"{self.status['address']}: ")
 
 
@@ -121,7 +121,7 @@ def _leader(up: Sequence[MemberReport]) -> Iterator[Finding]:
 
 
 def _ports(up: Sequence[MemberReport]) -> Iterator[Finding]:
-    """Find members that can't connect to each other, which they must as soon as another one leads.
+    """Find members that can't connect to each other, which becomes a problem when one of them is elected.
 
     Members that are down are left out, as they were reported already.
     """
@@ -196,7 +196,7 @@ def _feeds(up: Sequence[MemberReport]) -> Iterator[Finding]:
 
 
 def _process(member: MemberReport) -> Iterator[Finding]:
-    """Find problems of the process around a healthy node."""
+    """Find problems of the process that runs an otherwise healthy node."""
     status = member.status
     if stalls := status["hub_stalls"]:
         often = "once" if stalls == 1 else f"{stalls} times"

@@ -1,4 +1,4 @@
-"""The data directory of a node: how long a sync takes, on which file system it is, and how much space is left."""
+"""Checks the data directory of a node: the duration of a sync, the file system, and the free space."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ SYNC_SECONDS_MAX = 2.0
 """Time limit of all syncs together."""
 SLOW_SYNC_SECONDS = 0.03
 FASTEST_SYNC_SECONDS = 5e-6
-"""No disk is faster. Where a sync takes less time, it writes nothing."""
+"""Shortest sync time of any real disk. A faster sync has not written anything."""
 FREE_BYTES_MIN = 1e9
 FREE_SHARE_MIN = 0.05
 MEMORY_FILE_SYSTEMS = frozenset({"tmpfs", "ramfs"})
@@ -35,12 +35,12 @@ class DiskReport(NamedTuple):
     directory: Path
     filesystem: str
     sync_seconds: float
-    """Median of the syncs."""
+    """Median duration of a sync."""
     slowest_seconds: float
     free_bytes: int
     total_bytes: int
     files_free: int | None
-    """None for a file system without a limit."""
+    """Number of files that can still be created; None for a file system without a limit."""
     mode: int | None
     """Permissions; None if the directory does not exist yet."""
 

@@ -6,10 +6,10 @@ from typing import NamedTuple
 
 
 class Finding(NamedTuple):
-    """One problem.
+    """One problem that the diagnosis has found.
 
-    about: where it is, such as "disk" or the id of a node. sentence: what is wrong. advice: what to do. serious:
-    whether it can cost data or the service.
+    about: where it is, such as "disk" or the id of a node. message: what is wrong. advice: what to do. serious: whether
+    it can cause a loss of data or an outage.
     """
 
     about: str
@@ -19,7 +19,7 @@ class Finding(NamedTuple):
 
 
 def with_unit(value: float, unit: str) -> str:
-    """Format a value with a prefix of its unit: 3.2 ms, 120 GB."""
+    """Format a value with its unit and a metric prefix, such as "3.2 ms" or "120 GB"."""
     for factor, prefix in ((1e9, "G"), (1e6, "M"), (1e3, "k"), (1, ""), (1e-3, "m"), (1e-6, "µ"), (1e-9, "n")):
         if value >= factor:
             return f"{value / factor:.3g} {prefix}{unit}"

@@ -1,4 +1,4 @@
-"""What a node needs of its machine besides a disk: file descriptors, a synchronised clock, a sound SQLite library."""
+"""Checks the machine apart from its disk: the limit of file descriptors, the clock, and the SQLite library."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from geraft.doctor.findings import Finding, with_unit
 
 DESCRIPTORS_MIN = 512
 CLOCK_STEP_SECONDS = 0.1
-"""Difference between wall clock and monotonic clock from which the wall clock was set."""
+"""If the wall clock moves by this much relative to the monotonic clock, it counts as having been set."""
 UNSYNCHRONISED = 5
 """Result of adjtimex (TIME_ERROR) for a clock without a time service."""
 FIXED_SQLITE = "3.51.3, 3.50.7 or 3.44.6"
-"""Releases with a fix of the WAL-reset bug, one for each series that had it."""
+"""First SQLite releases without the WAL-reset bug, one for each release series that had the bug."""
 
 
 class MachineReport(NamedTuple):
@@ -26,7 +26,7 @@ class MachineReport(NamedTuple):
 
     descriptors_max: float
     clock_step_seconds: float
-    """Time by which the wall clock was set during the diagnosis."""
+    """Size of the jump of the wall clock during the diagnosis."""
     clock_is_synchronised: bool
     preloaded: str
     """LD_PRELOAD: libraries loaded into every program."""
@@ -43,7 +43,7 @@ class ClockStepDetector:
 
 
 def probe(clock: ClockStepDetector) -> MachineReport:
-    """Read limits and clock. The detector should have been made some time before."""
+    """Read the limits and the state of the clock. Create the detector some time before, so that it can see a jump."""
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return MachineReport(
         descriptors_max=float("inf") if soft == resource.RLIM_INFINITY else soft,

@@ -34,11 +34,12 @@ class Certificates:
         return self._of(SecurityRole.MEMBER, id)
 
     def client(self, role: str) -> str:
-        """Return the directory of the credentials of a client with that role. The client's name is the role's."""
+        """Return the directory with the credentials of a client that has this role. The client is named after the
+        role."""
         return self._of(SecurityRole[role.upper()], role)
 
     def renew(self, seconds: float) -> None:
-        """Replace all credentials issued so far by new ones that are valid for so many seconds."""
+        """Replace all credentials issued so far by new ones that are valid for the given number of seconds."""
         for directory in self.directory.glob("*/*"):
             self.write(
                 directory,

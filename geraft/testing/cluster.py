@@ -41,7 +41,7 @@ from geraft.testing.ports import is_taken
 T = TypeVar("T")
 
 PATIENT = ("--set", "acceptable_pause_seconds=3")
-"""Options for nodes of tests that are not about elections: on a busy machine, a node may stand still for two seconds.
+"""Options for nodes of tests that are not about elections: on a busy machine, a node may stall for two seconds.
 
 Leadership transfers, membership changes and votes still use the election timeout.
 """
@@ -88,7 +88,7 @@ class DidNotStart(Exception):
 
 
 class NodeProcess:
-    """A `geraft serve` process. It ends with the present process at the latest, as it watches its stdin."""
+    """A `geraft serve` process. It exits when its stdin closes, so it never outlives the current process."""
 
     def __init__(
         self,
@@ -100,9 +100,9 @@ class NodeProcess:
         prefix: Iterable[str] = (),
         may_fork: bool = True,
     ) -> None:
-        """patched: run it with the standard library monkey-patched by gevent, as in a web server on gevent.
-
-        prefix: a command that replaces itself with the command after it, so that the process id stays the same.
+        """patched: run the node with the standard library monkey-patched by gevent, as in a web server on gevent.
+        prefix: a wrapper command, such as nsenter. It must exec the rest of its arguments, so that the process id stays
+        the same.
         may_fork: start the process from a fork server where the system allows that, which is ten times as fast.
         """
         self.id = node_id
@@ -113,7 +113,7 @@ class NodeProcess:
         """Arguments of `geraft serve` for the next start."""
         module = ["-m", "gevent.monkey", "--module", "geraft"] if patched else ["-m", "geraft"]
         self.environment: dict[str, str] = {}
-        """Variables for the next start, in addition to those of the present process."""
+        """Environment variables for the next start, in addition to those of the current process."""
         self._interpreter = [*prefix, sys.executable, *module]
         self._may_be_forked = may_fork and fork_server.POSSIBLE and not prefix
         self._modules = fork_server.PATCHED if patched else fork_server.MODULES
@@ -184,7 +184,7 @@ class NodeProcess:
         return self._end(timeout_seconds)
 
     def pause(self) -> None:
-        """Send SIGSTOP and block until all threads have stopped: each stops only when it is next scheduled."""
+        """Send SIGSTOP, and block until all threads have stopped. A thread stops only when it is next scheduled."""
         os.kill(self.pid, signal.SIGSTOP)
         self.paused = True
         wait_until(f"{self.pid} stands still", lambda: stands_still(self.pid))
@@ -215,19 +215,22 @@ class NodeProcess:
 
 
 def _environment_with(secret: str | None) -> dict[str, str]:
-    """Variables that give a node this secret in place of that of the present process."""
+    """Return environment variables that make a node use this secret instead of the secret of the current process."""
     return {} if secret is None else {VARIABLE: secret, FILE_VARIABLE: ""}
 
 
 class Cluster:
-    """Key-value nodes n1, n2, ... in separate processes; a context manager that starts them and always ends them.
+    """Key-value nodes n1, n2, ... in separate processes. As a context manager, it starts the nodes and always ends
+    them.
 
-    directory: for data and logs. members: address by id, by default `size` free ones. listen: the address on which a
-    node listens, if it is not the member address (with a proxy in between). options: more arguments of `geraft serve`,
-    for all nodes; options_of: returns those of a single node. patched: number of nodes, counted from the last, that run
-    in a process monkey-patched by gevent. prefix_of: returns a command for the node that replaces itself with the
-    command after it. certificates: issues the credentials of nodes and clients, and turns on TLS for all connections.
-    secret: instead of certificates, the secret of nodes and clients; by default GERAFT_SECRET.
+    directory: where the nodes keep their data and logs.
+    members: addresses by id; by default `size` free addresses.
+    listen: by id, the address on which a node listens if a proxy stands between it and its member address.
+    options: more arguments of `geraft serve` for all nodes. options_of: returns more arguments for a single node.
+    patched: number of nodes, counted from the last, that run in a process monkey-patched by gevent.
+    prefix_of: returns a wrapper command for a node, which must exec the rest of its arguments.
+    certificates: issues the credentials of nodes and clients, and turns on TLS for all connections.
+    secret: the secret of nodes and clients, instead of certificates; by default GERAFT_SECRET.
     """
 
     def __init__(
@@ -306,9 +309,9 @@ class Cluster:
     # Life
 
     def start(self, *nodes: str) -> None:
-        """Start these nodes, by default all; block until each takes part. Raises DidNotStart.
+        """Start these nodes, by default all, and block until each is ready. Raises DidNotStart.
 
-        If another process has meanwhile taken one of the addresses found free, the first start is repeated with others.
+        If another process has taken one of the chosen addresses, the first start is repeated with other addresses.
         """
         first = not any(self.data(node).exists() for node in self.members)
         for attempt in range(5):
@@ -388,7 +391,7 @@ class Cluster:
         self.nodes[node].kill()
 
     def pause(self, node: str) -> None:
-        """Send SIGSTOP: the node stands still, and its connections stay open."""
+        """Send SIGSTOP: the node is suspended, and its connections stay open."""
         self.nodes[node].pause()
 
     def resume(self, node: str) -> None:
@@ -410,7 +413,9 @@ class Cluster:
         return self.leader()
 
     def replace(self, node: str) -> None:
-        """Start the node with an empty store, to join the others. It must be down and no longer a member."""
+        """Start the node with an empty store and let it join the cluster. The node must be down and no longer be a
+        member.
+        """
         process = self.nodes[node]
         assert not process.running, f"{node} runs"
         shutil.rmtree(self.data(node))
@@ -429,7 +434,7 @@ class Cluster:
     def status(self, node: str, timeout_seconds: float = 15.0) -> NodeStatus:
         """Return the node's status. Raises Unreachable or ReadTimeout.
 
-        Repeats a failed request while the node runs, as a slow machine may let it stand still for a while.
+        Repeats a failed request while the node runs, as the node may stall for a while on a slow machine.
         """
         deadline = time.monotonic() + timeout_seconds
         while True:
@@ -481,14 +486,14 @@ class Cluster:
 
 
 OUTSIDE = "outside"
-"""Stands for all clients outside of a LinkedCluster, as a sender or a receiver."""
+"""The name that stands for all clients outside a LinkedCluster, as the sender or receiver of a link."""
 
 
 class LinkedCluster(Cluster):
     """Cluster whose traffic passes through `links`: from n1 to n2, from OUTSIDE to n1, and so on.
 
-    Each node reaches each other node through a link of its own. Member addresses belong to links, too, for clients
-    outside. Only this object and the clients it makes connect to the nodes directly.
+    Each node reaches each other node through a link of its own. The member addresses are links too, for clients outside
+    the cluster. Only this object and the clients it makes connect to the nodes directly.
     """
 
     def __init__(

@@ -1,12 +1,9 @@
-"""Check that the same log leads to the same state on every node: assert_deterministic varies what differs between them.
+"""Check that the same log leads to the same state on every node, by replaying it under the conditions that can differ
+between nodes.
 
-The commands are replayed in separate processes, each with one change: the seed of Python's hashes (the order of sets),
-clock and time zone, or random numbers. They are replayed again in a process that has applied them before, and with
-snapshots saved and installed between entries, both those that the app makes itself (copy) and those made from the log
-(fold). One more replay has a full disk at the first attempt of each command, so that a node would have to repeat it.
-Every reply, and the state wherever the app can show it, must equal those of the first replay.
+assert_deterministic and check_determinism run the check. The latter lists the replays.
 
-Run as a program (python -m geraft.testing.determinism JOB RESULT), this module is one of those processes.
+Run as a program (python -m geraft.testing.determinism JOB RESULT), this module is one of the replaying processes.
 """
 
 from __future__ import annotations
@@ -43,7 +40,9 @@ AppFactory = Callable[[], RaftApp | SimpleRaftApp | ReplicatedObject]
 ItemsOf = Callable[[bytes], Mapping[Any, Any]]
 
 CHECKPOINTS_MAX = 200
-"""Maximum number of entries, spread evenly, after which state and answers are compared and snapshots restored."""
+"""Maximum number of checkpoints, spread evenly over the log. At each, states and answers are compared and a snapshot is
+restored.
+"""
 SHOWN_MAX = 5
 """Maximum number of differences printed."""
 _RAISED, _REFUSED = "raised ", "refused: "
@@ -53,18 +52,20 @@ TIME_ZERO = 1_800_000_000.0
 RESTORES_ONCE_MAX = 16
 """Maximum number of replays that restore a single snapshot and then continue to the end."""
 LOADED_BEFORE = ("geraft.objects.replicated", "geraft.objects.factory", "geraft.simple", "geraft.testing.fork_server")
-"""Modules that each process needs, but none of the app's: the app must see the replaced clock from its first line on.
+"""Modules that a replaying process may load early. The app's modules are not among them, as they must be imported after
+the clock is replaced.
 """
 
 
 @dataclass(frozen=True, kw_only=True)
 class Difference:
-    """The first difference between a replay and the first one.
+    """The first difference between one replay and the reference replay, which runs first.
 
-    entry: its number, from 1; command: that of the entry. changed: the change made for this replay. what: "reply",
-    "state", "snapshot" (the app raised an exception), or "answer to query 1". key: the first key that differs, if
-    states can be compared by key. expected: the value in the first replay, actual: the value in this one, both ready to
-    print.
+    entry: number of the entry, from 1. command: the command of that entry.
+    changed: the condition that was changed for this replay.
+    what: "reply", "state", "snapshot" (the app raised an exception), or "answer to query 1".
+    key: the first key that differs, if states can be compared by key.
+    expected, actual: the values in the reference replay and in this replay, formatted for printing.
     """
 
     entry: int
@@ -85,7 +86,7 @@ class Difference:
 
 @dataclass(frozen=True, kw_only=True)
 class Outcome:
-    """Result of check_determinism, and how much it could compare.
+    """Result of check_determinism, with counts of the comparisons that it made.
 
     states: number of entries after which states were compared. copies, folds: number of copied and folded snapshots
     installed. note: what could not be tried, and why.
@@ -137,17 +138,30 @@ def check_determinism(
     items_of: ItemsOf | None = None,
     timeout_seconds: float = 60.0,
 ) -> Outcome:
-    """Replay the commands under all conditions that may differ between nodes; report the first difference of each
+    """Replay the commands under all conditions that may differ between nodes, and report the first difference of each
     replay.
 
-    app_factory: makes an app that shares nothing with others (no file, no global); called often, in other processes
-    too. So it must be a class or function of a module, or a string "module:name". queries: passed to process_read; the
-    answers are compared as well. items_of: returns the state by key from a snapshot, to compare it without regard to
-    order. By default the snapshots of a ReplicatedObject, a KeyValueApp and JSON objects are read by key; others must
-    be equal byte by byte.
+    The commands are replayed in separate processes, each with one change: the seed of Python's hashes (the order of
+    sets), the clock and time zone, or the random numbers. The clock is replaced in `time` and `datetime`, for modules
+    that are imported afterwards; time.monotonic is not replaced. Further replays run in a process that has applied the
+    commands before, and with snapshots saved and installed between entries, both copied by the app and folded from the
+    log. One replay has a full disk at the first attempt of each command, so that a node would have to repeat the
+    command. One replay leaves out the refused commands, which finds apps that change their state before they raise
+    Refused.
 
-    Blocks until all replays are done, a few seconds; each process may take timeout_seconds. Raises ConfigError if the
-    app can't be made in another process, TimeoutError if a process takes too long.
+    Every reply must equal that of the first replay, and so must the state wherever it can be read. A log of more than
+    200 commands is compared at 200 entries. The state of a plain RaftApp can be read only where process_write asks for
+    MakeSnapshot.COPY, or by folding. Elsewhere the answers to the queries are compared.
+
+    app_factory: creates an app that shares no file and no global with other apps. It is called often, also in other
+    processes, so it must be a class or function of a module, or a string "module:name".
+    queries: passed to process_read; the answers are compared as well.
+    items_of: returns the state by key from a snapshot, to compare it without regard to order. By default the snapshots
+    of a ReplicatedObject, a KeyValueApp and JSON objects are read by key, and other snapshots must be equal byte by
+    byte.
+
+    Blocks for a few seconds, until all replays are done; each process may take timeout_seconds. Raises ConfigError if
+    the app can't be created in another process, and TimeoutError if a process takes too long.
     """
     log = [bytes(command) for command in commands]
     if not log:
@@ -183,7 +197,8 @@ def check_determinism(
 
 @dataclass(frozen=True, kw_only=True)
 class Surroundings:
-    """Conditions of a process. Its clock is replaced, so that only the intended conditions differ."""
+    """The conditions of a replaying process. Its clock is always replaced, so that only the intended conditions
+    differ."""
 
     changed: str
     hash_seed: int = 0
@@ -229,7 +244,7 @@ def _ask(job: dict[str, Any], surroundings: Surroundings, timeout_seconds: float
 
 
 def _locate(app_factory: AppFactory | str) -> dict[str, str]:
-    """Return where another process finds the factory."""
+    """Return a description of the factory from which another process can import it."""
     if isinstance(app_factory, str):
         module, colon, name = app_factory.partition(":")
         if not colon or not module or not name:
@@ -331,7 +346,7 @@ class _Clock:
 
 
 class _Replica:
-    """One app that applies the log, with its replies as text."""
+    """One instance of the app that applies the log. Its replies are returned as text."""
 
     def __init__(self, factory: AppFactory) -> None:
         made: Any = app_from_factory(factory)
@@ -512,7 +527,7 @@ class _Replayer:
             yield entry
 
     def _look(self, replica: _Replica, entry: int, replay: dict[str, Any]) -> None:
-        """Record the answers to the queries, and the state if the app can show it now."""
+        """Record the answers to the queries, and the state if it can be read at this entry."""
         copy = replica.copy(entry)
         if copy is not None:
             replay["states"][entry] = _encode(b"".join(copy))
@@ -535,8 +550,8 @@ class _Replayer:
         return replay
 
     def without_refused(self, first: dict[str, Any]) -> list[dict[str, Any]]:
-        """Replay without the commands that the app refused: as they must not change its state, the result must be the
-        same.
+        """Replay without the commands that the app refused. They must not change the state, so the result must be
+        equal.
         """
         self._left_out = {entry for entry, reply in first["replies"].items() if reply.startswith(_REFUSED)}
         replays = [self.plain("without the commands that it refused")] if self._left_out else []
@@ -575,7 +590,7 @@ class _Replayer:
         return replay
 
     def folded(self, first: _Replica) -> list[dict[str, Any]]:
-        """Replay with each snapshot folded from the previous one and the log since, and with one folded from the whole
+        """Replay with folded snapshots: each from the previous snapshot and the entries since, and one from the whole
         log.
         """
         if needs_copied_snapshots(first.app):
@@ -712,17 +727,17 @@ _ITEMS_OF: dict[str, ItemsOf] = {
     "geraft.kv.app.KeyValueApp": _key_value_items,
     "geraft.objects.app.ObjectApp": _object_items,
 }
-"""Functions that read states by key, by the name of the app's class as the other process reports it."""
+"""Functions that read a state by key. They are looked up by the class name that the replaying process reports."""
 
 
 def _known_kind(app: object) -> str:
-    """The name of the app's class, or of one that it extends, if its states can be read by key."""
+    """Return the name of the app's class or base class whose states can be read by key."""
     names = (f"{kind.__module__}.{kind.__qualname__}" for kind in type(app).__mro__)
     return next((name for name in names if name in _ITEMS_OF), "")
 
 
 def reader_of_states(app: object) -> ItemsOf | None:
-    """Return the function that reads the state of such an app by key; None if there is none."""
+    """Return the function that reads the state of an app of this kind by key; None if there is none."""
     return _ITEMS_OF.get(_known_kind(app))
 
 
@@ -760,7 +775,7 @@ def _from_text(texts: Iterable[str]) -> list[bytes]:
 
 
 def _spread(count: int, at_most: int) -> list[int]:
-    """Return numbers from 1 to count: all of them, or at most at_most, including the last."""
+    """Return up to at_most evenly spread numbers from 1 to count, always including count."""
     if count <= at_most:
         return list(range(1, count + 1))
     return sorted({count - count * step // at_most for step in range(at_most)})

@@ -37,7 +37,7 @@ LosePower = Callable[[Path, random.Random, Mapping[str, int]], None]
 
 @dataclass(frozen=True, kw_only=True)
 class Survived:
-    """How much was tried. older: number of disks on which the state was older than the last commit."""
+    """Counts of the crashes that were checked. older: number of disks whose state was older than the last commit."""
 
     commits: int
     disks: int
@@ -47,8 +47,8 @@ class Survived:
 def cut_wal(directory: Path, rng: random.Random, synced: Mapping[str, int]) -> None:
     """Remove a random part of the WAL, as a power loss may do to a SQLite database in WAL mode with synchronous=NORMAL.
 
-    Only for runs too short for a checkpoint, so with less than 1000 pages. synced: the argument that LosePower gets: by
-    path below the directory, how many bytes of the file were synced with os.fsync or os.fdatasync. Those bytes stay.
+    Use it only for runs of less than 1000 pages, which are too short for a checkpoint. synced: the number of bytes of
+    each file that were synced with os.fsync or os.fdatasync, by path below the directory. These bytes are kept.
     """
     for wal in directory.rglob("*-wal"):
         size_bytes = wal.stat().st_size
@@ -59,7 +59,8 @@ def cut_wal(directory: Path, rng: random.Random, synced: Mapping[str, int]) -> N
 
 @contextmanager
 def _noting_syncs(directory: Path) -> Iterator[dict[str, int]]:
-    """Yield how many bytes of each file below the directory this process has synced through the functions of os."""
+    """Yield a mapping with the number of synced bytes of each file below the directory. Only syncs through `os`
+    count."""
     synced: dict[str, int] = {}
 
     def noting(original: Callable[[int], None]) -> Callable[[int], None]:
@@ -87,11 +88,12 @@ def assert_survives_crashes(
 ) -> Survived:
     """Apply the commands, and check that the app recovers from each disk that a crash could have left meanwhile.
 
-    make_app: returns an app, not open, that stores its data in the directory. directory: empty, for the run and the
-    disks. queries: passed to process_read; the answers must show the state. lose_power: needed if a C library such as
-    SQLite writes the files. It changes a copy of them, taken at any moment, as a power loss may do; for SQLite in WAL
-    mode pass cut_wal. Without it the app must write with the functions of `os`, as geraft.testing.power_loss describes.
-    Raises AssertionError with the moment and the disk, which is then left in the directory.
+    make_app: returns an unopened app that stores its data in the directory. directory: an empty directory for the run
+    and the simulated disks. queries: passed to process_read; the answers must show the state. lose_power: needed if a C
+    library such as SQLite writes the files. It gets a copy of the files, taken at any moment, and changes it as a power
+    loss could. For SQLite in WAL mode pass cut_wal. Without lose_power the app must write with the functions of `os`,
+    as geraft.testing.power_loss describes. Raises AssertionError with the moment and the disk, which is then left in
+    the directory.
     """
     rng = random.Random(seed)
     run = _Run(commands, queries)
@@ -135,7 +137,9 @@ class _Step(NamedTuple):
 
 
 class _Moment(NamedTuple):
-    """A disk to be tried. write_to: writes its contents to a directory that does not exist yet."""
+    """The disk contents at one possible moment of a crash. write_to: writes them to a directory that does not exist
+    yet.
+    """
 
     where: str
     snapshot_index: int
@@ -153,13 +157,13 @@ class _Run:
         self._steps: list[_Step] = []
 
     def left_by(self, disk: Disk) -> _Moment:
-        """Convert a disk recorded by PowerLoss. Each step of the run has set one mark."""
+        """Convert a disk that PowerLoss has recorded to a _Moment. Each step of the run has set one mark."""
         snapshot_index = self._steps[disk.marks - 1].snapshot_index if disk.marks else 0
         where = f"the power failed after {disk.point} changes; on the disk: {disk.what}"
         return _Moment(where, snapshot_index, disk.write_to)
 
     def steps(self, app: DiskRaftApp, rng: random.Random) -> Iterator[_Step]:
-        """Apply all commands. Yields the last action between any two calls of the app."""
+        """Apply all commands. Between any two calls of the app, yield the action that was just completed."""
         assert not app.open(), "an app over an empty directory has no records"
         app.install_snapshot(None)
         self._commit(app, 0)

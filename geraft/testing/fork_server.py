@@ -38,10 +38,12 @@ MODULES = (
 )
 """Modules that `geraft serve` needs."""
 PATCHED = ("geraft.testing.patched", *MODULES)
-"""The same for a process that gevent patches before all other imports."""
+"""The modules for a `geraft serve` process that gevent patches before all other imports."""
 REQUEST_BYTES_MAX = 1 << 17
 HASH_SEEDS = 2
-"""Number of fork servers for MODULES, which take turns. Other modules get one server, as a start takes a second."""
+"""Number of fork servers for MODULES, which take turns. Other lists of modules get one server, as each takes a second
+to start.
+"""
 
 POSSIBLE = hasattr(os, "pidfd_open")
 """Whether this system supports fork servers."""
@@ -94,7 +96,7 @@ class ForkedProcess:
 class ForkServer:
     """A process that forks programs on request. It ends with the present process.
 
-    modules: loaded before the first fork. hash_seed: that of all forks; random by default.
+    modules: loaded before the first fork. hash_seed: the hash seed of all forked programs; random by default.
     """
 
     def __init__(self, python_path: str, modules: Iterable[str] = MODULES, hash_seed: int | None = None) -> None:
@@ -165,11 +167,13 @@ def start_forked(
 ) -> ForkedProcess:
     """Run `python -m geraft ARGUMENTS` with pipes to its stdin and from its stdout. stderr: a descriptor.
 
-    program: another module, or the path of a file that ends in .py. directory: the working directory, by default the
-    present one. modules: those that may be loaded before the program has its environment; PATCHED for a program that
-    gevent patches, as the modules to patch are loaded by then. hash_seed: by default that of one of a few servers.
-    output: a descriptor in place of the pipe from its stdout. new_session: run the program in a session of its own, as
-    with subprocess.Popen.
+    program: another module to run, or the path of a file that ends in .py.
+    directory: the working directory, by default the current one.
+    modules: the modules that may be loaded before the program's environment is set. Pass PATCHED for a program that
+    gevent patches, because the other lists load the standard library unpatched.
+    hash_seed: by default the seed of one of the fork servers.
+    output: a descriptor for stdout, instead of the pipe.
+    new_session: run the program in a session of its own, as with subprocess.Popen.
     """
     with _lock:
         drawn = next(_turn) % HASH_SEEDS if modules == MODULES else 0
@@ -262,9 +266,9 @@ def run_script(
 
 
 def _fork_for(control: socket.socket) -> list[str] | None:
-    """Fork at each request until the control socket is closed, then return None.
+    """Fork a child for each request on the control socket.
 
-    Returns in each child, too: with the program to run and its arguments.
+    Returns None in the server when the socket is closed. In each child it returns the program to run and its arguments.
     """
     children: dict[int, tuple[int, int]] = {}  # by pidfd: the process id, and the pipe for the exit code
     while True:
@@ -300,7 +304,8 @@ def _fork_for(control: socket.socket) -> list[str] | None:
 
 
 def _become(program: str, environment: dict[str, str], directory: str, descriptors: list[int]) -> None:
-    """Set up this process as if the program had been started there, with the descriptors as standard streams."""
+    """Set up this forked child as if the program had just been started, with the descriptors as its standard
+    streams."""
     os.close(descriptors.pop())
     for number, descriptor in enumerate(descriptors):
         os.dup2(descriptor, number)

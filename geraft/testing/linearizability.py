@@ -40,9 +40,9 @@ class Model(Protocol):
         """Return the state after the operation, and its answer. Must depend on nothing but the arguments."""
 
     def key_of(self, input: Any) -> Hashable:
-        """Return the operation's key, or None for all if they depend on each other.
+        """Return the key that the operation uses. Operations on different keys must be independent of each other.
 
-        Operations on different keys must be independent.
+        Return None for every operation if they can't be separated by key.
         """
 
     def is_read(self, input: Any) -> bool:
@@ -53,9 +53,9 @@ class Model(Protocol):
 class Operation:
     """One call as its caller saw it.
 
-    called, returned: times of one clock, in any unit. returned is None if the outcome is unknown: the call may have
-    taken effect at any time after its start, may still do so, or never will; output has no meaning then. Leave calls
-    that are known to have had no effect out of the history.
+    called, returned: times from the same clock, in any unit. returned is None if the outcome is unknown: the call may
+    have taken effect at any time after its start, may still do so, or never will; output has no meaning then. Leave
+    calls that are known to have had no effect out of the history.
     """
 
     client: str
@@ -81,10 +81,11 @@ class Verdict(Enum):
 class Report:
     """Result of check(), with a short counterexample if the history is illegal.
 
-    part: the operations of the counterexample, in the order of their calls; all use `key`. No order of them explains
-    their answers. No single omitted operation that was called before the failing one returned could change that,
-    whenever it took effect. failing: the operation of `part` after which no order was left. configurations: number of
-    pairs (operations ordered, state) that were tried.
+    part: the operations of the counterexample, in the order of their calls. All of them use `key`, and no order of them
+    explains their answers. Adding any single omitted operation that was called before the failing one returned would
+    not change that.
+    failing: the operation of `part` after which no valid order was left.
+    configurations: number of pairs (operations ordered, state) that were tried.
     """
 
     verdict: Verdict
@@ -111,14 +112,17 @@ class Report:
 
 
 CONFIGURATIONS_MAX = 2_000_000
-"""Maximum number of configurations of a key held in memory, about 200 bytes each; then the verdict is "unknown"."""
+"""Maximum number of configurations in memory for one key, at about 200 bytes each. Beyond it the verdict is
+"unknown"."""
 SHRINK_SECONDS = 10.0
 """Time for reducing an illegal history to a counterexample, in addition to the time limit."""
 SHRINK_CONFIGURATIONS_MAX = 20_000
-"""An operation stays in the counterexample if checking whether it can be omitted takes more configurations."""
+"""Budget for checking whether an operation can be omitted from the counterexample. If it is exceeded, the operation
+stays.
+"""
 
 CHAIN_STATES_MAX = 2_000
-"""Maximum number of states of a key searched for a chain of operations that leads to an answer."""
+"""Maximum number of states of a key that are searched for a chain of operations that explains an answer."""
 
 
 def check(history: Iterable[Operation], model: Model, *, time_limit_seconds: float = 60.0) -> Report:
@@ -194,7 +198,7 @@ class _Search:
         self.final_state: Hashable = None
         """The state after the order that was found."""
         self.furthest = -1
-        """Number of the operation at whose return the search got stuck, in the order that reached the latest time."""
+        """Number of the operation at whose return the search got stuck, in the attempt that got furthest in time."""
         self._step = model.step
         self._state = state
         self._deadline = deadline
@@ -221,7 +225,8 @@ class _Search:
         self._twin = self._find_twins()
 
     def _find_twins(self) -> dict[int, int]:
-        """Return, for each operation of unknown outcome, the previous such operation with equal input."""
+        """Return, for each operation of unknown outcome, the previous operation of unknown outcome with the same
+        input."""
         latest: dict[Any, int] = {}
         twins: dict[int, int] = {}
         for number in self._unknown:
@@ -360,7 +365,9 @@ class _Shrinker:
         return self._verdict(chosen, failing_answered=False) is not Verdict.OK
 
     def _saviours(self, chosen: set[int], *, failing_answered: bool = True) -> Iterator[int]:
-        """Yield each other operation that might make an order possible if it took effect at any time; latest first."""
+        """Yield each omitted operation that might make a valid order possible if it took effect at any time; latest
+        first.
+        """
         for number in reversed(self._changing):
             if number not in chosen:
                 verdict = self._verdict(chosen, failing_answered=failing_answered, anytime=(number,))
@@ -417,7 +424,7 @@ class _Shrinker:
         return set(self._part)
 
     def _drop(self, chosen: set[int]) -> set[int]:
-        """Remove the operations that the counterexample does not need, one by one, oldest first."""
+        """Remove unnecessary operations from the counterexample, one by one, the oldest first."""
         changed = True
         while changed:
             changed = False
@@ -486,7 +493,7 @@ class Recorder:
         """Record the `with` block as one call.
 
         An exception that excludes any effect (NothingHappened, Rejected) removes the call from the history. After any
-        other exception its outcome is unknown. Both are raised again.
+        other exception its outcome is unknown. The exception is raised again in both cases.
         """
         call = Call(client, input, time.monotonic_ns())
         with self._lock:

@@ -1,4 +1,4 @@
-"""Links: TCP proxies, one for each pair of dialler and listener, that can be cut, slowed and broken.
+"""Links: TCP proxies that can be cut, slowed and broken. There is one for each pair of client and server.
 
 with Links() as links:
     address = links.add("n1", "n2", "127.0.0.1:7002")  # the address that n1 dials to reach n2
@@ -30,7 +30,7 @@ Pair = tuple[str, str]
 
 CHUNK_BYTES = 64 * 1024
 WAITING_BYTES_MAX = 1024 * 1024
-"""Maximum number of bytes buffered for a direction that can't pass them on; then the sender's own buffers fill."""
+"""Maximum number of bytes that a proxy buffers for a blocked direction. Beyond it, the sender's own buffers fill up."""
 _ABORT = struct.pack("ii", 1, 0)  # SO_LINGER: closing sends a reset
 
 
@@ -63,16 +63,17 @@ class _End:
         self.connecting = False
         self.closed = False
         self.finished = False
-        """The sender has closed its direction of the connection."""
+        """Whether the sender has closed its direction of the connection."""
         self.shut = False
-        """That end of the stream was passed on to the other socket."""
+        """Whether the end of the stream was passed on to the other socket."""
         self.waiting: deque[tuple[float, bytes]] = deque()
         self.waiting_bytes = 0
         self.last_due = 0.0
 
 
 class _Connection:
-    """A dialled connection and the one from the proxy to the listener; either can stay open alone."""
+    """The two sockets of a proxied connection: one to the client and one to the listener. Either can stay open
+    alone."""
 
     __slots__ = ("far", "hanging", "near", "owed", "target")
 
@@ -80,11 +81,14 @@ class _Connection:
         self.target = target
         self.near = _End(self, near, (dialler, listener))
         self.far: _End | None = None
-        """None until the proxy connects to the listener, which it does only while neither direction is cut."""
+        """The socket to the listener. None until the proxy connects, which it does only while neither direction is
+        cut."""
         self.hanging = False
-        """Half open: one socket is closed and the other peer does not know. Bytes from that peer are discarded."""
+        """Whether the connection is half open: one socket is closed, and the other peer has not noticed. Its bytes are
+        discarded.
+        """
         self.owed: Pair | None = None
-        """The direction in which a reset is due as soon as it is no longer cut."""
+        """The direction in which a reset must be delivered as soon as the cut of that direction ends."""
 
     @property
     def ends(self) -> list[_End]:
@@ -178,11 +182,11 @@ class Links:
                         del self._slowed[pair]
 
     def reset(self, one: str, another: str) -> int:
-        """Reset all connections between the two, for both ends at once; return their number."""
+        """Reset all connections between the two parties, at both ends at once. Return the number of connections."""
         return self._ask(lambda: self._break({one, another}, left_hanging=""))
 
     def half_open(self, left_hanging: str, gone: str) -> int:
-        """Close the end of `gone` of every connection between the two, without any sign to `left_hanging`.
+        """Close all connections between the two parties on the side of `gone`, without notifying `left_hanging`.
 
         This is what happens if the machine of `gone` restarts while its network is down: bytes that `left_hanging`
         sends over those connections are lost, and nothing comes back. New connections are not affected. Returns the
@@ -303,7 +307,8 @@ class Links:
             return self._rng.uniform(min(bounds), max(bounds)) if bounds else 0.0
 
     def _lost(self, end: _End) -> None:
-        """Close the dead socket and reset the other one; if that direction is cut, only after the cut."""
+        """Close the dead socket and reset the other one. If that direction is cut, the reset waits until the cut
+        ends."""
         self._close(end)
         if not self._is_cut(end.pair):
             self._abort(end.owner)

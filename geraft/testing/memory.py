@@ -31,8 +31,11 @@ class MemoryCluster(Generic[Object]):
     """Hold a replicated object in this process and treat calls as a cluster does. Thread-safe.
 
     Arguments and answers are converted to bytes and back, values that can't be sent are refused, and the changes of a
-    method that raises are undone. make: the class, or a function that makes the object. Time stands still except
-    through pass_time and run_by. feature_level: by default the newest, as in a cluster founded by this release.
+    method that raises are undone. make: the class, or a function that makes the object. Time advances only through
+    pass_time and run_by. feature_level: by default the newest, as in a cluster founded by this release.
+
+    Types and limits are checked as in a cluster, except the size of a command. Set the attribute `unreachable` to an
+    error, such as NoLeader("cut off"), and every call raises that error.
     """
 
     def __init__(self, make: Callable[[], Object], *, feature_level: int = FEATURE_LEVEL) -> None:
@@ -44,19 +47,20 @@ class MemoryCluster(Generic[Object]):
         self.index = 0
         self.seconds = 0.0
         self.wall_clock: Callable[[], float] | None = None
-        """Returns the time of day for each command, if it should advance by itself."""
+        """An optional function that returns the Unix time for each command, for a time of day that advances by
+        itself."""
         self.unreachable: Exception | None = None
-        """Exception that each call raises instead, to test the behaviour without a cluster."""
+        """If set, every call raises this exception. Use it to test the behaviour when the cluster is unreachable."""
         self._lock = threading.Lock()
         self._clock: Callable[[], float] | None = None
         self._clock_read_at = 0.0
 
     def object(self) -> Object:
-        """Return the object as another process would get it: it shares nothing with those returned before."""
+        """Return a new proxy of the object, as another process would get it. It shares nothing with earlier proxies."""
         return cast(Object, self.app.kind.over(self))
 
     def pass_time(self, seconds: float) -> None:
-        """Advance the time by so many seconds, and expire what is due."""
+        """Advance the time by the given number of seconds, and expire all items that are due."""
         with self._lock:
             self.index += 1
             self.seconds += seconds
@@ -64,7 +68,7 @@ class MemoryCluster(Generic[Object]):
             self.app.time_passed(LogTime(self.seconds, wall_seconds, 1), self.index)
 
     def run_by(self, clock: Callable[[], float] = time.monotonic) -> None:
-        """Let time advance from now on with the clock, which returns seconds: for tests that sleep."""
+        """Let time follow the given clock from now on, for tests that sleep. clock: returns seconds."""
         self._clock, self._clock_read_at = clock, clock()
 
     def _keep_time(self) -> None:
@@ -107,11 +111,11 @@ class MemoryCluster(Generic[Object]):
         return self.index
 
     def session(self) -> Self:
-        """Return this cluster: no call gets lost here, so each write is applied once even without a session."""
+        """Return the cluster itself. No call gets lost here, so each write is applied once even without a session."""
         return self
 
     def close(self) -> None:
-        """Do nothing; sessions have this method."""
+        """Do nothing. The method exists because session() returns this object, and callers close their sessions."""
 
     def status(self) -> NodeStatus:
         """Return the status of a single node, which has no leader while the cluster is unreachable."""

@@ -17,12 +17,12 @@ from geraft import kv
 
 @dataclass(frozen=True, slots=True)
 class Read:
-    """Answers the value of a register or a counter."""
+    """Read a register or a counter. The answer is its value."""
 
 
 @dataclass(frozen=True, slots=True)
 class Write:
-    """Answers None."""
+    """Write a register. The answer is None."""
 
     value: Hashable
 
@@ -51,14 +51,14 @@ class Register:
 
 @dataclass(frozen=True, slots=True)
 class Get:
-    """Answers the value, None if there is none."""
+    """Read a key. The answer is its value, or None if the key does not exist."""
 
     key: str
 
 
 @dataclass(frozen=True, slots=True)
 class Put:
-    """Answers whether a value was there before."""
+    """Set a key. The answer is whether the key had a value before."""
 
     key: str
     value: bytes
@@ -66,14 +66,17 @@ class Put:
 
 @dataclass(frozen=True, slots=True)
 class Delete:
-    """Answers whether the key existed."""
+    """Delete a key. The answer is whether the key existed."""
 
     key: str
 
 
 @dataclass(frozen=True, slots=True)
 class CompareAndSet:
-    """Answers whether the value was the expected one and was replaced. expected is None if the key must not exist."""
+    """Set a key if it has the expected value. The answer is whether the key was set.
+
+    expected: None if the key must not exist.
+    """
 
     key: str
     expected: bytes | None
@@ -109,7 +112,7 @@ class KeyValue:
 
 
 class Caller(Protocol):
-    """A RaftNode, or a Client."""
+    """The interface that call_key_value needs. RaftNode and Client have it."""
 
     def apply(self, message: bytes, /) -> bytes: ...
 
@@ -135,7 +138,7 @@ def call_key_value(caller: Caller, input: KeyValueInput) -> Any:
 
 @dataclass(frozen=True, slots=True)
 class Add:
-    """Answers the sum after the addition."""
+    """Add to a counter. The answer is the new value."""
 
     amount: int = 1
 
@@ -165,7 +168,7 @@ class Counter:
 
 @dataclass(frozen=True, slots=True)
 class Acquire:
-    """Answers whether the lock was free and is now the owner's; never waits."""
+    """Try to acquire a lock without waiting. The answer is whether the owner got the lock."""
 
     lock: str
     owner: str
@@ -173,7 +176,7 @@ class Acquire:
 
 @dataclass(frozen=True, slots=True)
 class Release:
-    """Answers whether the owner held the lock, which is free now."""
+    """Release a lock. The answer is whether the owner held it."""
 
     lock: str
     owner: str
@@ -203,7 +206,7 @@ class Lock:
 
 @dataclass(frozen=True, slots=True)
 class Hold:
-    """Answers whether the lock was free and is now the owner's; never waits.
+    """Try to acquire a fenced lock without waiting. The answer is whether the owner got the lock.
 
     token: the owner's fencing token, set on the recorded call once it is known. A later holder must get a higher one.
     """
@@ -215,9 +218,7 @@ class Hold:
 
 @dataclass(frozen=True, slots=True)
 class FencedLock:
-    """Locks by name with fencing tokens that only rise. The state is the owner, "" for none, and the highest token so
-    far.
-    """
+    """Named locks with rising fencing tokens. The state is the owner ("" for none) and the highest token so far."""
 
     def initial(self, key: Hashable) -> tuple[str, Any]:
         return "", None
@@ -242,7 +243,7 @@ class FencedLock:
 
 @dataclass(frozen=True, slots=True)
 class Enqueue:
-    """Answers None."""
+    """Append a value to a queue. The answer is None."""
 
     queue: str
     value: Hashable
@@ -250,7 +251,7 @@ class Enqueue:
 
 @dataclass(frozen=True, slots=True)
 class Dequeue:
-    """Answers the first value and removes it; None if the queue is empty."""
+    """Remove the first value of a queue. The answer is that value, or None if the queue is empty."""
 
     queue: str
 
@@ -279,7 +280,7 @@ class Queue:
 
 @dataclass(frozen=True, slots=True)
 class Spend:
-    """Answers whether the amount was still allowed; if so, it is spent."""
+    """Spend an amount of a rate limit if enough is left. The answer is whether the amount was spent."""
 
     amount: int = 1
 

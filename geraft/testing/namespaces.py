@@ -1,8 +1,8 @@
 """Namespaces: nodes in separate network namespaces, on a bridge that has no other connection.
 
 A cut loses packets below TCP, as on a real network: the kernel retransmits them, and gives up after its own timeout.
-Links, the proxies, need no privileges and support more faults; tests with namespaces show that results don't depend on
-how the proxies work.
+The proxies of links.py need no privileges and support more faults. Tests with namespaces show that results don't depend
+on how the proxies work.
 
 Needs root, `ip`, `nsenter`, a kernel with veth and bridge, and a process that is alone in its network namespace: start
 it with `unshare --net`. All addresses are in 127.77.0.0/24.
@@ -118,7 +118,7 @@ class Namespaces:
                         self._neighbour(pair, "del {}")
 
     def close(self) -> None:
-        """Release the namespaces; processes that still run in one keep it alive. May be called again."""
+        """Release the namespaces. A namespace lives on while a process still runs in it. May be called again."""
         for holder in self._holders.values():
             holder.kill()
             holder.communicate()
@@ -133,7 +133,7 @@ class Namespaces:
         self.close()
 
     def _neighbour(self, pair: Pair, what: str) -> None:
-        """Change the hardware address to which the sender's frames for the receiver go."""
+        """Change the hardware address to which the sender sends its frames for the receiver."""
         sender, receiver = pair
         node, device = ("", _BRIDGE) if sender == self._outside else (sender, "eth0")
         self._run(node, f"ip neigh {what.format(f'127.77.0.{self._numbers[receiver]}')} dev {device}")

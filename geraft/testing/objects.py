@@ -23,20 +23,20 @@ from geraft.objects.replicated import ReplicatedObject
 Object = TypeVar("Object", bound=ReplicatedObject)
 
 MADE_UP = 100
-"""Minimum number of generated commands; an object with many commands gets five calls of each."""
+"""Minimum number of generated commands. An object with many command methods gets five calls of each method."""
 QUERIES = 3
 """Number of generated calls of each query."""
 
 
 class Calls(NamedTuple):
-    """Calls as a node gets them: commands in its log, and read requests."""
+    """Encoded calls, as a node receives them: commands for its log, and read requests."""
 
     commands: list[bytes]
     queries: list[bytes]
 
 
 class _Recorder:
-    """A cluster of one object in this process, which records the calls."""
+    """Replaces the cluster behind a replicated object: runs the calls in this process and records them."""
 
     def __init__(self, factory: Callable[[], Any]) -> None:
         self.app = ObjectApp(factory)
@@ -58,7 +58,7 @@ class _Recorder:
 
 
 def record(factory: Callable[[], Object], story: Callable[[Object], object]) -> Calls:
-    """Return the calls that the story makes of the object passed to it, which answers as in a cluster.
+    """Run the function `story` with an object that behaves as in a cluster, and return the calls that it made.
 
     def story(bank: Bank) -> None:
         bank.deposit("ann", 500)
@@ -104,9 +104,8 @@ def _parse(number: int, line: str, target: Any) -> tuple[str, list[Any], dict[st
 
 
 def _call(method: Callable[..., object], *args: Any, **kwargs: Any) -> None:
-    """Make the call and ignore errors, as refused calls belong to the story, too. Invalid arguments raise
-    ArgumentRefused.
-    """
+    """Make the call and ignore its errors, as refused calls are recorded too. Invalid arguments raise
+    ArgumentRefused."""
     try:
         method(*args, **kwargs)
     except ArgumentRefused:
@@ -119,9 +118,9 @@ def _call(method: Callable[..., object], *args: Any, **kwargs: Any) -> None:
 
 
 def make_up(factory: Callable[[], Any]) -> Calls:
-    """Generate calls of every command and query, with arguments that match their annotations; the same calls each time.
+    """Generate calls of every command and query, with arguments that match their annotations.
 
-    Raises ConfigError, which names the method and the cause, if annotations say too little.
+    The result is the same each time. If annotations are too vague, raises ConfigError with the method and the cause.
     """
 
     def story(target: Any) -> None:

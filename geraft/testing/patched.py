@@ -14,7 +14,10 @@ _fork_of_gevent = os.fork
 
 
 def _fork() -> int:
-    """gevent handles SIGCHLD only after its first fork has returned. If the child ends before, os.waitpid hangs."""
+    """Fork so that gevent can't miss the end of the child.
+
+    gevent handles SIGCHLD only after its first fork has returned. If the child ends before that, os.waitpid hangs.
+    """
     get_hub().loop.install_sigchld()
     return _fork_of_gevent()
 

@@ -10,7 +10,8 @@ from collections.abc import Iterator
 from itertools import cycle, islice
 
 PORTS = range(10_000, 32_000)
-"""Below the ports of outgoing connections: such a connection could take the port of a node that is down."""
+"""Ports for nodes. They are below the ephemeral range, as an outgoing connection could take the port of a stopped
+node."""
 PORTS_OF_A_PROCESS = 500
 
 
@@ -48,7 +49,7 @@ os.register_at_fork(after_in_child=_leave_to_parent)
 
 
 def free_addresses(count: int) -> list[str]:
-    """Return loopback addresses on which nothing listens, and which no other process on this machine gets meanwhile.
+    """Return loopback addresses on which nothing listens. Other processes that call this function get other addresses.
 
     An address is returned again only after hundreds of others. Raises OSError if too few are free.
     """

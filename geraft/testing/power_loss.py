@@ -1,4 +1,4 @@
-"""Possible contents of a store after a power failure, at every point of a recorded run.
+"""Record a run of a store, and generate the disk contents that a power failure could leave at every point of it.
 
     def test_it_survives_a_power_loss(tmp_path):
         assert_survives_power_loss(lambda directory: MyStorage(directory / "log"), tmp_path, calls)
@@ -6,13 +6,13 @@
 calls: functions that get the store in turn, such as `lambda storage: storage.write(Ballot(2), [])`. All changes that
 the store makes to its files are recorded. For this the store must use the functions of `os` (os.open, os.pwrite,
 os.fdatasync, os.replace and so on), without file objects. Then, for each single write, sync and change of a name, disks
-are made up as a power failure at that point could have left them, and the store is opened on each. It must hold all
-that finished calls have stored and, beyond that, either nothing or the whole of the call that was under way.
+are generated as a power failure at that point could have left them, and the store is opened on each. The store must
+hold all data of the finished calls, and either all or nothing of the call in progress.
 
-Synced data is always on the disk. Of each file's writes since its last sync, and of each directory's names created,
-changed or removed since its last sync, the disk holds none, all, or a random part in any order; single writes may be
-torn at sector boundaries and within a sector. `PowerLoss` records other code than stores, too, and `Recording.disks`
-returns the disks.
+Synced data is always on the disk. Unsynced changes are the writes to a file, and the names created, changed or removed
+in a directory, since its last sync. For each file and directory, the disk holds none of these changes, all of them, or
+a random part in any order. Single writes may be torn at sector boundaries and within a sector. `PowerLoss` can also
+record code that is not a store, and `Recording.disks` returns the disks.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ Call = Callable[[RaftStorage], object]
 
 
 class Killed(BaseException):
-    """Simulates the end of the process: a function of os raises it after its change has taken effect."""
+    """Simulates the end of the process. A patched function of `os` raises it after its change has taken effect."""
 
 
 class NotRecorded(AssertionError):
@@ -78,7 +78,7 @@ class Truncate:
 class Rename:
     """Names of a directory that changed in one atomic step, each with its new inode, or None if it was removed.
 
-    made_directory: the name stands for a new directory.
+    made_directory: whether the name is that of a new directory.
     """
 
     inode: int
@@ -98,7 +98,7 @@ Change = Write | Truncate | Rename | Sync
 
 @dataclass(slots=True)
 class File:
-    """A file that may lose changes made since its last sync (pending). durable: its content at that sync."""
+    """A recorded file. durable: its content at the last sync. pending: the later changes, which may be lost."""
 
     durable: bytearray = field(default_factory=bytearray)
     pending: list[Write | Truncate] = field(default_factory=list)
@@ -106,10 +106,7 @@ class File:
 
 @dataclass(slots=True)
 class Directory:
-    """A directory that may lose changes made since its last sync (pending).
-
-    durable: its names at that sync.
-    """
+    """A recorded directory. durable: its names at the last sync. pending: the later changes, which may be lost."""
 
     durable: dict[str, int] = field(default_factory=dict)
     pending: list[Rename] = field(default_factory=list)
@@ -163,8 +160,8 @@ class Recording:
     def disks(self, rng: random.Random, *, random_disks: int = 3) -> Iterator[Disk]:
         """Yield disks for the point before the first change and for the point after each change.
 
-        Of the data not synced at that point, one disk holds nothing, one everything, and random_disks hold random
-        parts. Marks set at a point count as set before the failure.
+        At each point, one disk has none of the unsynced data, one has all of it, and `random_disks` more have random
+        parts of it. Marks set at a point count as set before the failure.
         """
         inodes = _copy(self.before)
         for point in range(len(self.changes) + 1):
@@ -276,7 +273,7 @@ def _content_of(file: File, how: How, rng: random.Random) -> bytes:
 
 
 def _torn(write: Write, rng: random.Random) -> Iterator[Write]:
-    """Yield the sectors that reached the disk: the first ones, or a random choice; one of them may be incomplete."""
+    """Yield the sectors of a write that reached the disk: a prefix or a random choice. One sector may be incomplete."""
     first, end = write.offset, write.offset + len(write.content)
     borders = [first, *range((first // SECTOR_BYTES + 1) * SECTOR_BYTES, end, SECTOR_BYTES), end]
     sectors = list(pairwise(borders))
@@ -320,7 +317,7 @@ class PowerLoss:
         self._originals: list[tuple[Any, str, Any]] = []
         self._before: Inodes = {}
         self.changes_until_kill: int | None = None
-        """Number of further changes after which Killed is raised, once."""
+        """If set, Killed is raised once after this number of further changes."""
 
     @property
     def recording(self) -> Recording:
@@ -540,12 +537,11 @@ Content = tuple[StoredState, list[Entry]]
 
 @dataclass(frozen=True, kw_only=True)
 class Survived:
-    """How much was tried.
+    """Counts of the power failures that were checked.
 
-    points: points of the run at which the power failed. disks: number of disks on which the store was opened.
-    under_way: number of disks that held the whole call that was under way. in_recovery: number of disks left by a
-    second failure, while the store was being opened. kills: number of calls during which the process was killed and
-    restarted.
+    points: number of points of the run at which the power failed. disks: number of disks on which the store was opened.
+    under_way: number of disks that held all data of the call in progress. in_recovery: number of disks left by a second
+    failure, while the store was being opened. kills: number of calls during which the process was killed and restarted.
     """
 
     calls: int
@@ -579,10 +575,11 @@ def assert_survives_power_loss(
 ) -> Survived:
     """Make the calls, and check the store on each disk that a power failure could have left meanwhile.
 
-    make_storage: returns a store, not open, that keeps its data in the directory. directory: empty, for the run and the
-    disks. second_losses: share of the disks on which the power fails again while the store is opened. kills: share of
-    the calls during which the process is killed. A new process then opens the store and finds all writes, synced or
-    not, in the memory of the operating system; whatever it finds must stay.
+    make_storage: returns an unopened store that keeps its data in the directory. directory: an empty directory for the
+    run and the simulated disks. second_losses: share of the disks on which the power fails again while the store is
+    opened. kills: share of the calls during which the process is killed. A new process then opens the store and finds
+    all writes, synced or not, in the cache of the operating system. The data that it finds there must survive a later
+    power failure.
 
     Raises AssertionError with the point and the disk, which is then left in the directory; NotRecorded if the store
     does not use the functions of os.
@@ -665,7 +662,7 @@ def _lose_power_while_opening(check: _Check, disk: Disk, allowed: Sequence[Conte
 class _Check:
     """Opens the store on disks, and checks that its content is allowed.
 
-    Disks of many points have equal bytes. The content found on the first of them is reused for the others.
+    Many points produce identical disks. The store is opened only on the first of these, and the result is reused.
     """
 
     def __init__(self, make_storage: Callable[[Path], RaftStorage], place: Path) -> None:
@@ -674,7 +671,7 @@ class _Check:
         self._whole: dict[bytes, Content] = {}
 
     def __call__(self, disk: Disk, allowed: Sequence[Content]) -> bool:
-        """Whether the disk holds the call that was under way. Raises AssertionError for content that is not allowed."""
+        """Return whether the disk holds the call in progress. Raises AssertionError if its content is not allowed."""
         digest = disk.digest()
         found = self._whole.get(digest)
         if found not in allowed:
@@ -685,7 +682,7 @@ class _Check:
 
 
 def with_sync(control: Any, sync: Callable[[int], object]) -> Any:
-    """Return fcntl.fcntl with another function for the sync of macOS, which is one of its commands."""
+    """Return a replacement of fcntl.fcntl that calls the given function for the command by which macOS syncs a file."""
 
     def call(descriptor: int, command: int, *argument: Any) -> Any:
         return sync(descriptor) if command == FULL_SYNC else control(descriptor, command, *argument)
@@ -695,7 +692,7 @@ def with_sync(control: Any, sync: Callable[[int], object]) -> Any:
 
 @contextmanager
 def replaced_syncs(replacement: Callable[[Callable[[int], None]], Callable[[int], object]]) -> Iterator[None]:
-    """Replace the functions that sync a file. replacement: gets each of them, and returns what is called instead."""
+    """Patch the functions that sync a file. replacement: gets each original function, and returns its substitute."""
     originals = [(os, name, getattr(os, name)) for name in ("fsync", "fdatasync") if hasattr(os, name)]
     replaced = [replacement(original) for _, _, original in originals]
     if FULL_SYNC is not None:

@@ -1,8 +1,8 @@
 """The pytest plugin of geraft: fixtures raft_cluster (real processes) and simulated_cluster (virtual time).
 
 pytest loads this module in every run where geraft is installed. So the module defers its imports until a test requests
-a fixture, when each conftest.py has already patched or set what must come first. docs/testing.md shows how to use the
-fixtures.
+a fixture, by which time each conftest.py has done its monkey-patching and other early setup. docs/testing.md shows how
+to use the fixtures.
 """
 
 from __future__ import annotations
@@ -58,7 +58,8 @@ LOG_SECONDS = 10.0
 class _CurrentLogCapture(pytest.LogCaptureFixture):  # type: ignore[misc]  # final only for type checkers
     @property
     def handler(self) -> Any:
-        """The handler, through which all methods of caplog reach the records, once it has those of geraft's threads."""
+        """Return the log handler after the records of geraft's threads have reached it. All methods of caplog use
+        it."""
         log_queue = sys.modules.get("geraft.threads.log_queue")
         if log_queue is not None:
             log_queue.flush_logs(LOG_SECONDS)
@@ -67,7 +68,7 @@ class _CurrentLogCapture(pytest.LogCaptureFixture):  # type: ignore[misc]  # fin
 
 @pytest.fixture
 def caplog(caplog: pytest.LogCaptureFixture) -> pytest.LogCaptureFixture:
-    """pytest's caplog. Reading it first waits for the records that geraft's threads have queued."""
+    """Replace pytest's caplog by a version that waits for the queued records of geraft's threads before each read."""
     caplog.__class__ = _CurrentLogCapture
     return caplog
 
@@ -98,6 +99,9 @@ def simulated_cluster(request: pytest.FixtureRequest) -> SimulatedCluster:
     simulated_cluster(app_factory, commands): app_factory makes a SimpleRaftApp. commands: a sequence from which
     simulated callers choose, or a function that makes a command from a random.Random. Returns how often each rare
     situation occurred.
+
+    The app may also be a DiskRaftApp, or a replicated object with record(Bank, story).commands as its commands. Without
+    an app, geraft's own registers are simulated. Equal states must have equal state hashes.
     """
     from geraft.testing.simulation import Simulation
 

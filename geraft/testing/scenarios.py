@@ -2,7 +2,7 @@
 
 A file is a sequence of blocks, separated by blank lines. A block holds comment lines (#), then command lines, then
 `----` and the output of the commands. `replay` carries out the commands on real Raft servers, in virtual time, over a
-network that does only what the scenario says, and returns the text with the present output. A test compares the two
+network that the scenario controls completely, and returns the text with the present output. A test compares the two
 texts, or rewrites the file. After every step the invariants of core/invariants.py are checked. Commands are the methods
 `do_*` of Story.
 """
@@ -94,7 +94,7 @@ from geraft.testing.virtual import VirtualServer, bootstrap_batch, configuration
 
 TICK_SECONDS = 0.05
 DELIVERIES_MAX = 5000
-"""Maximum number of deliveries in one command; more means that two servers answer each other endlessly."""
+"""Maximum number of deliveries in one command. Exceeding it means that two servers answer each other endlessly."""
 
 
 class ScenarioError(Exception):
@@ -214,7 +214,10 @@ class Story:
     # Commands ---------------------------------------------------------------------------------------------------------
 
     def do_cluster(self, count: str, stores: str = "known") -> None:
-        """cluster N [stores=unknown]: N servers with the same first entry, which names their stores unless unknown."""
+        """cluster N [stores=unknown]: start N servers with the same first entry.
+
+        That entry contains the ids of their stores, unless stores=unknown is given.
+        """
         if self.servers:
             raise ScenarioError("a story is one of a single cluster")
         names = [str(number) for number in range(1, int(count) + 1)]
@@ -235,7 +238,7 @@ class Story:
         self.settings = Settings(**values)
 
     def do_chance(self, id: str, fraction: str) -> None:
-        """chance ID FRACTION: where in their range this server's random delays lie from now on, 0 to 1."""
+        """chance ID FRACTION: fix the server's random delays at this fraction of their range, from 0 to 1."""
         self.chance[id].fraction = float(fraction)
 
     def do_disk(self, id: str, verb: str, *words: str) -> None:
@@ -273,7 +276,9 @@ class Story:
             self._deliver_all()
 
     def do_elect(self, id: str) -> None:
-        """elect ID: let time pass until this server leads; its random delays are shortest, the others' longest."""
+        """elect ID: let time pass until this server leads. It gets the shortest random delays, and the others the
+        longest.
+        """
         for other, chance in self.chance.items():
             chance.fraction = 0.0 if other == id else 1.0
         for _ in range(400):
@@ -306,7 +311,7 @@ class Story:
             self.network.remove(packet)
 
     def do_forge(self, link: str, kind: str, *fields: str) -> None:
-        """forge A->B KIND FIELD=VALUE ...: B receives such a message, though no server sent it; A need not exist.
+        """forge A->B KIND FIELD=VALUE ...: B receives this message, although no server sent it. A need not exist.
 
         KIND: Heartbeat, AppendEntries, OfferSnapshot or RequestVote. FIELD: term, and prev, entries, snapshot or
         last_entry as they are printed; entries=T.A..B is one batch of commands.
@@ -333,7 +338,7 @@ class Story:
         self._arrive(InFlight(sender, receiver, message))
 
     def do_hold(self, *links: str) -> None:
-        """hold A->B ...: messages on these links wait until they are delivered by name, or released."""
+        """hold A->B ...: messages on these links wait until the link is released, or named in a deliver command."""
         self.held.update(map(_link, links))
 
     def do_release(self, *links: str) -> None:
@@ -357,12 +362,12 @@ class Story:
         self.cut.clear()
 
     def do_connect(self, id: str, peer: str) -> None:
-        """connect ID PEER: this server's streams to the peer broke and were opened anew."""
+        """connect ID PEER: this server's streams to the peer broke and were opened again."""
         self._step(id, PeerDisconnected(peer=peer))
         self._step(id, PeerConnected(peer=peer))
 
     def do_gone(self, peer: str, *ids: str) -> None:
-        """gone PEER ID...: these servers find out that the process of the peer has ended."""
+        """gone PEER ID...: these servers detect that the process of the peer has ended."""
         for id in ids:
             self._step(id, PeerExited(peer=peer))
 
@@ -371,7 +376,7 @@ class Story:
         self._step(id, Propose(token=self._token(), commands=tuple(command.encode() for command in commands)))
 
     def do_read(self, id: str, lease: str = "") -> None:
-        """read ID [lease]"""
+        """read ID [lease]: request a linearizable read, or a lease read, from this server."""
         self._step(id, ReadRequested(token=self._token(), lease=lease == "lease"))
 
     def do_transfer(self, id: str, target: str = "") -> None:
@@ -379,7 +384,7 @@ class Story:
         self._step(id, TransferRequested(token=self._token(), target=target))
 
     def do_server(self, id: str) -> None:
-        """server ID: start one more server with an empty store; no other server knows it yet."""
+        """server ID: start one more server with an empty store. It is not a member yet."""
         if id in self.servers:
             raise ScenarioError(f"there is a server {id} already")
         self.servers[id] = VirtualServer(id, f"store{id}", [])
@@ -392,15 +397,15 @@ class Story:
         self._change(id, AddServer(id=server, address=f"{server}.test:1", learner=learner == "learner"))
 
     def do_remove(self, id: str, server: str) -> None:
-        """remove ID SERVER"""
+        """remove ID SERVER: ask server ID to remove SERVER from the cluster."""
         self._change(id, RemoveServer(id=server))
 
     def do_promote(self, id: str, server: str) -> None:
-        """promote ID SERVER"""
+        """promote ID SERVER: ask server ID to make SERVER a voter."""
         self._change(id, PromoteServer(id=server))
 
     def do_demote(self, id: str, server: str) -> None:
-        """demote ID SERVER"""
+        """demote ID SERVER: ask server ID to make SERVER a learner."""
         self._change(id, DemoteServer(id=server))
 
     def do_members(self, id: str, voters: str, learners: str = "") -> None:
@@ -426,14 +431,16 @@ class Story:
         self._step(id, SnapshotDamaged(last_entry=EntryId(int(term), int(index))))
 
     def do_fetch(self, id: str, outcome: str = "done") -> None:
-        """fetch ID [fails]: the server has received all bytes of the snapshot that it fetches, or can't get them."""
+        """fetch ID [fails]: the server's current fetch of a snapshot completes, or fails."""
         fetch = self._raft(id).fetching
         if fetch is None:
             raise ScenarioError(f"{id} fetches no snapshot")
         self.do_fetched(id, fetch.leader, f"{fetch.last_entry.term}.{fetch.last_entry.index}", outcome)
 
     def do_fetched(self, id: str, leader: str, entry: str, outcome: str = "done") -> None:
-        """fetched ID LEADER TERM.INDEX [fails]: the same for this fetch, which the server may have abandoned."""
+        """fetched ID LEADER TERM.INDEX [fails]: the named fetch completes or fails, even if the server has abandoned
+        it.
+        """
         term, _, index = entry.partition(".")
         last_entry = EntryId(int(term), int(index))
         if outcome == "fails":
@@ -442,7 +449,7 @@ class Story:
             self._step(id, SnapshotFetched(leader=leader, snapshot=self.servers[leader].catalogue[last_entry]))
 
     def do_app(self, id: str, verb: str) -> None:
-        """app ID stalls | resumes: the server's app applies no entries, or all that it was given."""
+        """app ID stalls | resumes: the server's app stops applying entries, or applies all entries that wait."""
         if verb == "stalls":
             self.stalled_apps.add(id)
             return
@@ -464,7 +471,7 @@ class Story:
             self._start(id)
 
     def do_wipe(self, id: str) -> None:
-        """wipe ID: the server loses its store, and starts on a new one that is bootstrapped like the first."""
+        """wipe ID: the server loses its store, and starts on a new store with the same bootstrap entry."""
         server = self.servers[id]
         server.crash()
         first = bootstrap_batch(configuration_of(dict.fromkeys(self.servers, "")))
@@ -483,7 +490,11 @@ class Story:
         self._start(id)
 
     def do_replace(self, id: str, server: str) -> None:
-        """replace ID SERVER: the emptied SERVER asks server ID to remove its predecessor, or else to add it."""
+        """replace ID SERVER: SERVER, which has an empty store now, asks server ID to remove the earlier member of its
+        name.
+
+        If that member is gone already, SERVER asks to be added.
+        """
         store_id = self.servers[server].store_id
         if server in self._raft(id).configuration.members:
             self._change(id, RemoveServer(id=server, replaced_by=store_id))
@@ -501,7 +512,7 @@ class Story:
         self._start(id)
 
     def do_health(self, id: str, *known: str) -> None:
-        """health ID [starved] [needs_exclusive_lease]: state of the server's process from now on."""
+        """health ID [starved] [needs_exclusive_lease]: set these conditions of the server's process from now on."""
         flags: dict[str, Any] = dict.fromkeys(known, True)
         self._step(id, ProcessHealth(**flags))
 
@@ -518,7 +529,7 @@ class Story:
         self.shown.add(_hidden(what))
 
     def do_hide(self, what: str) -> None:
-        """hide heartbeats | sole_leader: stop printing them, without any other effect. Both are hidden at first."""
+        """hide heartbeats | sole_leader: stop printing this output. Both kinds are hidden at first."""
         self.shown.discard(_hidden(what))
 
     def do_status(self, ids: str = "all") -> None:
@@ -531,7 +542,7 @@ class Story:
             )
 
     def do_progress(self, id: str) -> None:
-        """progress ID: print the replication state of each follower, as this leader knows it."""
+        """progress ID: print this leader's replication state for each follower."""
         leader = self._raft(id).leadership
         for peer, progress in leader.progress.items() if leader is not None else ():
             self.lines.append(

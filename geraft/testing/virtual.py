@@ -19,12 +19,12 @@ from geraft.storage.memory import Image, MemoryStorage
 
 
 def configuration_of(stores: Mapping[str, str]) -> Configuration:
-    """Return a configuration of voters from their ids and known stores ("" for a store not known yet)."""
+    """Return a configuration of voters from their ids and store ids. A store id is "" if it is not known yet."""
     return Configuration(voters=tuple(Member(id, f"{id}.test:1", stores[id]) for id in sorted(stores)))
 
 
 def bootstrap_batch(configuration: Configuration) -> EntryBatch:
-    """The first entry of every log of a cluster."""
+    """Return the first entry, which is the same in all logs of a cluster."""
     return EntryBatch(term=1, first_index=1, kind=EntryKind.CONFIGURATION, commands=(b"",), configuration=configuration)
 
 
@@ -110,7 +110,7 @@ class VirtualServer:
         return self.storage.state.base.index
 
     def _recorded(self, snapshot: Snapshot) -> SnapshotRecorded:
-        """Add the snapshot to the catalogue, which keeps the two newest."""
+        """Add the snapshot to the catalogue, which keeps the two newest snapshots."""
         self.catalogue[snapshot.last_entry] = snapshot
         for outdated in sorted(self.catalogue.values(), key=lambda each: each.index)[:-2]:
             self.storage.forget_snapshot(outdated.index)

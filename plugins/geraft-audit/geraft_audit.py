@@ -5,7 +5,7 @@ GERAFT_AUDIT_DAYS    how many days commands are kept; by default for ever
 GERAFT_AUDIT_ROWS    how many commands are kept; by default all
 GERAFT_AUDIT_FILE    a file that gets each event as a line of JSON
 
-Without the first and the last variable nothing is written.
+Nothing is written unless GERAFT_AUDIT_DB or GERAFT_AUDIT_FILE is set.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ PRUNE_SECONDS = 60.0
 
 
 def _for_owner(path: str, flags: int) -> int:
-    """Open a file. If this creates it, only its owner may read it, as it records who did what."""
+    """Open a file. A new file is readable only by its owner, because it records the actions of users."""
     return os.open(path, flags, 0o600)
 
 
@@ -105,7 +105,7 @@ class Trail:
     """The SQLite file with every command. days, rows_max: how many commands are kept; 0 for all.
 
     A feed of each node provides the commands without a gap, also after restarts of the node and of this process. If the
-    log was cut before it was read, the table `gaps` has the missing entries.
+    log was compacted before it was read, the table `gaps` lists the missing ranges of entries.
     """
 
     def __init__(self, path: str, days: float = 0.0, rows_max: int = 0) -> None:
@@ -285,7 +285,7 @@ def connect() -> None:
 )
 @click.option("--limit", type=click.IntRange(min=1), default=20, show_default=True, help="At most so many.")
 def verb(words: tuple[str, ...], path: Path, limit: int) -> None:
-    """Print the newest commands that were committed, with WORDS only those in which all of them stand.
+    """Print the newest committed commands. With WORDS, print only the commands that contain all of these words.
 
     \b
     Example

@@ -14,11 +14,12 @@ from geraft import RaftNode, signals, tracing
 
 TRACE_BYTES, SPAN_BYTES = 16, 8
 LOOK_SECONDS = 0.01
-"""Interval of checks whether the program has set a provider. One check takes as long as the rest of a call."""
+"""Interval between checks whether the program has set a provider. Checking at each call would double the call's
+cost."""
 
 
 class OtelTracer(tracing.Tracer):
-    """Creates the spans. provider: by default the one that the program sets, at any time."""
+    """Creates the spans. provider: by default the global provider, which the program may set at any time."""
 
     def __init__(self, provider: trace.TracerProvider | None = None) -> None:
         self._tracer = trace.get_tracer("geraft", tracer_provider=provider)
@@ -27,7 +28,7 @@ class OtelTracer(tracing.Tracer):
 
     @property
     def on(self) -> bool:
-        """Whether the program has set a provider. Spans made before that would be dropped."""
+        """Whether the program has set a provider. Spans that are created before that would be dropped."""
         if not self._on and time.monotonic() - self._looked_at >= LOOK_SECONDS:
             self._on = _has_provider()
             self._looked_at = time.monotonic()
@@ -84,10 +85,10 @@ def _has_provider() -> bool:
 
 
 def _connect_with_provider(tracer: OtelTracer) -> None:
-    """Connect the tracer once the program has set a provider, so that calls pay nothing before.
+    """Connect the tracer once the program has set a provider, so that tracing costs nothing until then.
 
-    OpenTelemetry has no callback for that, so this wraps the function through which it sets every provider. With a
-    release that lacks this function, the tracer is connected at once and checks for a provider itself.
+    OpenTelemetry has no callback for that, so this function wraps the internal function that sets the provider. If a
+    release of OpenTelemetry lacks it, the tracer is connected at once and checks for a provider itself.
     """
     set_provider = getattr(trace, "_set_tracer_provider", None)
     if set_provider is None:

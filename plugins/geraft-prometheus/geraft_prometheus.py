@@ -85,7 +85,7 @@ AGAIN_SECONDS = 1.0
 
 
 class _Counts:
-    """Counts of events of a node that only signals report."""
+    """Counts of those events of a node that are reported only by signals, not in its status."""
 
     def __init__(self) -> None:
         self.apply_failures = 0
@@ -94,7 +94,7 @@ class _Counts:
 
 
 def _ignores_attached(receiver: Any) -> Any:
-    """Mark a receiver for which an attached process need not fetch signals from the process that runs the node."""
+    """Mark a receiver as local, so that an attached process does not fetch signals for it from the node's process."""
     receiver._geraft_ignores_attached = True
     return receiver
 
@@ -118,7 +118,7 @@ class Exporter(Collector):
         }
 
     def connect(self) -> None:
-        """Connect to the signals of nodes, and register. A registry with several exporters reads only the first one."""
+        """Connect to the signals of nodes, and register this exporter. A registry reads only its first exporter."""
         with _connecting:
             exporters = _exporters.setdefault(self._registry, [])
             if self not in exporters:
@@ -195,10 +195,10 @@ class Exporter(Collector):
 
 _connecting = threading.Lock()
 _exporters: weakref.WeakKeyDictionary[CollectorRegistry, list[Exporter]] = weakref.WeakKeyDictionary()
-"""Connected exporters of each registry. Only one may export, as their metrics are the same."""
+"""The connected exporters of each registry. Only one of them exports, because all would return the same metrics."""
 
 Asked = tuple[NodeStatus, Measurements, _Counts | None]
-"""Data of a node; the counts are None in processes that do not receive its signals."""
+"""The data collected from one node. The counts are None in a process that does not receive the node's signals."""
 
 
 def measured_of(asked: Iterable[Asked]) -> Iterator[Metric]:

@@ -13,8 +13,9 @@ from geraft.admin.picture import Figures
 class Column(NamedTuple):
     """One column of the table.
 
-    value: reads the value of a member, None if unknown. text: formats it. is_name: sorted in ascending order, while
-    figures begin with the largest.
+    value: returns the column's value for a member, or None if it is unknown.
+    text: formats the value.
+    is_name: whether the values are names, which are sorted in ascending order. Numbers are sorted in descending order.
     """
 
     value: Callable[[Figures], Any]
@@ -60,11 +61,14 @@ LEAST_FIRST = (
 )
 """Columns that a narrow terminal leaves out, in this order."""
 SORTS = ("member", "role", "commits/s", "lag", "write ms", "waiting", "heard")
-"""Columns by which rows can be sorted, in the order of the key "s"."""
+"""Columns by which the rows can be sorted, in the order in which the key "s" selects them."""
 
 
 def sorted_by(members: Sequence[Figures], name: str, *, backwards: bool) -> list[Figures]:
-    """Sort names in ascending and figures in descending order, or the reverse. Unknown values come last."""
+    """Sort the members by a column: names ascending, numbers descending, unknown values last.
+
+    backwards: reverse the order of the known values.
+    """
     column = COLUMNS[name]
     known = [member for member in members if column.value(member) is not None]
     unknown = [member for member in members if column.value(member) is None]

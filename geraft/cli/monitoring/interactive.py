@@ -32,7 +32,7 @@ def run_interactive(
 ) -> int:
     """Show the cluster until the user quits, and return the exit code.
 
-    This thread never waits for a member: a Watcher asks them on threads of its own.
+    This thread never waits for a member: a Watcher polls the members on its own threads.
     """
     watcher = Watcher(lambda: client, interval_seconds=interval_seconds, answer_seconds=answer_seconds)
     outcomes: SimpleQueue[str] = SimpleQueue()

@@ -1,4 +1,4 @@
-"""Screen: what the monitor shows in a terminal, and the effect of each key. Uses no terminal and no cluster."""
+"""Screen: the content of the monitor's display, and the effect of each key. Needs neither a terminal nor a cluster."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class ScreenPage(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Quit:
-    """The user quits."""
+    """The user has pressed a key that quits the monitor."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +31,7 @@ class TransferConfirmed:
 
 @dataclass(slots=True)
 class TransferPrompt:
-    """The open question whether to transfer leadership, and to which voter.
+    """The prompt in which the user selects a voter and confirms a leadership transfer.
 
     targets: ids of voters, "" for the one with the longest log. at: index of the selected target.
     """
@@ -94,8 +94,9 @@ class Screen:
         self.message = outcome
 
     def press(self, key: str) -> Quit | TransferConfirmed | None:
-        """Handle a key, a character or a name such as "up". Return what the key requests beyond the screen, if
-        anything.
+        """Handle a key, given as a character or as a name such as "up".
+
+        Returns the action that the caller must carry out (quit or transfer), or None.
         """
         if self.prompt is not None:
             return self._answer(self.prompt, key)

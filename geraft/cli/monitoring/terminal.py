@@ -20,7 +20,7 @@ SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGTSTP)
 CLOSED_EXIT_CODE = 128 + signal.SIGHUP
 """Exit code of a command whose terminal was closed."""
 REST_OF_KEY_SECONDS = 0.05
-"""Wait for the rest of a key code, as the codes of other keys begin like that of Esc."""
+"""Time to wait for the rest of a key code after an Esc byte, because the codes of other keys begin with that byte."""
 
 NAMES = {
     b"\x1b[A": "up",
@@ -42,7 +42,7 @@ _INCOMPLETE = re.compile(rb"\x1b(?:\[[0-?]*[ -/]*|O)?\Z")
 
 
 class TerminalClosed(Exception):
-    """The terminal was closed, or a signal ends this process. exit_code: for the command."""
+    """The terminal was closed, or a signal ends this process. exit_code: the exit code for the command."""
 
     def __init__(self, exit_code: int) -> None:
         super().__init__(exit_code)

@@ -23,7 +23,7 @@ BLOCKS = " ▁▂▃▄▅▆▇█"
 ASCII_BLOCKS = " _.-=+*#"
 """Characters of the plots, the lowest first."""
 POINTS = {"committed": 0, "log write": 1, "commit": 2, "lag": 3}
-"""Figures with a plot beside them, and the index of their values in the watcher's points."""
+"""For each figure that has a plot beside it, the index of its value in a point of the Watcher."""
 RECENT_COMMITS = "recent commits/s"
 PLOT_WIDTH_MAX = 60
 LABEL_WIDTH = 11
@@ -34,7 +34,7 @@ KEYS = {
     ScreenPage.MEMBER: ("up/down another one", "t transfer", "Esc back", "? help", "q quit"),
     ScreenPage.HELP: ("Esc back", "q quit"),
 }
-"""Keys in the last line. A narrow terminal leaves out the first ones."""
+"""Key hints in the last line. A narrow terminal leaves out the first hints."""
 ANSWERS = ("up/down another voter", "n no", "y yes")
 HELP = (
     ("up, down", "choose a member"),
@@ -86,7 +86,7 @@ def _labelled(label: str, text: str, width: int) -> list[Text]:
 
 
 def _message(screen: Screen, width: int) -> list[Text]:
-    """Render the prompt or message. At least one line, so that the lines above don't move."""
+    """Render the prompt or message. Always returns at least one line, so that the lines above don't move."""
     if screen.prompt is not None:
         return _wrapped(Text(_prompt(screen, screen.prompt), "bold"), width)
     if screen.message:
@@ -214,7 +214,7 @@ def _table(screen: Screen, problems: Iterable[str], width: int, rows_max: int, b
 
 
 def _member(screen: Screen, width: int, blocks: str) -> list[Text]:
-    """Render the state of one member in sentences and figures, with plots beside them where there is room."""
+    """Render the state of one member as text and figures, with plots beside the figures if there is room."""
     picture = screen.picture
     member = next(member for member in picture["members"] if member["id"] == screen.chosen)
     sentences = [one_line(member["explanation"])]
@@ -257,7 +257,7 @@ def _figures(member: Figures) -> Iterable[tuple[str, str]]:
 
 
 def plot(values: Sequence[float | None], blocks: str = BLOCKS) -> str:
-    """Render one character for each value, the highest for the largest one."""
+    """Render each value as one character of a bar chart. The largest value gets the highest bar."""
     top = max((value for value in values if value), default=0.0)
     if not top:
         return ""

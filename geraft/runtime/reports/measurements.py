@@ -1,4 +1,4 @@
-"""Latencies and counts of a node, measured per batch and only after they were first asked for. Also spans of traces."""
+"""Latencies, counts and trace spans of a node. Latencies are measured per batch, and only after the first request."""
 
 from __future__ import annotations
 
@@ -30,21 +30,26 @@ class Durations:
 
     @property
     def up_to(self) -> list[tuple[float, int]]:
-        """Cumulative counts: how many durations were at most each of BOUNDS_SECONDS, and at most infinity."""
+        """Return cumulative counts: the number of durations up to each of BOUNDS_SECONDS, and then the total."""
         return list(zip([*BOUNDS_SECONDS, math.inf], accumulate(self.counts), strict=True))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Measurements:
-    """Latencies since a node's measurements were first asked for, and counts of events since its start.
+    """Latencies and event counts of a node.
 
-    commit: from the proposal of a batch to its commit, on the leader. apply: from the commit until the app has applied
-    the batch. log_write: one write to the log store, with its sync. read_confirm: until a quorum has confirmed a group
-    of reads. queues: number of waiting items in node_loop, log_writer, applier and signals. elections: those in which
-    the node was a candidate, by reason: leader_silent, leader_gone (its process ended), no_leader, undecided (the
-    previous one had no winner) and handed_over. leader_changes: how often the node learned of another leader.
-    committed_entries: entries that the node learned to be committed. failed_calls: of all nodes and clients of this
-    process, by the name of the error.
+    Latencies are recorded from the first request for measurements on, and counts from the start of the node.
+
+    commit: time from the proposal of a batch to its commit, on the leader.
+    apply: time from the commit until the app has applied the batch.
+    log_write: duration of one write to the log store, including its sync.
+    read_confirm: time until a quorum has confirmed a group of reads.
+    queues: number of waiting items in node_loop, log_writer, applier and signals.
+    elections: number of elections in which the node was a candidate, by reason: leader_silent, leader_gone (the
+    leader's process ended), no_leader, undecided (the previous election had no winner) and handed_over.
+    leader_changes: how often the node learned of another leader.
+    committed_entries: number of entries whose commit the node has learned of.
+    failed_calls: number of failed calls of all nodes and clients of this process, by the name of the error.
     """
 
     commit: Durations
@@ -59,7 +64,7 @@ class Measurements:
 
 
 def encode_measurements(measured: Measurements) -> pb.MeasureRep:
-    """Convert to the protobuf record, which has a field of the same name for each of ours."""
+    """Convert the measurements to their protobuf record, whose fields have the same names."""
     values = {each.name: getattr(measured, each.name) for each in fields(measured)}
     for name, value in values.items():
         if isinstance(value, Durations):
@@ -68,7 +73,7 @@ def encode_measurements(measured: Measurements) -> pb.MeasureRep:
 
 
 def decode_measurements(record: pb.MeasureRep) -> Measurements:
-    """Inverse of encode_measurements. Fits the number of buckets to ours, as another release may have more."""
+    """Convert a protobuf record to Measurements. Adjusts the number of buckets, as another release may have more."""
     values = {each.name: getattr(record, each.name) for each in fields(Measurements)}
     for name, value in values.items():
         if isinstance(value, pb.Durations):
@@ -97,7 +102,7 @@ class LatencyHistogram:
 
 
 class BatchLatency(LatencyHistogram):
-    """Durations of batches, each from `begin` until `reach` gets the batch's last index or a later one."""
+    """Measures the duration of each batch, from `begin` until `reach` is called with its last index or a higher one."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -114,7 +119,7 @@ class BatchLatency(LatencyHistogram):
                 self.note(now - began.popleft()[1])
 
     def forget(self) -> None:
-        """Discard the batches that were begun: they will never be reached."""
+        """Discard the measurements in progress, because their batches will never complete."""
         self._began.clear()
 
 
@@ -142,9 +147,9 @@ def failed_calls() -> dict[str, int]:
 
 
 class TraceSpans:
-    """Spans of one step of traced writes, such as their commit, in log order. One thread begins them, one ends them.
+    """Spans for one step of traced writes, such as the commit, in log order.
 
-    record: sends the signal write_traced.
+    One thread begins the spans, and one thread ends them. record: sends the signal write_traced.
     """
 
     def __init__(self, name: str, record: Callable[..., None]) -> None:
@@ -163,11 +168,11 @@ class TraceSpans:
             self.tell(last_index, context, began)
 
     def forget(self) -> None:
-        """Discard the spans that were begun: their step will not end on this node."""
+        """Discard the spans in progress, because their step will not end on this node."""
         self._under_way.clear()
 
     def tell(self, index: int, context: bytes, began: float) -> None:
-        """Record a span that began at that time (monotonic()) and ends now."""
+        """Record a span from `began` (by monotonic()) until now."""
         ended = time.time()
         began = ended - (monotonic() - began)
         self._record(step=self._name, index=index, context=context, began=began, ended=ended)

@@ -1,4 +1,4 @@
-"""Sends the node's signals and log lines: for what Raft did, and for lasting conditions such as a slow disk."""
+"""Sends the node's signals and log lines, for Raft events and for lasting conditions such as a slow disk."""
 
 from __future__ import annotations
 
@@ -31,14 +31,14 @@ log = Logger(__name__)
 
 
 ELECTION_REASONS = ("leader_silent", "leader_gone", "no_leader", "undecided", "handed_over")
-"""Explained at Measurements."""
+"""Reasons for which a node starts an election. Measurements explains them."""
 
 
 class RaftSignals:
     """Sends signals and log lines for changes of role, leader and members. For the node loop only.
 
-    elections: those in which this node was a candidate, by reason. leader_changes: how often it learned of another
-    leader.
+    elections: number of elections in which this node was a candidate, by reason. leader_changes: how often the node
+    learned of another leader.
     """
 
     def __init__(self, driver: RaftDriver, dispatcher: SignalDispatcher, label: str) -> None:
@@ -78,7 +78,7 @@ class RaftSignals:
         )
 
     def leader_changed(self, effect: LeaderChanged) -> None:
-        """Report another leader. PeerHandler handles the effect, and calls this."""
+        """Report a new leader. Called by PeerHandler, which handles the effect itself."""
         log.event("%s: %s leads term %d", self._label, effect.leader or "no known node", effect.term)
         self._leader_id = effect.leader
         self.leader_changes += bool(effect.leader)
@@ -91,7 +91,7 @@ class RaftSignals:
         self._dispatcher.send(signals.leader_lost, term=effect.term, seconds_left=effect.seconds_left)
 
     def end(self) -> None:
-        """Send leader_lost if this node leads, as it is stopping."""
+        """Send the signal leader_lost if this node is the leader. Call this when the node stops."""
         leader = self._driver.raft.leadership
         if leader is not None and leader.exclusive_configuration_index:
             seconds_left = max(leader.exclusive_until_seconds - self._driver.clock(), 0.0)
@@ -125,7 +125,8 @@ ALARM_PERIOD_SECONDS = 60.0
 
 
 class AlarmLog:
-    """Logs messages that no correct member sends, at most ALARMS_MAX per period: their sender may never stop."""
+    """Logs protocol violations of other servers. Logs at most ALARMS_MAX per period, as a faulty sender may never
+    stop."""
 
     def __init__(self, label: str, clock: Callable[[], float]) -> None:
         self._label = label
@@ -147,14 +148,14 @@ class AlarmLog:
 DISK_SLOW_SECONDS = 1.0
 """A longer write to the log store is reported by the signal disk_slow."""
 TICK_PAUSE_SECONDS_MAX = 0.5
-"""More time between two ticks counts as a pause of this process, not as a slow disk."""
+"""A longer gap between two ticks counts as a pause of this process, not as a slow disk."""
 
 
 class ConditionMonitor:
-    """Checks at each tick what lasts or ends without an event, and reports changes as signals and to the core.
+    """Polls the conditions that have no event of their own, and reports changes as signals and to the core.
 
-    It watches the app, the disk, followers that catch up, a snapshot that is being fetched, stalls of the process
-    and blocked receivers of signals. For the node loop only.
+    At each tick it checks the app, the disk, followers that catch up, a snapshot that is being fetched, stalls of the
+    process and blocked receivers of signals. For the node loop only.
     """
 
     def __init__(
@@ -180,7 +181,8 @@ class ConditionMonitor:
         self._stalls = stalls
         self._label = label
         self.lease_requested = False
-        """Whether the duration of the lease was asked for, and so will be again. Set by any thread."""
+        """Whether a caller has asked for the duration of the lease, and so is expected to ask again. Set by any
+        thread."""
         self._health = ProcessHealth()
         self._behind: set[str] = set()  # followers that lag
         self._committed = 0  # commit index at the last tick

@@ -1,4 +1,9 @@
-"""Readiness: whether a write at this node can succeed now. It is derived from what the node observes, without calls."""
+"""Readiness: whether a write at this node can succeed now. It is derived from the node's state, without test calls.
+
+Heartbeats use connections that the leader has opened, so they do not show that a follower can forward calls. Each
+follower therefore keeps its own connection to the leader. Without that connection the follower is not ready, and its
+heartbeat replies ask the leader to transfer leadership.
+"""
 
 from __future__ import annotations
 
@@ -12,19 +17,21 @@ from geraft.runtime.reports.watchdog import Watchdog
 CHECK_SECONDS = 0.25
 """Shortest interval between two checks."""
 STEP_SECONDS_MAX = 1.0
-"""More time between two checks counts as a pause of this process."""
+"""A longer gap between two checks counts as a pause of this process."""
 UNREACHABLE_SECONDS = 3.0
-"""Time without a connection to the leader until a follower is not ready. It leaves room for a new connection."""
+"""A follower is not ready after this time without a connection to the leader. The delay allows for a reconnect."""
 NO_QUORUM_SECONDS = 0.5
-"""Time without connections to a quorum until a leader is not ready. It steps down only after an election timeout."""
+"""A leader is not ready after this time without connections to a quorum. It steps down later, after an election
+timeout.
+"""
 UNCOMMITTED_SECONDS = 5.0
-"""Time in which no entry was committed although some wait, until a node is not ready."""
+"""A node is not ready if entries wait for this long and none is committed."""
 
 
 class Readiness:
-    """Checks at ticks what keeps writes from succeeding. For the node loop, unless stated otherwise.
+    """Checks at ticks whether anything prevents writes. For the node loop only, unless a method states otherwise.
 
-    changed: gets not_ready_reason whenever a check finds another one; must not block.
+    changed: called with not_ready_reason whenever a check finds a new value. It must not block.
     """
 
     def __init__(
@@ -41,11 +48,13 @@ class Readiness:
         self._uncommitted_seconds = self._unreachable_seconds = 0.0
         self._lasting_reason = ""
         self.leader_to_replace = ""
-        """The leader, if this follower can't connect to it but to a quorum without it; else ""."""
+        """Id of the leader if this follower can't connect to it, but can reach a quorum without it; otherwise ""."""
 
     @property
     def not_ready_reason(self) -> str:
-        """Why this node is not ready; "" if it is. It has no addresses or texts of the app. Any thread."""
+        """Why this node is not ready; "" if it is. The text contains no addresses and no messages of the app. Any
+        thread.
+        """
         raft = self._raft
         if raft.is_removed:
             return "this node was removed from the cluster"
@@ -63,13 +72,15 @@ class Readiness:
 
     @property
     def needs_checks(self) -> bool:
-        """Whether the node must not quiesce: without ticks it would never report that it is ready again."""
+        """Whether the node must stay awake. A quiescent node gets no ticks, and would never report that it is ready
+        again.
+        """
         if self._raft.leadership is not None and self._is_cut_off():
             return False  # quiescence itself requires a quorum
         return bool(self._reported or self._unreachable_seconds)
 
     def leader_changed(self) -> None:
-        """Drop what was observed under the last leader."""
+        """Discard the observations that were made under the previous leader."""
         self._uncommitted_seconds = self._unreachable_seconds = 0.0
         self._lasting_reason = self.leader_to_replace = ""
         self._report()
@@ -88,9 +99,11 @@ class Readiness:
         self._report()
 
     def _is_cut_off(self) -> bool:
-        """Whether a leader lacks connections to a quorum, or a follower one to its leader.
+        """Whether this node is a leader without connections to a quorum, or a follower without a connection to its
+        leader.
 
-        A follower keeps one open for this. Heartbeats prove nothing, as the leader has opened their connection.
+        A follower keeps a connection open for this check. Heartbeats prove nothing, as the leader has opened their
+        connection.
         """
         raft = self._raft
         if raft.leadership is not None:

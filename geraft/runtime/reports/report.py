@@ -1,4 +1,4 @@
-"""StatusReporter: status and measurements of a node, and the sentences that explain its state to users."""
+"""StatusReporter: status and measurements of a node, and the messages that explain its state to users."""
 
 from __future__ import annotations
 
@@ -35,9 +35,10 @@ log = Logger(__name__)
 
 
 class StatusReporter:
-    """Reads the state of a node's components on any thread. Each value is consistent, but they may be a step apart.
+    """Reads the state of a node's components on any thread.
 
-    Also keeps what only reports need: the time of each peer's last message, and refused connections.
+    Each value is consistent, but two values may come from different steps of the node loop. The reporter also keeps
+    data that only reports need: the time of each peer's last message, and refused connections.
     """
 
     def __init__(
@@ -56,12 +57,13 @@ class StatusReporter:
     # Recorded for reports
 
     def heard(self, sender: str) -> None:
-        """Record the time of a message. Only for members, as other senders may use any id."""
+        """Record the time of a message from a member. Other senders are ignored, as they could use any number of
+        ids."""
         if sender in self._parts.raft.configuration.members:
             self._heard_at[sender] = monotonic()
 
     def refused(self, peer: str, sentence: str, *, passing: bool) -> None:
-        """Record and log a refused connection. passing: whether the reason may end by itself."""
+        """Record and log a refused connection. passing: whether the cause is temporary."""
         sentence = printable(sentence)  # it may come from the other side
         if self.refusals.get(peer) != sentence:
             level = logging.INFO if passing else logging.ERROR
@@ -71,12 +73,15 @@ class StatusReporter:
     # Reports
 
     def why_refused(self, peer: str) -> str:
-        """Why the connection to the peer is refused, as the end of a sentence; "" if it is not."""
+        """Return the reason in parentheses if the connection to the peer is refused, to append to a message; else
+        ""."""
         refusals = self._all_refusals()
         return f" ({refusals[peer]})" if peer in refusals else ""
 
     def _all_refusals(self) -> Mapping[str, str]:
-        """Refused connections, and members that get no entries from this leader because of their feature level."""
+        """Return the reasons by peer for refused connections, and for members that this leader excludes from
+        replication because of their feature level.
+        """
         parts = self._parts
         if (wait := parts.entry_wait) is not None and wait.refused_by:
             return {wait.refused_by: wait.reason}
@@ -90,7 +95,9 @@ class StatusReporter:
 
     @property
     def configuration(self) -> Configuration:
-        """The members in the log; for an undecided node those in its list."""
+        """The members according to the log. For a node that has not yet founded or joined a cluster, the listed
+        members.
+        """
         return initial_configuration(self._listed) if self._parts.is_undecided else self._parts.raft.configuration
 
     def cluster_info(self) -> ClusterInfo:
@@ -111,7 +118,9 @@ class StatusReporter:
         )
 
     def lease_seconds(self) -> float:
-        """How long no other node can lead. From the first call on, the leader requests leases from its followers."""
+        """Return the time during which no other node can lead. From the first call on, the leader requests leases from
+        its followers.
+        """
         self._parts.monitor.lease_requested = True
         leader = self._parts.raft.leadership
         return max(leader.exclusive_until_seconds - monotonic(), 0.0) if leader is not None else 0.0
@@ -229,7 +238,7 @@ class StatusReporter:
 
 
 def _name_of(app: RaftApp) -> str:
-    """Name of the app as its author knows it: the class, or the name of the replicated object."""
+    """Return the name that the app's author gave it: the name of its class or of the replicated object."""
     inner = getattr(app, "app", app)  # of a SimpleRaftApp
     name = getattr(getattr(inner, "kind", None), "_geraft_name", "")  # of a replicated object
     return f"object {name}" if name else type(inner).__name__
@@ -275,7 +284,7 @@ def membership_of(raft: Raft) -> str:
 
 
 def explain_change(raft: Raft) -> str:
-    """The current change of members and what it waits for; "" if there is none."""
+    """Describe the membership change in progress and what it waits for; "" if there is none."""
     leader = raft.leadership
     change = leader.change if leader is not None else None
     if change is None:
@@ -300,9 +309,9 @@ def explain(
     snapshot_error: str = "",
     storage_warning: str = "",
 ) -> str:
-    """The node's state in one sentence: role, lagging members, waiting calls, errors.
+    """Describe the node's state in one line: role, lagging members, waiting calls, errors.
 
-    done_index: last entry that the app has applied; the core may not know of it yet.
+    done_index: last entry that the app has applied; the core's last_applied may still be lower.
     """
     if raft.role is Role.LEADER:
         lagging = [
@@ -329,7 +338,7 @@ def explain(
 
 
 def explain_lost(raft: Raft) -> list[str]:
-    """For each member known to have lost acknowledged data: that fact, and what to do about it."""
+    """Return a message with advice for each member that is known to have lost acknowledged data."""
     members = raft.configuration.members.keys()
     forgetful = sorted((raft.members_with_lost_data | ({raft.id} if raft.lost_data else set())) & members)
     how = "" if raft.leader_id else " (that takes a leader: start the other voters, or see geraft recover)"
@@ -339,7 +348,7 @@ def explain_lost(raft: Raft) -> list[str]:
 
 
 def _how_it_lags(raft: Raft, peer: PeerStatus) -> str:
-    """What the peer lacks, as far as this leader knows, and why it gets no entries."""
+    """Describe how far the peer lags behind this leader, and why it gets no entries."""
     progress, lacks = raft.progress_of(peer.id), raft.log.last_entry.index - peer.match_index
     told = []
     if progress is not None and progress.state is ReplicationState.SNAPSHOT:
@@ -356,7 +365,7 @@ def _how_it_lags(raft: Raft, peer: PeerStatus) -> str:
 
 
 def _what_waits(raft: Raft, waiting: WaitingCounts, done_index: int) -> str:
-    """What entries and callers wait for; "" if none do."""
+    """Describe the waiting entries and callers; "" if there are none."""
     parts = []
     if raft.role is Role.LEADER and (uncommitted := raft.log.last_entry.index - raft.commit_index) > 0:
         parts.append(f"{counted(uncommitted, 'entry', 'entries')} for a quorum")
@@ -376,7 +385,7 @@ def _silence(peer: PeerStatus) -> str:
 
 
 def _reasons(peers: Iterable[PeerStatus]) -> list[str]:
-    """Why each of the peers does not answer. Peers with the same reason share one sentence."""
+    """Describe why each of the peers does not answer. Peers with the same reason share one message."""
     alike: dict[str, list[PeerStatus]] = {}
     for peer in peers:
         told = re.sub(rf"\b{re.escape(peer.id)}\b", "", peer.refusal) if peer.refusal else f"{peer.id} is silent"
@@ -389,7 +398,7 @@ def _reasons(peers: Iterable[PeerStatus]) -> list[str]:
 
 
 def explain_no_leader(raft: Raft, peers: tuple[PeerStatus, ...]) -> str:
-    """Why no leader is known, and what to do."""
+    """Explain why no leader is known, and what to do."""
     configuration: Configuration = raft.configuration
     voters = configuration.voter_ids
     if raft.is_removed:

@@ -1,4 +1,5 @@
-"""Sends blinker signals on its own threads, so that a receiver that raises or blocks affects neither node nor others.
+"""Sends blinker signals on separate threads, so that a failing or blocking receiver affects neither the node nor other
+receivers.
 
 One thread calls all receivers, in order. If a receiver blocks it, another thread takes over the rest, and the slow
 receiver gets a queue of its own until it has caught up. So there is one thread for each receiver that is slow at the
@@ -32,17 +33,18 @@ log = Logger(__name__)
 
 
 QUEUE_MAX = 10_000
-"""Maximum number of queued signals; beyond it the oldest are dropped. Queues fill up if receivers can't run at all."""
+"""Maximum number of queued signals. Beyond it the oldest are dropped. The queue fills up if no receiver can run."""
 RECEIVER_QUEUE_MAX = 1_000
 """Maximum number of signals queued for a slow receiver; beyond it the oldest are dropped, as the newest matter most."""
 PATIENCE_SECONDS = 0.1
-"""How long other receivers wait for one of them."""
+"""Time for which one receiver may delay the other receivers before it counts as slow."""
 RECEIVER_ERRORS_MAX = 100
 """Maximum number of receivers whose errors are counted."""
 COALESCED = frozenset({signals.committed, signals.applied, signals.snapshot_fetch, signals.log_compacted})
-"""Several queued signals of these kinds are sent as one, with the fields of the last: they report progress."""
+"""Signals that report progress. Several queued signals of one such kind are sent as one, with the fields of the
+last."""
 URGENT = frozenset({signals.leader_confirmed, signals.leader_lost})
-"""Sent before all other signals, in order among themselves: receivers have to end their work in time."""
+"""Signals that are sent before all others, in their own order, because their receivers must stop working in time."""
 CHECK_QUEUES = object()
 
 
@@ -89,8 +91,8 @@ class _ReceiverErrors:
 class _DispatcherThread(WorkerThread):
     """One thread of the dispatcher.
 
-    running: the running receiver and its start time. slow: the receiver that blocks this thread, which then serves it
-    alone.
+    running: the running receiver and its start time. slow: the receiver that has blocked this thread. The thread then
+    serves only that receiver.
     """
 
     def __init__(
@@ -108,7 +110,7 @@ class _DispatcherThread(WorkerThread):
         return self.slow is not None
 
     def after_end(self) -> None:
-        """Send the remaining signals. A blocked thread serves only its receiver, as another one has replaced it."""
+        """Send the remaining signals. A thread that was blocked and replaced sends them only to its slow receiver."""
         while self.slow is None and self._dispatcher.deliver_next(self):
             pass
         if self.slow is not None:
@@ -118,8 +120,8 @@ class _DispatcherThread(WorkerThread):
 class SignalDispatcher:
     """Sends signals in order to their receivers. sender: the node, which receivers get as the sender.
 
-    on_crash: gets the error that ended one of the threads; receivers can't cause that. label: name of the node in the
-    log.
+    on_crash: called with an internal error that has ended one of the threads. Exceptions of receivers do not end a
+    thread. label: name of the node in the log.
     """
 
     def __init__(
@@ -176,7 +178,7 @@ class SignalDispatcher:
 
     @property
     def running(self) -> bool:
-        """Whether a receiver is running that may block others. Any thread."""
+        """Whether a receiver is running, which could delay other receivers. Any thread."""
         return self._thread.running is not None
 
     def replace_blocked_thread(self) -> None:
@@ -228,7 +230,7 @@ class SignalDispatcher:
     # Start and end, as for a WorkerThread
 
     def start(self, threads: ThreadBackend = NATIVE_THREADS) -> None:
-        """Begin to send. threads: the kind of threads to use."""
+        """Start sending signals. threads: the kind of threads to use."""
         self._threads = threads
         self._thread.start(threads)
         self._thread.queue.put(CHECK_QUEUES)
@@ -244,7 +246,8 @@ class SignalDispatcher:
         self._thread.end_soon()
 
     def wait_until_ended(self, timeout_seconds: float) -> bool:
-        """After end_soon: True once all signals are sent. A receiver that hangs does not delay the others."""
+        """Wait after end_soon, and return True once all signals are sent. A hanging receiver does not delay the
+        others."""
         deadline = monotonic() + timeout_seconds
         while not self._thread.wait_until_ended(min(max(deadline - monotonic(), 0.0), PATIENCE_SECONDS)):
             if monotonic() >= deadline:
@@ -260,7 +263,9 @@ class SignalDispatcher:
     # Called by its threads
 
     def deliver_next(self, thread: _DispatcherThread) -> bool:
-        """Call the next receiver; False if nothing is queued. Only on the thread that no receiver blocks."""
+        """Call the next receiver; return False if nothing is queued. Call this only on the thread that serves all
+        receivers.
+        """
         self._awake = False  # first: signals queued from now on wake the thread again
         queue = self._urgent if self._has_delivery(self._urgent) else self._waiting
         if not self._has_delivery(queue):
@@ -289,7 +294,7 @@ class SignalDispatcher:
         return bool(queue.deliveries)
 
     def _queue_if_slow(self, receiver: Callable[..., object], sending: _QueuedSignal) -> bool:
-        """Queue the signal for the receiver's own thread if it is slow; True if so."""
+        """If the receiver is slow, queue the signal for the receiver's own thread and return True."""
         with self._lock:
             slow = self._slow.get(_identity(receiver))
             if slow is None:
@@ -336,7 +341,7 @@ class SignalDispatcher:
             forward_interrupt(error)
 
     def _errors_of(self, receiver: Callable[..., object]) -> _ReceiverErrors:
-        """The counts of this receiver. Call with the lock held."""
+        """Return the error counts of this receiver. Call this with the lock held."""
         name = _name(receiver)
         if name not in self._errors and len(self._errors) >= RECEIVER_ERRORS_MAX:
             del self._errors[next(iter(self._errors))]
@@ -344,7 +349,7 @@ class SignalDispatcher:
 
 
 def _identity(receiver: Any) -> tuple[int, int]:
-    """Identifies a receiver. Python makes a new object each time a bound method is accessed."""
+    """Return a stable key for a receiver. id() is not enough: each access to a bound method creates a new object."""
     return id(getattr(receiver, "__func__", receiver)), id(getattr(receiver, "__self__", None))
 
 
@@ -365,7 +370,9 @@ PROCESS_SIGNALS = frozenset(
         signals.write_traced,
     }
 )
-"""Signals about the process that runs the node, or that start work which only one process may do."""
+"""Signals that stay in the process that runs the node. They concern that process, or start work that only one process
+may do.
+"""
 SHARED_SIGNALS: dict[str, Signal] = {
     name: signal
     for name, signal in vars(signals).items()
@@ -375,14 +382,14 @@ STATE_SIGNALS = frozenset({signals.role_changed, signals.leader_changed, signals
 """Signals whose last occurrence describes the present state. A new reader gets them first."""
 KEPT_MAX = 1_000
 WANTED_SECONDS = 30.0
-"""How long other signals are kept after a read, as the reader will ask again."""
+"""How long after a read the buffer keeps recording signals other than STATE_SIGNALS, as the reader will return."""
 
 
 class SignalBuffer:
     """Keeps sent signals for other processes that have the node open. Any thread. Costs next to nothing without
     readers.
 
-    wanted: whether it needs more signals than those of STATE_SIGNALS.
+    wanted: whether the buffer currently records all shared signals, not only STATE_SIGNALS.
     """
 
     def __init__(self) -> None:
@@ -392,7 +399,7 @@ class SignalBuffer:
         self._standing: dict[str, pb.Signal] = {}
         self._kept: deque[pb.Signal] = deque(maxlen=KEPT_MAX)
         self._last = time.time_ns() // 1000
-        """Number of the newest signal. Starts with the time, so that a later process of the node has higher numbers."""
+        """Number of the newest signal. Numbering starts at the time in microseconds, so it rises across restarts."""
         self._waiting: list[Waiter] = []
 
     def note(self, signal: Signal, fields: dict[str, Any]) -> None:
@@ -413,7 +420,7 @@ class SignalBuffer:
         finish(waiting, [None] * len(waiting))
 
     def read(self, after: int, wait_seconds: float) -> pb.ReadSignalsRep:
-        """Signals after the number `after`. Blocks until there is one, at most wait_seconds."""
+        """Return the signals with a number above `after`. Blocks until there is one, for at most wait_seconds."""
         deadline = monotonic() + wait_seconds
         while True:
             waiter = Waiter()

@@ -1,4 +1,4 @@
-"""Status of a node as values, and their protobuf records. report.py fills them in."""
+"""The dataclasses of a node's status, and their conversion to protobuf records. report.py fills them in."""
 
 from __future__ import annotations
 
@@ -37,10 +37,13 @@ class PeerStatus:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReceiverStatus:
-    """A receiver of signals that is slow, was slow, or has raised. name: of its module and its own.
+    """A receiver of signals that is slow, was slow, or has raised an exception.
 
-    waiting: number of signals queued for it alone, as it has been busy with one for busy_seconds. dropped: number of
-    signals that it missed because too many were queued. failed: how often it raised.
+    name: the receiver's module and name.
+    waiting: number of signals in the receiver's own queue.
+    busy_seconds: how long the receiver has been handling its current signal.
+    dropped: number of signals that it missed because too many were queued.
+    failed: number of exceptions that it raised.
     """
 
     name: str
@@ -54,9 +57,10 @@ class ReceiverStatus:
 class FeedStatus:
     """Position of a feed's consumer, as far as the asked node has applied the log.
 
-    node_id: the node that the feed belongs to; "" for a feed of the whole cluster, or of a removed node, which store_id
-    identifies. index: last entry that the consumer has processed. lag_entries: entries that the asked node has applied
-    since.
+    node_id: the node that the feed belongs to. It is "" for a feed of the whole cluster, and for a feed of a removed
+    node, which store_id identifies.
+    index: the last entry that the consumer has processed.
+    lag_entries: number of later entries that the asked node has applied.
     """
 
     name: str
@@ -84,8 +88,9 @@ class DatabaseStatus:
 class WaitingCounts(NamedTuple):
     """Numbers of waiting calls at a node.
 
-    writes: until their entries are committed and applied. reads: until they are confirmed and the app has reached their
-    index. parked: until a leader is known.
+    writes: calls that wait until their entries are committed and applied.
+    reads: calls that wait for a confirmation, or for the app to reach their index.
+    parked: calls that wait until a leader is known.
     """
 
     writes: int = 0
@@ -166,7 +171,10 @@ class NodeStatus:
     log_version: int = 0
     """Version of the node's log entries (docs/upgrades.md); 0 before 0.1.0."""
     state_error: str = ""
-    """Why the state is in quarantine for differing from the majority's, or empty. apply_error then repeats it."""
+    """Why the app's state is in quarantine (it differs from the majority's); empty if it is not.
+
+    apply_error then has the same text.
+    """
     feature_level: int = 0
     """Feature level of the cluster at last_applied; 0 before 0.2.0."""
     feature_level_supported: int = 0
@@ -191,10 +199,12 @@ class NodeStatus:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClusterInfo:
-    """The leader and the members, as far as the asked node knows. leader_id: "" if no leader is known.
+    """The leader and the members, as the asked node reports them.
 
-    cluster_id: changes with a restore or a recovery. identity: random, and kept by both; "" below feature level 3, and
-    until the node has applied the entry that sets it.
+    leader_id: "" if no leader is known.
+    cluster_id: the id of the cluster, which a restore or a recovery changes.
+    identity: a random id of the cluster, which a restore or a recovery keeps. It is "" below feature level 3, and until
+    the node has applied the entry that sets it.
     """
 
     cluster_id: str
@@ -207,7 +217,7 @@ class ClusterInfo:
 
 
 def encode_status(status: NodeStatus) -> pb.StatusRep:
-    """Convert to the protobuf record, which has a field of the same name for each of ours."""
+    """Convert the status to its protobuf record, whose fields have the same names."""
     values = _values(status)
     peers = [_values(peer) for peer in status.peers]
     for peer in peers:
@@ -245,5 +255,5 @@ def _values(status: _Status) -> dict[str, Any]:
 
 
 def counted(count: int, one: str, many: str = "") -> str:
-    """The number with its noun: "1 entry", "2 entries". many: by default the singular with an "s"."""
+    """Format a number with its noun, as in "1 entry" and "2 entries". many: the plural, by default `one` plus "s"."""
     return f"{count} {one if count == 1 else many or one + 's'}"

@@ -24,13 +24,13 @@ APP_SLOW_SECONDS = 5.0
 """An app that works on one entry for longer is reported as hanging."""
 
 STUCK_SECONDS = 60.0
-"""After this time the status says what to do if no node gets past the entry."""
+"""If the app is stuck at an entry for this long, the status adds advice for the case that no node can apply it."""
 
 
 class Watchdog:
     """Checks the app and the snapshots at each tick.
 
-    apply_stuck_seconds: how long a leader's app may be stuck before another server is to lead; 0 for no limit.
+    apply_stuck_seconds: how long a leader's app may be stuck before the node transfers leadership; 0 for no limit.
     """
 
     def __init__(
@@ -79,7 +79,9 @@ class Watchdog:
         return max(self._driver.clock() - self._app_progress_at, 0.0) if self._raft.applying else 0.0
 
     def reset_app_timer(self) -> None:
-        """Restart the measurement after quiescence, in which the app had nothing to do."""
+        """Restart the timer of the app's progress. Call this after quiescence, during which the app had nothing to
+        apply.
+        """
         self._app_progress_at = self._driver.clock()
 
     def watch_app(self) -> None:
@@ -112,7 +114,8 @@ class Watchdog:
     def watch_snapshots(self) -> None:
         """Ask the app for a new snapshot while the newest one is unreadable.
 
-        Transfer leadership if a follower needs a snapshot meanwhile: other voters have their own.
+        Transfer leadership if a follower needs a snapshot meanwhile, because the other voters have snapshots of their
+        own.
         """
         now, raft = self._driver.clock(), self._raft
         if not self._snapshot_manager.lacks_newest:
@@ -138,10 +141,11 @@ class Watchdog:
 
 
 STALL_LIMIT = 3
-"""After so many stalls within STALL_WINDOW_SECONDS another server is to lead."""
+"""A leader transfers leadership after this many stalls within STALL_WINDOW_SECONDS."""
 STALL_WINDOW_SECONDS = 30.0
 STALL_RECOVERY_SECONDS = 60.0
-"""After so long without a stall this server may lead again. The difference keeps leadership from alternating."""
+"""A server may lead again after this time without a stall. The long delay keeps leadership from moving back and
+forth."""
 
 
 class StallHistory:

@@ -1,4 +1,4 @@
-"""Callers that write and read during the faults: threads outside, each with a Client, and threads in every node."""
+"""Callers that write and read during the faults: threads with a Client, and threads inside each node's process."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from geraft.node.raft_node import RaftNode
 
 END_FILE = "callers-end"
-"""File that ends the load within the nodes: once it exists, their callers make no further call."""
+"""Name of the file that ends the load inside the nodes: once the file exists, their callers make no further call."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -55,7 +55,7 @@ class Load:
 
 
 class _ThroughNode:
-    """A caller within the node's process."""
+    """A caller that runs inside a node's process and calls the node directly."""
 
     def __init__(self, node: RaftNode, load: Load, rng: random.Random) -> None:
         self._node, self._load, self._rng = node, load, rng
@@ -68,7 +68,7 @@ class _ThroughNode:
 
 
 class _ThroughClient:
-    """A caller outside."""
+    """A caller that runs outside the nodes and uses a Client."""
 
     def __init__(self, client: Client, addresses: list[str], load: Load, rng: random.Random) -> None:
         self._client, self._addresses, self._load, self._rng = client, addresses, load, rng
@@ -176,7 +176,7 @@ class OutsideCallers:
             self.errors.append(error)
 
     def end(self) -> None:
-        """Stop making calls; block until those under way have ended."""
+        """Stop making calls, and block until the calls in progress have ended."""
         self._ending.set()
         for thread in self._threads:
             thread.join(self._load.timeout_seconds + 10)

@@ -23,12 +23,12 @@ SNAPSHOT_SECONDS = 0.5
 LEADER_TIMEOUT_SECONDS = 1.0
 ADMIN_SECONDS = 5.0
 MEND_SECONDS = 60.0
-"""Time within which all nodes must be voters again, whatever other faults occur meanwhile."""
+"""Time limit for making all nodes voters again after a membership fault, even if other faults occur meanwhile."""
 
 
 @dataclass(kw_only=True)
 class Played:
-    """A fault that was played, or could not be. Times are those of time.monotonic()."""
+    """The record of a fault that was injected, or whose injection failed. Times are those of time.monotonic()."""
 
     fault: Fault
     met: tuple[str, ...]
@@ -39,7 +39,9 @@ class Played:
     error: str = ""
     """An error that fails the run, "" if there was none."""
     refused: list[str] = field(default_factory=list)
-    """Errors of requests that the fault made and the cluster did not carry out. They don't fail the run."""
+    """Errors of the fault's own requests, such as a transfer, that the cluster did not carry out. They don't fail the
+    run.
+    """
 
     def __str__(self) -> str:
         names = ", ".join(f"{node} (leads)" if node == self.leader else node for node in self.met)
@@ -48,9 +50,9 @@ class Played:
 
 @dataclass
 class Player:
-    """Plays a plan, each fault in a thread of its own.
+    """Injects the faults of a plan, each in its own thread.
 
-    say: called with a sentence as each fault begins and ends. ending: set this event to end all faults early.
+    report: called with a message when a fault begins and when it ends. ending: set this event to end all faults early.
     """
 
     cluster: LinkedCluster | NamespacedCluster
@@ -64,7 +66,7 @@ class Player:
     _threads: list[threading.Thread] = field(default_factory=list)
 
     def play(self, plan: list[Fault]) -> None:
-        """Play the plan; block until all faults have ended."""
+        """Inject the faults of the plan, and block until all of them have ended."""
         for fault in plan:
             if self.ending.wait(max(0.0, self.began + fault.at_seconds - time.monotonic())):
                 break
@@ -75,7 +77,7 @@ class Player:
             thread.join()
 
     def in_hand(self, node: str) -> bool:
-        """Whether a fault controls the node's process, so that the process may be down."""
+        """Whether a fault currently controls the node's process. If so, it is not an error that the process is down."""
         with self._lock:
             return node in self._in_hand
 
@@ -213,7 +215,8 @@ class Player:
                 raise ValueError(f"unknown kind of fault: {kind}")
 
     def _ask(self, played: Played, what: Callable[[Client], object]) -> None:
-        """Make a request to the cluster. Only records an error, as the cluster may be unable to serve the request."""
+        """Make a request to the cluster. An error is only recorded, as the faults may keep the cluster from serving
+        it."""
         try:
             with self.cluster.client(ADMIN_SECONDS) as client:
                 what(client)

@@ -24,7 +24,7 @@ _FORMAT = "geraft chaos history 1"
 
 
 class Journal:
-    """Writes a record before each call and another after it, so that calls under way at a SIGKILL count as unknown.
+    """Writes a record before and after each call, so that a call interrupted by SIGKILL has an unknown outcome.
 
     Thread-safe. Times are those of the machine's monotonic clock, so journals of several processes can be merged.
     """
@@ -76,9 +76,10 @@ class Journal:
 
 @dataclass(kw_only=True)
 class Seen:
-    """Calls read from journals. refused, unknown: number of calls with that outcome, by error.
+    """The calls that were read from journals.
 
-    The error `lost` stands for calls that were under way at a SIGKILL.
+    refused, unknown: the number of calls with that outcome, by error. The error `lost` stands for calls that were
+    interrupted by SIGKILL.
     """
 
     operations: list[Operation] = field(default_factory=list)

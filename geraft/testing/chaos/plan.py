@@ -10,11 +10,11 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 REST_SECONDS = 3.0
-"""Time without faults at the beginning and before the end."""
+"""Time without faults at the beginning and at the end of a run."""
 FAULT_SECONDS = (0.5, 6.0)
 PAUSE_SECONDS = (0.5, 4.0)
 TOGETHER = 0.25
-"""Probability that a fault begins while another one lasts."""
+"""Probability that a fault begins while another fault is still active."""
 
 LEADER, ONE, SOME, MOST, ALL = "the leader", "one", "some", "most", "all"
 
@@ -62,7 +62,7 @@ class Fault:
 
 
 def make_plan(seed: int, seconds: float, kinds: Iterable[str] = tuple(KINDS)) -> list[Fault]:
-    """Return the faults for so many seconds, in order. Each kind occurs once before any is repeated."""
+    """Return the faults for a run of the given length, in order. Each kind occurs once before any kind is repeated."""
     rng = random.Random(seed)
     kinds = list(kinds)
     for kind in kinds:
@@ -85,7 +85,7 @@ def make_plan(seed: int, seconds: float, kinds: Iterable[str] = tuple(KINDS)) ->
 
 
 def victims(fault: Fault, nodes: Sequence[str], leader: str) -> list[str]:
-    """Return the nodes that the fault affects. nodes: those available; leader: "" if there is none."""
+    """Return the nodes that the fault affects. nodes: the nodes to choose from. leader: "" if there is none."""
     rng = random.Random(fault.draw)
     shuffled = rng.sample(sorted(nodes), len(nodes))
     if fault.who == LEADER and leader in nodes:

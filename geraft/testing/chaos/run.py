@@ -26,32 +26,32 @@ from geraft.testing.models import Get, KeyValue, call_key_value
 CALLS_MAX = 400_000
 """Maximum number of calls in a run, so that the history fits into memory. In a long run, calls are less frequent."""
 SNAPSHOT_OPTIONS = ["--snapshot-every", "300", "--trailing-entries", "100"]
-"""Options of each node. They compact the log so often that a node that was down finds the entries it needs removed."""
+"""Options that make each node compact its log so often that a node that was down needs a snapshot to catch up."""
 PROGRESS_SECONDS = 5.0
 HEAL_SECONDS = 30.0
 """Time after the last fault within which a write must be acknowledged."""
 EVEN_SECONDS = 60.0
 """Time after the last call within which all nodes must hold the same state."""
 SHADOW_SECONDS = 3.0
-"""A gap without acknowledged writes is attributed to a fault if it begins up to this time after the fault's end.
-
-It is not if another fault has begun by then.
+"""A gap without acknowledged writes is attributed to a fault if it begins up to this long after the fault's end, unless
+another fault has begun by then.
 """
 CHECK_SECONDS = 120.0
 CERTIFICATE_SECONDS = 60.0
 RENEWED_SECONDS = 10.0
-"""Interval at which new certificates are issued; a node looks for them every few seconds."""
+"""Interval at which new certificates are issued. A node checks for new certificates every few seconds."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Setting:
     """Settings of a run.
 
-    callers: number outside of the nodes; callers_inside: number in each node. patched: number of nodes that run in
-    processes patched by gevent. storages: kinds of store, assigned to the nodes in turn. kinds: those of the faults,
-    see plan.KINDS. namespaces: run each node in a network namespace instead of behind links, which excludes
-    plan.BY_LINKS_ONLY. tls: encrypt all connections, with certificates that expire after CERTIFICATE_SECONDS and are
-    replaced before.
+    callers: number of callers outside the nodes. callers_inside: number of callers in each node.
+    patched: number of nodes that run in processes patched by gevent.
+    storages: kinds of store, assigned to the nodes in turn.
+    kinds: kinds of faults, see plan.KINDS.
+    namespaces: run each node in a network namespace instead of behind proxies. This excludes plan.BY_LINKS_ONLY.
+    tls: encrypt all connections. Certificates expire after CERTIFICATE_SECONDS, and are replaced in time.
     """
 
     seed: int = 1
@@ -70,10 +70,10 @@ class Setting:
 
 @dataclass(frozen=True, kw_only=True)
 class Row:
-    """A fault that was played. Times are in seconds since the load began.
+    """One injected fault in the table of results. Times are in seconds since the load began.
 
-    silence_seconds: the longest time without an acknowledged write that overlaps the fault, or that began shortly after
-    it and before another fault.
+    silence_seconds: the longest gap without an acknowledged write that is attributed to the fault. Such a gap overlaps
+    the fault, or begins shortly after it and before another fault.
     """
 
     what: str
@@ -87,7 +87,7 @@ class Row:
 
 @dataclass(kw_only=True)
 class Outcome:
-    """Result of a run, which is good if the report is ok and there are no complaints.
+    """Result of a run. The run has passed if the history is linearizable and there are no complaints.
 
     complaints: problems found outside of the history. silence: the longest time without an acknowledged write, in
     seconds, and when it began.
@@ -110,7 +110,7 @@ class Outcome:
         return not self.complaints and self.report is not None and self.report.verdict is Verdict.OK
 
     def table(self) -> str:
-        """Return a table of the faults played, one on each line."""
+        """Return a table of the injected faults, one on each line."""
         width = max([len(row.what) for row in self.rows] + [5])
         lines = [f"{'fault':<{width}}  {'at':>7}  {'for':>6}  longest silence"]
         for row in self.rows:
@@ -162,9 +162,10 @@ def _in_order(operations: Sequence[Operation], began: float) -> str:
 
 
 class Chaos:
-    """One run. directory: empty; it gets the nodes' data and logs, the plan, the journals and the history.
+    """One run of a cluster under load and faults.
 
-    say: called with each line of progress.
+    directory: an empty directory for the nodes' data and logs, the plan, the journals and the history. say: called with
+    each line of progress.
     """
 
     def __init__(self, directory: Path, setting: Setting, say: Callable[[str], None] = lambda line: None) -> None:
@@ -233,9 +234,9 @@ class Chaos:
         )
 
     def _play(self, cluster: LinkedCluster | NamespacedCluster) -> float:
-        """Play the faults under load, then wait for an acknowledged write after the last fault.
+        """Inject the faults under load, then wait for an acknowledged write after the last fault.
 
-        Returns when that was, by time.monotonic().
+        Returns the time of that write, by time.monotonic().
         """
         self._began = time.monotonic()
         outside = OutsideCallers(list(cluster.members.values()), self._load(self.setting.callers), cluster.credentials)
@@ -288,7 +289,7 @@ class Chaos:
         self._say(f"{self._now():6.1f} s  {what}")
 
     def _complain(self, cluster: LinkedCluster | NamespacedCluster, player: Player, outside: OutsideCallers) -> bool:
-        """Record failures that can't be repaired; return whether there are any."""
+        """Record failures from which the run can't recover, and return whether there are any."""
         complaints = self.outcome.complaints
         complaints += [f"a caller outside ended: {error!r}" for error in outside.errors]
         for node in cluster.nodes.values():
@@ -298,7 +299,7 @@ class Chaos:
         return bool(complaints)
 
     def _settle(self, cluster: LinkedCluster | NamespacedCluster) -> None:
-        """After the load, check that all nodes reach the same state, and read every key that was called."""
+        """After the load, check that all nodes reach the same state, and read every key that was used."""
         outcome = self.outcome
         time.sleep(self._load(0).timeout_seconds)  # until the callers within the nodes have ended
         try:

@@ -1,5 +1,6 @@
-"""A user's state machine in a simulated cluster. It gets commands with the cluster's own writes. Its replies and states
-are compared between the servers."""
+"""A user's state machine in a simulated cluster. Its commands are attached to the simulation's own writes. Its replies
+and states are compared between the servers.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +22,7 @@ AppFactory = Callable[[], Any]
 Commands = Sequence[bytes] | Callable[[random.Random], bytes]
 
 COMPARED_EVERY = 8
-"""Number of entries after which states are compared. They are also compared at the end."""
+"""States are compared at intervals of this many entries, and at the end."""
 
 
 class FromDisk(SimpleRaftApp):
@@ -71,7 +72,7 @@ def simple_app_of(factory: AppFactory) -> Any:
 
 
 class Judge(Protocol):
-    """Compares what the app does on one server with what it did on the others."""
+    """Compares the replies and states of the app on one server with those on the other servers."""
 
     def replied(self, server: str, index: int, command: bytes, reply: bytes) -> None: ...
 
@@ -83,8 +84,8 @@ class Judge(Protocol):
 class AppUnderTest:
     """The app on one server, from the server's start to its end.
 
-    At random times, a new app with the restored snapshot replaces the app, as after a restart or on a server that
-    lagged. State that the snapshot lacks is lost then, so the comparison finds the error.
+    At random times the app is replaced by a new app that is restored from a snapshot, as after a restart or on a server
+    that lagged. Any state that the snapshot lacks is then lost, and the comparison finds this error.
     """
 
     def __init__(self, server: str, factory: AppFactory, judge: Judge, rng: random.Random) -> None:
@@ -111,7 +112,7 @@ class AppUnderTest:
 
     @property
     def hears_time(self) -> bool:
-        """Whether the app has a time_passed of its own."""
+        """Whether the app overrides time_passed."""
         return type(self._app).time_passed is not SimpleRaftApp.time_passed
 
     def time_passed(self, time: LogTime, index: int) -> None:
@@ -126,7 +127,7 @@ class AppUnderTest:
         return self._app.snapshot()
 
     def fold(self, old_snapshot: bytes | None, commands: Sequence[bytes]) -> bytes:
-        """Fold with a new app, which can't use the state of this one."""
+        """Fold a snapshot with a new app, so that the fold can't use the state of the running app."""
         app: SimpleRaftApp = self._factory()
         return app.fold(old_snapshot, commands)
 
@@ -140,13 +141,14 @@ class AppUnderTest:
         self._judge.has_state(self._server, index, self._app.snapshot())
 
     def compare_snapshot(self, index: int, snapshot: bytes) -> None:
-        """Compare a stored snapshot of index, whether copied or folded here or fetched from another server."""
+        """Compare the snapshot stored at the index. It may have been copied or folded here, or fetched from another
+        server.
+        """
         self._judge.has_state(f"{self._server} (in a snapshot)", index, snapshot)
 
 
 def can_fold(factory: AppFactory) -> bool:
-    """Whether the factory's apps can fold. An app that can't be created without arguments must have a fold of its
-    own."""
+    """Whether the factory's apps can fold. An app whose constructor needs arguments must implement its own fold."""
     try:
         factory().fold(None, [])  # nodes never fold an app that uses log time; a ReplicatedObject raises here
     except Exception:
@@ -194,5 +196,5 @@ class Comparison:
 
     @cached_property
     def _items_of(self) -> ItemsOf | None:
-        """Reader of snapshots for apps whose equal states may have different snapshots."""
+        """Return the function that reads a snapshot by key, for apps whose equal states may have different bytes."""
         return reader_of_states(app_from_factory(self._factory)) if self._factory is not None else None

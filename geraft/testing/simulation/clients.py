@@ -12,7 +12,7 @@ KEYS = (b"a", b"b", b"c")
 
 
 class _Operation:
-    """A call of a client. lost_sight: whether the client has gone on to its next call."""
+    """A call of a client. is_abandoned: whether the client has stopped waiting for it and gone on to its next call."""
 
     def __init__(self, number: int, key: bytes, kind: CallKind, consistency: Consistency, server: str) -> None:
         self.number = number

@@ -1,7 +1,7 @@
-"""Wall clocks that jump by hours or years for some seconds, on one server or on several, and the checks for this fault.
+"""A fault in which the wall clocks of one or more servers jump by hours or years for some seconds, and its checks.
 
-A job runs once for each second of the log's date and time. However date and time jump, no slot of the job may run
-twice. Once the clocks are right again, date and time must become right, and the job must continue.
+A job runs once for each second of the log's date and time. No slot of the job may run twice, whatever the jumps. Once
+the clocks are correct again, the log's time must become correct, and the job must continue.
 """
 
 from __future__ import annotations
@@ -20,10 +20,12 @@ LEAPS_SECONDS = (-1e8, -3600.0, -30.0, 30.0, 3600.0, 1e8)
 PAUSE_SECONDS_MAX = 4.0
 WRONG_SECONDS_MAX = 7.0
 RETURN_SECONDS = 45.0
-"""After the faults: time limit until date and time are right and the job runs. Long, because date and time stand still
-while they are ahead by less than 30 s."""
+"""Time limit after the faults until the log's date and time are correct and the job runs again.
+
+It is long because the log's time stands still while it is ahead by less than 30 s.
+"""
 RIGHT_SECONDS = 12.0
-"""Largest error of date and time that counts as right. Not 0, because an entry is applied some time after it was
+"""Tolerated error of the log's date and time. It is not 0, because an entry is applied some time after it was
 written."""
 
 
@@ -64,7 +66,7 @@ class ClockJumps:
             server.wall_leap_seconds = 0.0
 
     def applied(self, time: EntryTime) -> None:
-        """Handle the time of an entry that the first server applies. Runs the job if its next slot is due."""
+        """Handle the time of an entry when it is first applied on any server. Runs the job if its next slot is due."""
         if not time.wall_us:
             return
         date_seconds = time.wall_us / 1e6
@@ -81,7 +83,7 @@ class ClockJumps:
             self._jobs.once_finish("job", b"claim")
 
     def what_is_wrong(self) -> str:
-        """Set all clocks right, and return what is still wrong, or an empty string."""
+        """Correct all clocks, and return a description of the remaining problem, or an empty string."""
         self._set_right()
         if abs(self._error_seconds) > RIGHT_SECONDS:
             return f"date and time are {self._error_seconds:.0f} s ahead though the clocks are right"

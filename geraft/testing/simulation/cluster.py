@@ -52,13 +52,13 @@ from geraft.transport.members.read_questions import OnReadIndex
 LATE_SECONDS = 3.0
 """How long after the faults delayed messages may still arrive, including those for a paused server."""
 HEAL_SECONDS = 6.0
-"""After LATE_SECONDS: time limit for one leader that all other servers follow."""
+"""Time limit, after LATE_SECONDS, for electing one leader that all other servers follow."""
 SERVED_SECONDS = 12.0
-"""After HEAL_SECONDS: time limit for a successful reply to every client."""
+"""Time limit, after HEAL_SECONDS, for every client to get a successful reply."""
 CALM_SECONDS = 2.5
-"""After SERVED_SECONDS: how long no server may campaign."""
+"""Length of the phase after SERVED_SECONDS in which no server may campaign."""
 CUT_OFF_SECONDS = 3.0
-"""After CALM_SECONDS: how long a minority is cut off, which must not disturb the other servers."""
+"""Length of the phase after CALM_SECONDS in which a minority is cut off. This must not disturb the other servers."""
 QUIET_SECONDS = 4.5
 """At the end: time allowed for the replies to the last calls."""
 CATCH_UP_SECONDS = 10.0
@@ -66,24 +66,27 @@ CATCH_UP_SECONDS = 10.0
 ENTRY_SECONDS = 0.02
 """Additional time for each missing entry, because a message may carry only one."""
 LONG_PAUSE_SECONDS = 1.3
-"""acceptable_pause_seconds in some clusters, longer than an election timeout."""
+"""Value of acceptable_pause_seconds in some simulated clusters. It is longer than an election timeout."""
 STATE_CHECK_ENTRIES = 5
-"""Entries between two state checks. Few, because a simulation has only some hundreds of entries."""
+"""Number of entries between two state checks. It is small, because a simulation has only a few hundred entries."""
 SPARE_SERVERS = 2
-"""Number of servers beyond the first members, if membership changes."""
+"""Number of servers in addition to the first members, in simulations with membership changes."""
 REUNITE_SECONDS = 60.0
 """After the faults: time limit until all servers are voters."""
 QUIESCENCE_SECONDS = 3.0
-"""How long the last test of a quiescing cluster waits until all nodes are quiescent. Otherwise the test is skipped."""
+"""Time limit for all nodes to become quiescent before the last test of a quiescing cluster. If it expires, the test is
+skipped.
+"""
 OVERDUE_SECONDS = 2.0
 """At the end: how long after its deadline an item of the app may still exist."""
 TRACE_LINES = 60
-"""Number of lines from the end of a failed run's trace in the error message."""
+"""Number of lines from the end of the trace that the error message of a failed run contains."""
 
 
 class SimulationFailed(AssertionError):
-    """A requirement of the simulation did not hold. trace: the last lines before the failure, which the message
-    contains too."""
+    """A requirement of the simulation did not hold. trace: the last lines of the trace before the failure. The message
+    contains them too.
+    """
 
     def __init__(
         self,
@@ -115,15 +118,12 @@ class Simulation(World):
     """A cluster in virtual time. nodes: number of servers. seconds: how long faults occur. Then the cluster must
     recover.
 
-    quiescent: whether the nodes belong to one group among many, and quiesce when idle. resting: older name of
-    quiescent.
-    followers_read: whether followers answer linearizable reads themselves and get commit notices, as real nodes do.
-    Off by default, so that older seeds replay unchanged.
-    own_disks: whether the apps keep their state on disks of their own, as a DiskRaftApp does.
-    state_checks: whether the servers compare their states, as real nodes do. Off by default, because state checks add
-    entries to the logs of older seeds.
-    clock_jumps: whether wall clocks leap by hours or years for some seconds.
-    faults: which kinds of faults occur, and how often. By default the seed decides.
+    quiescent: whether the nodes belong to one group among many, and quiesce when idle. resting: the earlier name of
+    quiescent. followers_read: whether followers answer linearizable reads themselves and get commit notices, as real
+    nodes do. Off by default, so that older seeds replay unchanged. own_disks: whether the apps keep their state on
+    disks of their own, as a DiskRaftApp does. state_checks: whether the servers compare their states, as real nodes do.
+    Off by default, because state checks add entries to the logs of older seeds. clock_jumps: whether wall clocks leap
+    by hours or years for some seconds. faults: which kinds of faults occur, and how often. By default the seed decides.
 
     app_factory: creates your state machine on each server at each start: a SimpleRaftApp, a ReplicatedObject, or a
     DiskRaftApp in an empty directory. It must produce the same replies and states on all servers, across restarts and
@@ -451,8 +451,7 @@ class Simulation(World):
         """Run the cluster with disturbances that it must tolerate: no server may campaign.
 
         Servers pause for less than acceptable_pause_seconds, and receive messages that no server of this cluster can
-        have sent. Messages from a foreign store are among these only if the configuration contains the members' store
-        ids.
+        have sent. Messages from a foreign store are sent only if the configuration contains the members' store ids.
         """
         self.referee.calm_for = frozenset(self.servers)
         end = self.now + seconds
@@ -498,8 +497,10 @@ class Simulation(World):
         self.at(self.rng.random() * 0.3, self.arrive, to, message)
 
     def _contradiction(self, leader: Raft, follower_id: str) -> AppendEntries | None:
-        """Forge an append that replaces a committed entry of the follower, which its leader can't have sent. Returns
-        None if the logs offer no such entry."""
+        """Forge an AppendEntries that would replace a committed entry of the follower. No correct leader sends that.
+
+        Returns None if the logs have no suitable entry.
+        """
         follower = self.servers[follower_id].raft
         if follower is None or follower.leader_id != leader.id:
             return None
@@ -520,8 +521,10 @@ class Simulation(World):
         )
 
     def _cut_minority_off(self) -> None:
-        """Cut less than half of the servers off from the leader or from all others. The others must not campaign, and
-        no server may enter a new term."""
+        """Cut a minority of the servers off from the leader or from all other servers.
+
+        The servers of the majority must not campaign, and no server may enter a new term.
+        """
         rng = self.rng
         (leader,) = self.leaders()
         followers = [id for id in self.servers if id != leader]
@@ -565,8 +568,9 @@ class Simulation(World):
         self.wait_until(who_lacks, HEAL_SECONDS)
 
     def _let_everyone_stand_for_election(self) -> None:
-        """Isolate all servers from each other, then reconnect them. Each must campaign, because all are voters again,
-        whatever they were before. Reconnected, they must elect one leader."""
+        """Isolate all servers from each other, then reconnect them. Each server must campaign, because all are voters
+        again, including former learners. After they are reconnected, they must elect one leader.
+        """
 
         def who_is_content() -> str:
             roles = {id: server.raft.role for id, server in self.servers.items() if server.raft is not None}
@@ -593,8 +597,8 @@ class Simulation(World):
         return ""
 
     def _who_is_behind(self) -> str:
-        """Return which servers have not applied an entry that another server knows to be committed, or an empty
-        string."""
+        """Describe the servers that have not applied all committed entries. Returns an empty string if there are
+        none."""
         rafts = [server.raft for server in self.servers.values() if server.raft is not None]
         committed = max((raft.commit_index for raft in rafts), default=0)
         behind = [raft.id for raft in rafts if raft.last_applied < committed]
@@ -635,7 +639,7 @@ class Simulation(World):
             self._trace(f"{self.now:11.6f} {server or '-'} {line}")
 
     def log_step(self, server: str, event: Event, effects: list[Effect]) -> None:
-        """Log an event and its effects. `send` logs the messages among the effects."""
+        """Log an event and its effects, except for messages, which `send` logs."""
         if isinstance(event, RaftMessage):
             self.log(server, f"<- {event.sender} {show_message(event)}")
         else:

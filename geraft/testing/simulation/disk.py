@@ -18,8 +18,8 @@ from geraft.storage.memory import MemoryStorage
 
 
 class SimulatedDisk(MemoryStorage):
-    """A log store whose writes are durable when they return. broken: whether every write fails. ballot, last_index: as
-    stored.
+    """A log store whose writes are durable when they return. broken: whether every write fails. ballot, last_index: the
+    stored values.
 
     watch: called after each write that removed entries. recorded: called with each snapshot whose record was stored.
     """
@@ -111,7 +111,7 @@ class SimulatedFiles(MemoryRepository):
             raise StorageFailed("the directory could not be synced")
 
     def recorded(self, snapshot: Snapshot) -> None:
-        """Handle a new record of the snapshot in the log store."""
+        """Note that the log store has stored a new record of the snapshot."""
         if crc32(self._snapshots.get(snapshot.index, b"")) == snapshot.checksum:
             self.damaged.discard(snapshot.index)
 

@@ -10,15 +10,13 @@ from dataclasses import dataclass
 class Faults:
     """Kinds of faults that may occur in a cluster. per_second: average number of faults, 0 for none.
 
-    app_errors: the app raises, and gets the same command again.
-    snapshots: a caller requests a snapshot, which the app creates by a fold.
-    tunings: the election timeout changes on single servers.
-    members: servers join and leave. Two servers more than `nodes` stand by with empty stores, and in the end all are
-    members.
-    storms: planned sequences of faults for situations that single faults cause too rarely: each new leader crashes, a
-    server is cut off again and again, messages are held back and delivered out of order.
-    clock_drift: how much faster or slower than true time a clock may run, as a fraction. If two clocks may differ by
-    more than Settings.clock_drift_max allows, lease reads are not required to be fresh.
+    app_errors: the app raises, and gets the same command again. snapshots: a caller requests a snapshot, which the app
+    creates by a fold. tunings: the election timeout changes on single servers. members: servers join and leave. Two
+    spare servers with empty stores stand by, and in the end all servers are members. storms: planned sequences of
+    faults for situations that single faults cause too rarely: each new leader crashes, a server is cut off again and
+    again, messages are held back and delivered out of order. clock_drift: how much faster or slower than true time a
+    clock may run, as a fraction. If two clocks may differ by more than Settings.clock_drift_max allows, lease reads are
+    not required to be fresh.
     """
 
     per_second: float = 1.2
@@ -39,7 +37,7 @@ class Faults:
 
     @staticmethod
     def drawn(rng: random.Random) -> Faults:
-        """Draw the kinds and the frequency at random, because one mixture of faults can hide an error that another one
+        """Choose the kinds of faults and their frequency at random. One mixture can hide an error that another
         reveals."""
 
         def some() -> bool:

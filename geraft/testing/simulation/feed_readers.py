@@ -1,4 +1,5 @@
-"""Consumers of feeds. Each reads applied entries, from one server after another, and continues at its last position."""
+"""Simulated consumers of feeds. Each reads applied entries from changing servers, and continues at its last
+position."""
 
 from __future__ import annotations
 
@@ -13,8 +14,10 @@ REST_SECONDS_MAX = 10.0
 
 
 class FeedReader:
-    """Reads a feed, which the referee checks. Has a random generator of its own, so the history is the same without
-    readers."""
+    """Reads a feed, and passes each page to the referee.
+
+    It has its own random generator, so that the rest of the history is the same with and without readers.
+    """
 
     def __init__(self, world: World, referee: Referee, number: int) -> None:
         self._world = world

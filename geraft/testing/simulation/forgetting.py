@@ -18,11 +18,11 @@ from geraft.testing.simulation.server import SimulatedServer
 from geraft.testing.simulation.world import World
 
 WRITE_SECONDS = 1.5
-"""How long clients write entries that the copy lacks."""
+"""How long clients keep writing after the copy was taken, so that the copy lacks entries."""
 NOTICE_SECONDS = 3.0
 """Within this time after its return, the server must detect that it has lost data."""
 ALONE_SECONDS = 6.0
-"""How long the server runs with only those servers that lack the entries it had acknowledged."""
+"""How long the returned server runs together with only the servers that lack the entries it had acknowledged."""
 RAGE_SECONDS = 6.0
 
 

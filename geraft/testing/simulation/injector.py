@@ -1,5 +1,7 @@
-"""Fault injection for a simulated cluster: single faults, and storms, which are planned sequences that cause rare
-orders of events."""
+"""Fault injection for a simulated cluster: single faults and storms.
+
+A storm is a planned sequence of faults that causes a rare order of events.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +38,7 @@ NOBODY = "9"
 class FaultInjector(Injector):
     """Injects faults into a cluster between `begin` and `end`.
 
-    loss: the share of messages that get lost. raging: whether faults still occur.
+    loss: the share of messages that get lost. is_active: whether faults still occur.
     """
 
     def __init__(self, world: World, servers: dict[str, SimulatedServer], faults: Faults) -> None:
@@ -271,7 +273,9 @@ class FaultInjector(Injector):
             victim.at_once(self._ask_for_transfer, victim, transfer)
 
     def _ask_for_transfer(self, victim: SimulatedServer, transfer: TransferRequest) -> None:
-        """Record the request only when it reaches the node: one that never arrives needs no answer."""
+        """Request a leadership transfer. It is recorded only when it reaches the node, as a lost request needs no
+        answer.
+        """
         victim.transfers.append((self.world.now, transfer))
         victim.put(transfer)
 
@@ -295,7 +299,7 @@ class FaultInjector(Injector):
         self._tune_to(victim, self._rng.choice((0.6, 1.0, LONGEST_ELECTION_TIMEOUT_SECONDS)))
 
     def _change_members(self, victim: SimulatedServer) -> None:
-        """Request a random membership change, mostly from a server in the role of leader."""
+        """Request a random membership change, usually from a server that acts as the leader."""
         rng, world = self._rng, self.world
         leaders = world.leaders()
         if leaders and victim.id not in leaders and rng.random() < 0.8:
@@ -385,7 +389,7 @@ class FaultInjector(Injector):
             world.at(after, server.pause, rng.uniform(0.3, 2.5))
 
     def campaigns(self, id: str) -> None:
-        """Cut the candidate off with some seeds, and end all faults 0.4 s later."""
+        """Handle the start of a campaign. For some seeds, cut the candidate off and end all faults 0.4 s later."""
         if self._ends_with_candidate and self.world.now > self.world.seconds / 3 and self.raging:
             self.cut(self.around(id), 0.4)
             self.world.end_faults_in(0.4)
@@ -409,7 +413,7 @@ class FaultInjector(Injector):
             )
 
     def _restart_each(self, victim: SimulatedServer) -> None:
-        """Restart the servers one after the other, each within a moment."""
+        """Restart the servers one after the other, each with a very short downtime."""
         rng = self._rng
         seconds = 0.0
         for server in rng.sample(list(self.servers.values()), len(self.servers)):
@@ -419,8 +423,8 @@ class FaultInjector(Injector):
     def _tune_and_strike(self, victim: SimulatedServer) -> None:
         """Change election timeouts shortly before the leader is cut off.
 
-        A follower must keep the lease that it granted before the change, and may grant no longer lease than it keeps
-        after a restart.
+        A follower must honour a lease that it granted before the change. It must not grant a lease that is longer than
+        it would honour after a restart.
         """
         rng, world = self._rng, self.world
         leaders = world.leaders()
@@ -520,8 +524,7 @@ class FaultInjector(Injector):
                 world.at(rng.uniform(0.1, 1.0), self._crash_soon, self.servers[id], rng.uniform(0.05, 2.0))
 
     def _outpace_disk(self, victim: SimulatedServer) -> None:
-        """Slow down the disk of one server while its messages still go out. Another server may be unreachable
-        meanwhile."""
+        """Slow down the disk of one server, but not its messages. Another server may be unreachable meanwhile."""
         rng, world = self._rng, self.world
         self._slow_down(victim, rng.choice((0.3, 1.0, 3.0)), rng.uniform(1.0, 4.0))
         if rng.random() < 0.5:
@@ -540,8 +543,10 @@ class FaultInjector(Injector):
                 self.world.at(self._rng.choice((0.05, 0.3, 1.0, 2.5)) * self._rng.random(), self._let_go, link)
 
     def depose(self) -> None:
-        """Pause the leader until another server could win an election. That server gets the decisive pre-vote only
-        after the leader has resumed."""
+        """Pause the leader until another server could win an election.
+
+        The decisive pre-vote reaches that server only after the leader has resumed.
+        """
         leaders = self.world.leaders()
         if len(leaders) == 1 and len(self.servers) > 2 and not self._kept_out:
             (self._kept_out,) = leaders
@@ -555,8 +560,10 @@ class FaultInjector(Injector):
             self._kept_out = ""
 
     def _bring_leader_back(self, voter: str, candidate: str) -> None:
-        """Resume the paused leader, and delay the candidate's messages so that the leader gets a new lease before the
-        candidate enters a later term and deposes it."""
+        """Resume the paused leader, and delay the candidate's messages.
+
+        The leader thus gets a new lease just before the candidate enters a later term and deposes it.
+        """
         leader, self._kept_out = self._kept_out, ""
         seconds = self._endings.uniform(0.2, 0.4)
         for link, later_seconds in (

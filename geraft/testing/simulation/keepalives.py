@@ -22,7 +22,7 @@ NOTICE_SECONDS = 2.0
 
 
 class _End:
-    """One end of a stream, in one life of its server's process.
+    """One end of a stream. It lasts until the process of its server ends.
 
     The process may outlive the node, because it also runs nodes of other groups.
     """
@@ -51,15 +51,16 @@ class _End:
             self.server.put(item)
 
     def beaten(self) -> None:
-        """Record a keep-alive of the other process. It also counts as a message of the node there, if that node
-        runs."""
+        """Record a keep-alive from the other process. If that process runs its node, this counts as a message of the
+        node.
+        """
         self.keepalive.seen()
         world = self.server.world
         if world.servers[self.other].raft is not None:
             self.server.heard[self.other] = world.now
 
     def go(self) -> None:
-        """Detect that the stream is broken."""
+        """Make this end detect that the stream is broken."""
         if not self.gone:
             self.gone = True
             if self.there:
@@ -161,7 +162,7 @@ class KeepAlives:
         stream.send(there=False, action=_End.beaten)
 
     def attach(self, server: Server) -> None:
-        """Report the streams that are up to a new node whose process outlived the previous node."""
+        """Report the open streams to a node that has just started in a process that was already running."""
         for dialler, listener in self._streams:
             if dialler == server.id and self.stream(dialler, listener) is not None:
                 server.at_once(server.put, PeerConnected(peer=listener))

@@ -1,8 +1,8 @@
 """Faults that occur only with state checks, so that older seeds replay unchanged.
 
 Servers enter quarantine as if a state check had found their state to be wrong. Their states are in fact correct, so the
-referee keeps checking them. Only one server at a time is in quarantine, because a server that differs from a majority
-is in a minority. turned_bit.py covers a state that is really wrong.
+referee keeps checking them. Only one server at a time is in quarantine, because only a minority can differ from the
+majority. turned_bit.py covers a state that is really wrong.
 
 Leaders are also deposed while they hold a lease, by a candidate that began to campaign while the leader was
 unreachable.
@@ -21,7 +21,8 @@ PAUSE_SECONDS_MAX = 5.0
 
 
 class LaterFaults:
-    """Injects these faults. Has a random generator of its own, so the other faults stay the same."""
+    """Injects quarantines and the deposing of leaders. It has its own random generator, so other faults stay the
+    same."""
 
     def __init__(self, world: World, servers: Mapping[str, SimulatedServer], injector: FaultInjector) -> None:
         self._world = world
@@ -58,8 +59,10 @@ class LaterFaults:
             server.at_once(server.take_snapshot)
 
     def what_is_left(self) -> str:
-        """Request new states for servers still in quarantine after the faults. Returns an error message, empty if there
-        are none."""
+        """Request new states for the servers that are still in quarantine after the faults.
+
+        Returns an error message that names these servers, or an empty string if there are none.
+        """
         ids = who_is_in_quarantine(self._servers)
         self.ask_for_other_states()
         return f"{ids} do not get the state of another server after the faults ended" if ids else ""

@@ -1,4 +1,4 @@
-"""Network of a simulated server, in place of a node's transport. Power may fail in most calls."""
+"""The network of a simulated server, which replaces a node's transport. Most methods can simulate a power failure."""
 
 from __future__ import annotations
 
@@ -21,7 +21,8 @@ from geraft.transport.services import SnapshotSink
 
 
 class SimulatedMail(PeerTransport, QuiescenceTransport, NodeNetwork):
-    """Transport of one server. keepalives: those of the cluster, or None if its nodes never quiesce."""
+    """The transport of one simulated server. keepalives: the cluster's keep-alive streams; None if nodes never
+    quiesce."""
 
     command_bytes_max = MIB
     address = ""

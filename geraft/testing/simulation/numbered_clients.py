@@ -115,8 +115,11 @@ class NumberedClient:
         came_of: Callable[[Any], None],
         answered: Callable[[Any], None] = lambda outcome: None,
     ) -> None:
-        """Send a call once, to a random server. came_of: called with the outcome, or with None after the timeout.
-        answered: called with any reply, however late."""
+        """Send a call once, to a random server.
+
+        on_outcome: called with the outcome, or with None after the timeout. answered: called with any reply, however
+        late.
+        """
         world, rng = self.world, self.world.rng
         id = rng.choice(list(world.servers))
         server = world.servers[id]

@@ -1,4 +1,4 @@
-"""Replicated state on a disk of the app's own. After a crash, the state may be that of an earlier commit."""
+"""Replicated state that the app keeps on its own disk. After a crash, the state may be that of an earlier commit."""
 
 from __future__ import annotations
 
@@ -32,13 +32,14 @@ class AppDisk:
         self._commits = [*self._commits[-UNSYNCED_MAX:], _Committed(state, records)]
 
     def lose_power(self, rng: random.Random) -> None:
-        """Return to one of the last commits, chosen at random."""
+        """Roll the disk back to one of the last commits, chosen at random."""
         self._commits = [rng.choice(self._commits)]
 
 
 class RegistersOnDisk(DiskRaftApp):
-    """The registers, stored on the app's disk beside their snapshots. may_fail: called before each commit, may
-    raise."""
+    """The registers, stored on the app's disk beside their snapshots. may_fail: called before each commit; raises to
+    simulate a failure.
+    """
 
     def __init__(self, app: RaftApp, registers: Registers, disk: AppDisk, may_fail: Callable[[], None]) -> None:
         self._app = app

@@ -50,7 +50,7 @@ class PowerLoss(BaseException):
 
 
 class AppTrouble(Exception):
-    """Raised by the app, before it has changed anything."""
+    """An injected exception of the app, raised before the app has changed anything."""
 
 
 class NothingMore(Exception):
@@ -96,7 +96,7 @@ class CountingSnapshotManager(SnapshotManager):
 
 
 class AgendaInbox(Inbox):
-    """Schedules a turn of the node loop instead of waking a greenlet."""
+    """An inbox that schedules a turn of the node loop on the agenda, instead of waking a greenlet."""
 
     def __init__(self, ask_for_turn: Callable[[], None], ask_for_tick: Callable[[], None]) -> None:
         self.items: deque[Any] = deque()
@@ -129,8 +129,8 @@ class AgendaInbox(Inbox):
 class AgendaQueue(SimpleQueue[Any]):
     """A worker's queue that calls a function after each new item.
 
-    taken: how many items the worker may still take, None for all. A real worker thread takes only the items that wait
-    when it begins.
+    takeable: how many items the worker may still take, None for all. A real worker thread takes only the items that
+    wait when it begins.
     """
 
     def __init__(self, put: Callable[[], None]) -> None:
@@ -151,7 +151,7 @@ class AgendaQueue(SimpleQueue[Any]):
 
 
 class LaterReaders(ReadWorkers):
-    """Runs the app's reads a moment after they were requested."""
+    """Runs the app's reads shortly after they were requested, in place of the read threads."""
 
     server: Server
 
@@ -171,14 +171,13 @@ class LaterReaders(ReadWorkers):
         finish(calls, [self._read_by(call.message) for call in calls])
 
     def drop_queue(self) -> None:
-        """Fail the queued reads, which the ending threads will not run."""
+        """Fail the queued reads, as real read threads do not run them when the node ends."""
         for calls in self._queued.values():
             fail(calls, ReadTimeout("the node stopped before process_read got the read: ask another node"))
 
 
 class PromptApplier(Applier):
-    """Repeats a command for which the app raised, without a pause: virtual time stands still while the applier
-    works."""
+    """An applier that repeats a failed command without a pause, because virtual time stands still while it works."""
 
     server: Server
     referee: Referee
@@ -204,7 +203,7 @@ class PromptApplier(Applier):
 
 
 class FragileEvents(LoopEvents):
-    """Power may fail when a worker reports to the node loop."""
+    """Forwards the reports of workers to the node loop, and may simulate a power failure at each report."""
 
     server: Server
 
@@ -253,11 +252,11 @@ OF_THE_LOOP = (
     signals.snapshot_created,
     signals.node_stopping,
 )
-"""Signals that result from one effect each. Power may fail before that effect is carried out."""
+"""Signals that the node loop sends for one effect each. Power may fail before that effect is carried out."""
 
 
 class CheckingDispatcher(SignalDispatcher):
-    """Has no receivers for the signals, and checks those that the node loop sends."""
+    """A signal dispatcher without receivers, which checks the signals that the node loop sends."""
 
     def __init__(self, server: Server) -> None:
         super().__init__(server, unexpected)
@@ -265,8 +264,10 @@ class CheckingDispatcher(SignalDispatcher):
         self.committed_index = 0
 
     def has_receivers(self, *of: Signal) -> bool:
-        """Whether the node acts as if an application had receivers that work for the only leader. True in some
-        clusters, but never if groups are to quiesce."""
+        """Whether to pretend that the application has receivers that must run only on the sole leader.
+
+        This is true for some seeds, but never if the nodes may quiesce.
+        """
         world = self._server.world
         works = world.seed % 7 == 6 or (world.settings.state_check_entries > 0 and world.seed % 2 == 0)
         return works and self._server.stays_awake
@@ -284,7 +285,7 @@ class CheckingDispatcher(SignalDispatcher):
 
 
 def is_of_wrong_state(error: StorageCorrupt) -> bool:
-    """Whether a snapshot was rejected because it was created from a wrong state, although its bytes are sound."""
+    """Whether a snapshot with intact bytes was rejected because it was created from a wrong state."""
     return WRONG_STATE in str(error)
 
 
@@ -293,8 +294,10 @@ def unexpected(error: BaseException) -> None:
 
 
 class AgendaThreads:
-    """Starts no threads, because the agenda schedules each step of a worker. So no worker can continue while a caller
-    waits for it."""
+    """A thread factory that starts no threads, because the agenda schedules each step of a worker.
+
+    A worker therefore can't make progress while a caller waits for it.
+    """
 
     blocked_by_caller = True
     includes_caller = True
@@ -398,7 +401,7 @@ class SimulatedParts(NodeComponents):
         self.log_reader.start(threads, AgendaQueue(self._entries_wanted))
 
     def lose_power(self) -> list[Any]:
-        """Return the items that waited for the disk."""
+        """Empty the queue of the log writer at a power failure, and return the items that waited in it."""
         waiting: list[Any] = []
         self._disk_queue.taken = None
         while (item := self.log_writer.take_more()) is not None:
@@ -406,8 +409,8 @@ class SimulatedParts(NodeComponents):
         return waiting
 
     def end_workers(self) -> None:
-        """End the workers and drop their queued work. Called at the end of a life cycle, which does not wait for
-        workers."""
+        """End the workers and drop their queued work. The node's life cycle calls this at its end, and does not
+        wait."""
         self._disk_queue.taken = None
         if self._fetch_held is not None:
             self._fetch_held.fetch.cancel()
@@ -435,7 +438,7 @@ class SimulatedParts(NodeComponents):
         self._world.restart_later(self._server)
 
     def _write(self) -> None:
-        """Complete the disk write. The items that arrived meanwhile are the next write."""
+        """Complete the current disk write. The items that arrived meanwhile form the next write."""
         self._write_due_at = None
         try:
             self.log_writer._take(self.log_writer.queue.get_nowait())
@@ -485,7 +488,7 @@ class SimulatedParts(NodeComponents):
     # The app ----------------------------------------------------------------------------------------------------------
 
     def doubt_state(self) -> bool:
-        """Make the applier find its state wrong. Returns False if the applier had found that before."""
+        """Make the applier treat its state as wrong. Returns False if it did so already."""
         if self.applier.state_error:
             return False
         self.applier._quarantine(self.applier.done_index)

@@ -1,4 +1,4 @@
-"""Checks a simulated cluster: what must hold after every step, at every message, at every reply, and at the end."""
+"""The referee: checks the invariants of a simulated cluster after each step, message and reply, and at the end."""
 
 from __future__ import annotations
 
@@ -128,7 +128,7 @@ SITUATIONS = (
     "write answered before its timeout",
     "write with an unknown outcome",
 )
-"""Situations that a series of simulations must have met to be meaningful. Simulation.counters counts them."""
+"""Rare situations that a series of simulations must cover to be meaningful. Simulation.counters counts them."""
 
 
 TIME_SLACK_SECONDS = 2.0
@@ -136,7 +136,7 @@ TIME_SLACK_SECONDS = 2.0
 
 
 TOLD_SECONDS = 0.25
-"""Within this time after a pause of its process, a leader must be notified that it may be deposed."""
+"""Time limit after a pause of its process for notifying a leader's application that the node may be deposed."""
 
 
 def term_in(state: StoredState, index: int) -> int | None:
@@ -162,9 +162,9 @@ def require(holds: bool, sentence: str) -> None:
 
 
 def decide(ids: Collection[str], configuration: Configuration) -> bool:
-    """Whether these servers are a majority of the voters, of both sets while joint.
+    """Whether these servers are a majority of the voters; in a joint configuration, of both sets of voters.
 
-    Does not use the core's own count, because the referee checks that count.
+    This does not use the quorum code of the core, because the referee checks that code.
     """
     groups = [configuration.voters, configuration.outgoing] if configuration.outgoing else [configuration.voters]
     return all(2 * sum(member.id in ids for member in group) > len(group) for group in groups)
@@ -177,8 +177,9 @@ def voters_of(configuration: Configuration) -> set[str]:
 class Watched(Raft):
     """A Raft whose every step the referee checks.
 
-    seen: the compared part of the state after the last step, or at the start. reads_asked: by token, the last committed
-    index and the last term with a leader when the read arrived, and whether it is a lease read.
+    seen: the part of the state that the referee compares, as of the last step or the start.
+    reads_asked: for each read by token: the highest committed index and the latest term with a leader at its arrival,
+    and whether it is a lease read.
     """
 
     server: Server
@@ -213,7 +214,7 @@ class Watched(Raft):
 
 
 CALM = frozenset((Tick, Heartbeat, HeartbeatReply, ReadRequested))
-"""Events that need no check of the history while the compared state is the same."""
+"""Events after which the referee skips the checks of the history, provided that the compared state is unchanged."""
 
 
 class Referee:
@@ -221,7 +222,7 @@ class Referee:
 
     leases_hold: whether clocks differ by so little that lease reads must be fresh. log_step: writes each step to the
     trace before the checks. servers: set by the simulation. calm_for: servers that have no reason to campaign at
-    present. nonsense: a message that no member sent.
+    present. nonsense: a forged message, which the receiver must reject.
     """
 
     servers: Mapping[str, Server]
@@ -256,7 +257,7 @@ class Referee:
         self._nothing_happened: set[int] = set()
         self._floor: dict[bytes, int] = {}
         self.time_told: Callable[[EntryTime], None] | None = None
-        """Called once with the time of each entry if wall clocks leap."""
+        """In simulations with clock jumps, a function that is called once with the time of each entry."""
         self._times: dict[int, EntryTime] = {}  # by index: log time at the first server that applied the entry
         self._first_answers: dict[tuple[int, int], bytes | int] = {}  # by session and number
         self._judge_effect: dict[type[Any], Callable[[Watched, Event, Any], None]] = {
@@ -373,8 +374,10 @@ class Referee:
             self.check_committed_lasts(f"{raft.id} committed {raft.log.term_at(self._committed)}.{self._committed}")
 
     def _check_rests_on_others(self, leader: Watched) -> None:
-        """Require that a majority has the committed entries on disk, without the servers that the leader knows to have
-        lost data."""
+        """Require that a majority has the committed entries on disk.
+
+        Servers that the leader knows to have lost data do not count.
+        """
         index = leader.commit_index
         term = leader.log.term_at(index)
         disks = {
@@ -388,7 +391,7 @@ class Referee:
         )
 
     def check_committed_lasts(self, what_happened: str) -> None:
-        """Require that no server without the last committed entry could be elected if all servers lost power now.
+        """Require that, if all servers lost power now, only a server with the last committed entry could be elected.
 
         Considers only the disks: enough voters must have newer logs to deny a majority to each server that lacks the
         entry.
@@ -513,8 +516,8 @@ class Referee:
     def _check_all_were_told(self, raft: Watched) -> None:
         """Require that the processes of earlier leaders were notified, and that their exclusive leases have expired.
 
-        The lease also binds others while the process is paused, but that process may be notified later. The lease holds
-        whatever happened to the leader's node, as long as the process lives.
+        The lease also binds the other servers while its holder's process is paused, but a paused process may be
+        notified late. The lease holds as long as the process lives, even if its node has stopped.
         """
         for id, (process, until) in self._sole_until.items():
             server = self.servers[id]
@@ -530,7 +533,8 @@ class Referee:
             self.counters["deposed leader respected its exclusive lease"] += deposed
 
     def _told_sole(self, raft: Watched, until: float) -> None:
-        """Record the exclusive lease: the server's process may rely on it that no other server leads until then."""
+        """Record an exclusive lease: until the given time, the server's process may assume that no other server
+        leads."""
         process, before = self._sole_until.get(raft.id, (0, until))
         process_now = raft.server.process
         self._sole_until[raft.id] = process_now, max(before, until) if process == process_now else until
@@ -544,8 +548,11 @@ class Referee:
             self._told_sole(raft, raft.now + effect.seconds_left)
 
     def _ticked(self, raft: Watched, event: Tick, effects: list[Effect]) -> None:
-        """Require that transfers end in time, and that a leader leaves a committed joint configuration, and steps down
-        in time if it does not hear from a quorum."""
+        """Check the deadlines after a tick.
+
+        Transfers must end in time. A leader must leave a committed joint configuration, and must step down in time if
+        it gets no messages from a quorum.
+        """
         server = raft.server
         now = server.world.now
         bound = server.world.patience_seconds
@@ -605,7 +612,9 @@ class Referee:
             )
 
     def read_question_sent(self, sender: str) -> Callable[[ReadIndexAnswer], None]:
-        """Return the check of the answer to a follower's question, with the requirements of _read_confirmed."""
+        """Return a function that checks the answer to a follower's read-index request, as _read_confirmed checks a
+        read.
+        """
         committed, led = self._committed, self._led
 
         def check(answer: ReadIndexAnswer) -> None:
@@ -660,8 +669,9 @@ class Referee:
             self.counters["snapshot over a conflicting log"] += 1
 
     def _compact_log(self, raft: Watched, event: Event, effect: CompactLog) -> None:
-        """Require that the log keeps all entries after the older of two snapshots, and the trailing entries that the
-        cache holds."""
+        """Require that compaction keeps all entries after the older of two snapshots, and the trailing entries in the
+        cache.
+        """
         self.counters["log cut behind a snapshot"] += 1
         catalogue = raft.server.disk.state.snapshots
         older, newest = (each.index for each in catalogue[-2:]) if len(catalogue) > 1 else (0, 0)
@@ -704,8 +714,11 @@ class Referee:
             raft.server.world.injector.changes_configuration(raft.id)
 
     def _judge_change(self, raft: Watched, event: Event, configuration: Configuration) -> None:
-        """Require that a leader changes members in one step, after the previous change, to a configuration that can be
-        committed (Raft dissertation 4.1, 4.2.1)."""
+        """Check a membership change of a leader (Raft dissertation 4.1, 4.2.1).
+
+        The change must be a single step, must come after the previous change is complete, and must lead to a
+        configuration that can be committed.
+        """
         if len(raft.log.configurations) < 2:
             return
         (before_index, before), (_, after) = raft.log.configurations[-2:]
@@ -790,8 +803,10 @@ class Referee:
     # At each message --------------------------------------------------------------------------------------------------
 
     def leaves(self, server: Server, to: str, message: PeerMessage) -> None:
-        """Require that the term, vote and log that a message reports are on the sender's disk when it leaves (Raft
-        dissertation 3.8)."""
+        """Require that the term, vote and log that a message reports are on the sender's disk when the message is sent.
+
+        See Raft dissertation 3.8.
+        """
         ballot = server.disk.ballot
         kind = type(message)
         if kind is AppendEntries and message.batches and server.loop.callers.proposed:  # type: ignore[union-attr]
@@ -826,8 +841,8 @@ class Referee:
         """Require that a leader offers the same snapshot until the follower has it or can't get it. Otherwise the
         transfer might restart forever.
 
-        Exempt are followers that request another state for a correct log: they continue with the first snapshot by
-        themselves.
+        Followers that request a new state although their log is correct are exempt, because they finish the first
+        snapshot by themselves.
         """
         assert server.raft is not None
         if self._state_wanted.get((server.id, to)) == server.world.now:
@@ -861,7 +876,7 @@ class Referee:
         self._states.append((index, self._truth.cells()))
 
     def fed(self, server: str, after: int, page: FeedPage) -> None:
-        """Check a page of a feed: it must contain all commands that were applied after that entry, and no others."""
+        """Check a page of a feed: it must contain exactly the commands that were applied after its starting entry."""
         if page.compacted is not None:
             self.counters["feed that had to start again"] += 1
             require(page.compacted.index > after, f"{server} sends a feed back from {after} to {page.compacted.index}")
@@ -903,7 +918,7 @@ class Referee:
         )
 
     def nothing_happened(self, number: int) -> None:
-        """Check a write whose caller got the reply that it was not and will not be applied."""
+        """Check a write whose caller got the reply that it had no effect: it must never be applied."""
         require(
             number not in self._applied_at,
             f"write {number} is applied; its caller gets the answer that it never happened",
@@ -927,7 +942,7 @@ class Referee:
             self._floor[key] = max(self.floor(key), index)
 
     def write_done(self, key: bytes, number: int, cell: Cell) -> None:
-        """Check a write that was answered with the cell after it."""
+        """Check a write whose reply contains the resulting cell."""
         require(number in self._applied_at, f"write {number} is answered, but no app was given it")
         self._floor[key] = max(self.floor(key), cell.version)
 

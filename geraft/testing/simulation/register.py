@@ -14,7 +14,8 @@ from geraft.testing.simulation.app_under_test import AppUnderTest
 class Cell(NamedTuple):
     """The value under a key.
 
-    version: index of the entry that wrote the cell, 0 for none. number: number of the write, which is the value.
+    version: index of the entry that wrote the cell, 0 for none. number: the unique number of the write, which serves as
+    the value.
     """
 
     version: int = 0
@@ -24,10 +25,12 @@ class Cell(NamedTuple):
 class Registers(SimpleRaftApp):
     """Commands are `set KEY NUMBER` and `cas KEY EXPECTED NUMBER`; a query is a key. Answers are `VERSION NUMBER`.
 
-    The answer to a command is the cell after the command, so it has the command's own number if the command wrote.
-    wrote: called with each command, returns whether and how to create a snapshot of the state after it.
-    index_of: returns the index of a command, which a fold does not get.
-    app_under_test: gets the part of each command after the first line. Every snapshot contains its state.
+    The answer to a command is the cell after the command. So it has the command's own number if the command changed the
+    cell.
+
+    wrote: called with each command; returns whether and how to create a snapshot of the resulting state.
+    index_of: returns the log index of a command, which a fold does not receive otherwise.
+    app_under_test: gets the part of each command after the first line. Every snapshot includes its state.
     """
 
     def __init__(
@@ -80,7 +83,8 @@ class Registers(SimpleRaftApp):
         self._cells[key] = cell._replace(number=cell.number ^ 1)
 
     def fold(self, old_snapshot: bytes | None, requests: Sequence[bytes]) -> bytes:
-        """Fold from the arguments alone, as every app must: the state of this server may be newer by now."""
+        """Fold a snapshot from the arguments alone, as every app must, because the state of this server may be
+        newer."""
         cells, app_state = parts_of(old_snapshot)
         folded = Registers(self._wrote, self._index_of)
         folded._become(cells)
@@ -105,7 +109,7 @@ class HashedRegisters(Registers):
 
 
 class TimedRegisters(Registers):
-    """Registers beside an app under test that uses log time."""
+    """Registers that pass log time on to an app under test that uses it."""
 
     def __init__(
         self,
@@ -141,5 +145,5 @@ def cell_of(answer: bytes) -> Cell:
 
 
 def number_of(command: bytes) -> int:
-    """Return the number of the write."""
+    """Return the unique number of the write in a command."""
     return int(command.partition(b"\n")[0].rsplit(maxsplit=1)[-1])

@@ -46,7 +46,7 @@ CLOCK_LEVEL = 2
 
 
 class AtOnce:
-    """Replaces a hub, and runs each function immediately."""
+    """A replacement for a hub that runs each function immediately."""
 
     def spawn(self, run: Callable[..., object], *args: Any) -> None:
         run(*args)
@@ -217,11 +217,11 @@ class SimulatedServer(Server):
             self.damage_newest(state)
 
     def damage_newest(self, state: StoredState) -> bool:
-        """Flip a bit of the newest snapshot, unless the log continues only from that one. Returns whether a bit was
+        """Flip a bit of the newest snapshot, unless the node could not recover without it. Return whether a bit was
         flipped.
 
-        A node keeps the newest two snapshots and deletes the others, even if it has not yet found damage in those two.
-        So one of the two must stay undamaged.
+        A node keeps its two newest snapshots and deletes the others, even if it has not yet detected damage in those
+        two. So one of the two must stay intact.
         """
         damaged = self.repository.damaged
         if any(each.index in damaged for each in state.snapshots[-2:]):
@@ -272,8 +272,10 @@ class SimulatedServer(Server):
             self.world.restart_later(self)
 
     def may_lose_power(self) -> None:
-        """Mark a point between two effects. Runs the actions that wait for such a point. Raises PowerLoss if power
-        fails here."""
+        """Mark a point between two effects, and run the actions that wait for such a point.
+
+        Raises PowerFailed if the power fails here.
+        """
         if self._amid_effects:
             self._let_threads_in()
         if self.effects_to_crash is not None:
@@ -296,7 +298,7 @@ class SimulatedServer(Server):
 
     @property
     def is_ahead_of_copy(self) -> bool:
-        """Whether its disk holds entries that the copy lacks."""
+        """Whether the server's disk holds entries that the saved copy lacks."""
         (state, _), _ = self._copy
         return term_in(state, self.disk.last_index) != term_in(self.disk.state, self.disk.last_index)
 
@@ -311,8 +313,7 @@ class SimulatedServer(Server):
     # The ends of a life -----------------------------------------------------------------------------------------------
 
     def crash(self) -> None:
-        """Cut the power. Memory is lost. Of the queued disk writes, all, only the first ones or none have reached the
-        disk."""
+        """Cut the power. Memory is lost. Any prefix of the queued disk writes may have reached the disk."""
         if self.raft is None:
             return
         self.world.log(self.id, "crashes")
@@ -378,8 +379,11 @@ class SimulatedServer(Server):
     # The node loop ----------------------------------------------------------------------------------------------------
 
     def _ask_for_turn(self) -> None:
-        """Schedule a turn of the node loop. A prompt loop runs right after the current action. Any other loop runs
-        later, and also handles the items that arrive until then."""
+        """Schedule a turn of the node loop.
+
+        A prompt loop runs right after the current action. Otherwise the turn comes later, and also handles the items
+        that arrive until then.
+        """
         if not self._turn_due and not self._running:
             self._turn_due = True
             if not self._prompt:
@@ -396,7 +400,7 @@ class SimulatedServer(Server):
             self._running = False
 
     def _tick_in(self, seconds: float) -> None:
-        """Let the ticker tick after the given time at the latest."""
+        """Schedule the next tick no later than the given number of seconds from now."""
         at = self._agenda.now + seconds
         if at < self._tick_at:
             self._tick_at = at
@@ -454,12 +458,12 @@ class SimulatedServer(Server):
         self._parts.inbox.put(item)
 
     def amid_effects(self, action: Callable[..., None], *args: Any) -> None:
-        """Run the action as another thread would: between two effects, or after a second if there are none."""
+        """Run the action as another thread would: between two effects, or after one second if no effect occurs."""
         self._amid_effects.append(partial(action, *args))
         self.later(1.0, self._let_threads_in)
 
     def can_answer(self, consistency: Consistency) -> bool:
-        """Whether a thread of this process could read without the node loop."""
+        """Whether a thread of this process could answer a read without the node loop."""
         return self._local_reads.can_answer(consistency)
 
     def read_here(self, call: RemoteCall) -> None:
@@ -499,7 +503,7 @@ class SimulatedServer(Server):
 
     @property
     def has_no_news(self) -> bool:
-        """Whether the node would handle an item put now before any other."""
+        """Whether the node has no pending work, so that an item put into its inbox now would be handled first."""
         return not self._parts.inbox.items and self.paused_until <= self._agenda.now
 
     def arrived(self, message: PeerMessage) -> None:
@@ -510,7 +514,7 @@ class SimulatedServer(Server):
         self._parts.events.message_arrived(message)
 
     def answered(self, number: int) -> None:
-        """Forget a call of this server that has been answered."""
+        """Remove an answered call from the server's open calls."""
         self.calls.pop(number, None)
 
     # Quiescence (quiescence.QuiesceMail) ------------------------------------------------------------------------------
@@ -549,7 +553,7 @@ class SimulatedServer(Server):
         self._wait_for_interval()
 
     def take_snapshot(self) -> None:
-        """Request a snapshot of the applied state, as a caller that waits for the snapshot's index."""
+        """Request a snapshot of the applied state, as a caller would that waits for the index of the snapshot."""
         waiter = Waiter()
         waiter.block_whole_thread()  # so the reply completes it, whatever hub this thread has
         self.snapshots_asked.append((self._parts.applied_index, waiter))
@@ -590,8 +594,9 @@ class SimulatedServer(Server):
         return self._parts.applied_log.read(after, bytes_max)
 
     def read_snapshot(self, last_entry: EntryId, read: list[tuple[Snapshot, bytes] | str]) -> None:
-        """Append to `read` the snapshot with its bytes for a follower, or a string with the reason why it is not
-        available."""
+        """Read a snapshot for a follower. Append it with its bytes to `read`, or append the reason why it is
+        unavailable.
+        """
         try:
             with self._parts.snapshot_manager.reading(last_entry) as (snapshot, chunks):
                 read.append((snapshot, b"".join(chunks)))
@@ -606,5 +611,7 @@ class SimulatedServer(Server):
 
 
 def _idle_seconds(settings: Settings) -> float:
-    """Return the longest time without a tick. After a longer one Raft would assume that the process was paused."""
+    """Return the longest permitted gap between ticks. After a longer gap, Raft would assume that the process was
+    paused.
+    """
     return 0.6 * min(settings.acceptable_pause_seconds, settings.election_timeout_seconds / 2)

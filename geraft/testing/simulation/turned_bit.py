@@ -17,7 +17,10 @@ from geraft.testing.simulation.server import SimulatedServer
 from geraft.testing.simulation.world import World
 
 NOTICE_SECONDS = 90.0
-"""Long, because clients may write only a few entries per second, and whole states are compared once a minute."""
+"""Time limit for detecting the flipped bit.
+
+It is long because clients may write only a few entries per second, and whole states are compared once a minute.
+"""
 QUARANTINE_SECONDS = 4.0
 RENEWAL_SECONDS = 20.0
 WRITES_SECONDS = 0.6
@@ -32,8 +35,10 @@ def let_a_bit_turn(
     injector: FaultInjector,
     referee: Referee,
 ) -> None:
-    """Turn one bit in the state of a server while all servers are healthy. Require that the others notice, go on
-    without it, and that its state is renewed."""
+    """Flip one bit in the state of a server while all servers are healthy.
+
+    The other servers must detect the error and continue without that server, and its state must be replaced.
+    """
     victim = world.chance.choice(list(servers.values()))
     world.count("leader whose state has lost a bit", victim.id in world.leaders())
     for client in clients:
@@ -65,7 +70,7 @@ def let_a_bit_turn(
 def _lose_leader_beside(
     world: World, servers: Mapping[str, SimulatedServer], injector: FaultInjector, victim: SimulatedServer
 ) -> None:
-    """Crash all servers that hold the last entries, except the one in quarantine.
+    """Crash all servers that hold the last entries, except the server in quarantine.
 
     The remaining servers are a majority only together with the one in quarantine, and must elect a leader.
     """

@@ -34,8 +34,11 @@ from geraft.transport.members.read_questions import OnReadIndex
 from geraft.transport.services import SnapshotSink
 
 GAP_SECONDS_MAX = 4.0
-"""Longest pause between two calls of a client. A group can quiesce in it, and two such pauses around an expired session
-still fit into the time limit for serving every client after the faults."""
+"""Longest pause between two calls of a client.
+
+It is long enough for a group to quiesce. It is short enough that two such pauses around an expired session fit into the
+time limit for serving every client after the faults.
+"""
 WALL_ZERO = 1_800_000_000.0
 """Unix time at which each simulation begins."""
 
@@ -63,7 +66,7 @@ class Server(ABC):
     process_runs: bool
     paused_until: float
     awake_since: float
-    """Time of the last start, or of the end of the last pause."""
+    """Time of the server's last start, or of the end of its last pause."""
     heard: dict[str, float]
     """Time of the last message from each peer."""
     transfers: list[tuple[float, TransferRequest]]
@@ -72,14 +75,14 @@ class Server(ABC):
     """Time at which the last transfer ended."""
     calls: dict[int, tuple[RemoteCall, Callable[[], None]]]
     on_their_way: dict[int, Call]
-    """Forwarded calls on their way to the leader or back."""
+    """Forwarded calls whose request or reply is in transit."""
     arrives_damaged: SnapshotSink | None
     app_errors_due: int
 
     @property
     @abstractmethod
     def stays_awake(self) -> bool:
-        """Whether its nodes never quiesce."""
+        """Whether the nodes of this server never quiesce."""
 
     @abstractmethod
     def clock(self) -> float: ...
@@ -109,8 +112,9 @@ class Server(ABC):
 
     @abstractmethod
     def read_here(self, call: RemoteCall) -> None:
-        """Read in a thread of the server's process. The thread passes the read to the node only if it can't answer
-        alone."""
+        """Read in a thread of the server's process. The thread passes the read to the node loop only if it can't
+        answer.
+        """
 
     @abstractmethod
     def arrived(self, message: PeerMessage) -> None:
@@ -118,7 +122,7 @@ class Server(ABC):
 
     @abstractmethod
     def answered(self, number: int) -> None:
-        """Forget a call of this server that has been answered."""
+        """Remove an answered call from the server's open calls."""
 
     @abstractmethod
     def tick_soon(self) -> None:
@@ -126,7 +130,7 @@ class Server(ABC):
 
     @abstractmethod
     def may_lose_power(self) -> None:
-        """Mark a point between two effects. Raises PowerLoss if power fails here."""
+        """Mark a point between two effects. Raises PowerFailed if the power fails here."""
 
     @abstractmethod
     def fail(self, error: StorageFailed) -> None:
@@ -134,30 +138,32 @@ class Server(ABC):
 
     @abstractmethod
     def crash_and_return(self, life: int) -> None:
-        """Crash and restart later, if the server is still in this life."""
+        """Crash the server and restart it later, unless it has restarted since the given life."""
 
     @abstractmethod
     def read_applied(self, after: int, bytes_max: int, *, from_disk: bool) -> FeedPage:
-        """Return what was applied after that entry, for the consumer of a feed. from_disk: read the log instead of
-        memory."""
+        """Return the commands applied after an entry, for the consumer of a feed. from_disk: read the log store, not
+        memory.
+        """
 
     @abstractmethod
     def read_snapshot(self, last_entry: EntryId, read: list[tuple[Snapshot, bytes] | str]) -> None:
-        """Append to `read` the snapshot with its bytes for a follower, or a string with the reason why it is not
-        available."""
+        """Read a snapshot for a follower. Append it with its bytes to `read`, or append the reason why it is
+        unavailable.
+        """
 
 
 class Injector(ABC):
-    """Injects faults into the cluster. Servers report events to it that are awkward moments for a fault.
+    """Injects faults into the cluster. Servers report the events after which a fault would be most harmful.
 
-    raging: whether faults still occur.
+    is_active: whether faults still occur.
     """
 
     raging: bool
 
     @abstractmethod
     def reaches(self, sender: str, to: str) -> bool:
-        """Whether a message gets through now."""
+        """Whether a message from the sender would reach the receiver now."""
 
     @abstractmethod
     def process_ended(self, id: str) -> None:
@@ -243,7 +249,9 @@ class World(ABC):
         return f"{id}.test:1"
 
     def named(self, ids: Iterable[str], asked: Raft) -> tuple[Member, ...]:
-        """Return the servers as members, without the addresses that the asked server knows already."""
+        """Return Member values for these ids. The address is left empty for each member that the asked server already
+        has.
+        """
         known = asked.configuration.members
         return tuple(Member(id, "" if id in known else self.address(id)) for id in sorted(ids))
 
@@ -302,7 +310,7 @@ class World(ABC):
 
     @abstractmethod
     def ask_read_index(self, origin: Server, leader_id: str, term: int, answered: OnReadIndex) -> None:
-        """Send a follower's question to the leader, over a connection that may break."""
+        """Send a follower's read-index request to the leader, over a connection that may break."""
 
     @abstractmethod
     def ask_for(self, server: Server, change: MembershipChange, timeout_seconds: float) -> None:

@@ -17,7 +17,7 @@ from geraft_web.data import Missing
 CHANGE_SECONDS = 30.0
 SNAPSHOT_SECONDS = 60.0
 KNOWN_SECONDS = 5.0
-"""How long a transfer waits until all members know the new leader."""
+"""How long a leadership transfer waits for all members to report the new leader."""
 
 
 def members_of(client: Client) -> Figures:
@@ -43,8 +43,10 @@ def address_of(client: Client, id: str) -> str:
 
 
 def transfer(client: Client, target: str) -> Figures:
-    """Transfer leadership. target: "" for the best voter. Raises ConfigError if the target is no voter, as a retry
-    would not help."""
+    """Transfer leadership. target: "" for the voter with the longest log.
+
+    Raises ConfigError if the target is not a voter, as a retry would not help.
+    """
     try:
         client.transfer_leadership(target, timeout_seconds=CHANGE_SECONDS)
     except TransferFailed as error:

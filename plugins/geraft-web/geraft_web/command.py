@@ -26,20 +26,20 @@ ASKED_SECONDS = 5.0
 
 
 class Server(ThreadingMixIn, WSGIServer):
-    """Serves each request in its own thread, as some requests last."""
+    """Serves each request in its own thread, because event streams and backups take long."""
 
     daemon_threads = True
 
 
 class Quiet(WSGIRequestHandler):
-    """Does not log requests."""
+    """A request handler that does not log requests."""
 
     def log_message(self, format: str, *args: Any) -> None:
         pass
 
 
 def without_bodies_for_head(page: Callable[..., Iterable[bytes]]) -> Callable[..., Iterable[bytes]]:
-    """Wrap the application so that responses to HEAD have no body, which wsgiref would send."""
+    """Wrap the application so that responses to HEAD have no body. wsgiref would otherwise send the body."""
 
     def answer(environ: dict[str, Any], start_response: Any) -> Iterable[bytes]:
         body = page(environ, start_response)
@@ -57,7 +57,7 @@ def web(seeds: tuple[str, ...], group: str, port: int, tries: bool, opens: bool)
     """Serve the page of a cluster to the browsers of this machine, until Ctrl-C.
 
     Every node has the same page on its own port. This command is for clusters with TLS: it uses your certificate, so
-    your browser needs none, and you have the rights of its role. The printed address has a key, without which requests
+    your browser needs none, and you have the rights of its role. The printed URL contains a key, without which requests
     are rejected.
 
     \b
@@ -78,8 +78,10 @@ def web(seeds: tuple[str, ...], group: str, port: int, tries: bool, opens: bool)
 
 
 def open_browser(url: str, directory: Path) -> None:
-    """Open the browser with a file that has the address: all users of the machine can see the arguments of a
-    process."""
+    """Open the URL in the browser through a file that redirects to it.
+
+    The URL contains the key, and all users of the machine could read it in the arguments of the browser's process.
+    """
     file = directory / "open.html"
     file.write_text(f'<!doctype html>\n<meta http-equiv="refresh" content="0; url={escape(url)}">\n')
     webbrowser.open(file.as_uri())

@@ -1,4 +1,4 @@
-"""Contents of a cluster: key-value store, structures, and log."""
+"""Reads and changes the contents of a cluster: the key-value store, the structures, and the log."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ if TYPE_CHECKING:
 
 PAGE = 100
 SHOWN_CHARACTERS = 2000
-"""Limit for a command as text, and for a value without a form in JSON."""
+"""Maximum length of the text that is shown for a command, or for a value that JSON can't represent."""
 PAGE_BYTES = 1024 * 1024
-"""Size of commands after which a page ends."""
+"""A page of the log ends once its commands have this many bytes."""
 
 
 class Missing(Exception):
@@ -34,14 +34,14 @@ class Missing(Exception):
 
 
 class Unexpected(Exception):
-    """The state differs from what the caller expects; the message says how."""
+    """The state differs from the one that the caller expects. The message describes the difference."""
 
 
 # Key-value store ------------------------------------------------------------------------------------------------------
 
 
 def as_json(value: bytes) -> Figures:
-    """Return the value as text if it is text, else as base64, in the form of geraft kv list --json."""
+    """Return the value as text if possible, else as base64, in the format of `geraft kv list --json`."""
     try:
         return {"value": value.decode()}
     except UnicodeDecodeError:
@@ -137,8 +137,10 @@ DOES: dict[str, tuple[str, dict[str, str]]] = {
     "queue": ("queue", {"put": "put"}),
     "event": ("event", {"set": "set", "clear": "clear"}),
 }
-"""Possible changes by kind of structure: the method of the store that returns it, and the method for each operation.
-Locks and other leases are missing, because their holder must be a process that renews them."""
+"""The permitted changes. Maps each kind of structure to the method of Structures that returns such a structure, and to
+the structure's method for each operation. Locks and other leases are missing, because their holder must be a process
+that renews them.
+"""
 
 
 def change_structure(store: Structures, name: str, kind: str, does: str, arguments: Sequence[Any]) -> Any:
@@ -159,7 +161,7 @@ def change_structure(store: Structures, name: str, kind: str, does: str, argumen
 
 
 Page = tuple[list[Any], bool]
-"""Items, and whether they are the last ones."""
+"""The items of a page, and whether it is the last page."""
 
 
 def _unpacked(packed: list[bytes]) -> Page:
@@ -197,14 +199,14 @@ def _sorted_page(store: Structures, name: str, position: int) -> Page:
 
 
 AFTER_THE_END = 2**62
-"""A position beyond every structure. Its page has no items, but reports how many were ever removed."""
+"""A position beyond the end of every structure. Its page is empty, but reports how many items were ever removed."""
 PAGED: dict[str, tuple[list[str], Callable[[Structures, str, int], Page]]] = {
     "dict": (["key", "value"], _dict_page),
     "set": (["value"], _set_page),
     "list": (["value"], _list_page),
     "sorted set": (["member", "score"], _sorted_page),
 }
-"""Kinds that may be long: the columns, and a function for a page of items from a position on."""
+"""For each kind of structure that may be long: its columns, and a function that returns the page at a position."""
 
 
 def _queue(store: Structures, name: str) -> Figures:
@@ -212,7 +214,8 @@ def _queue(store: Structures, name: str) -> Figures:
 
 
 def _claims(kind: str) -> Callable[[Structures, str], Figures]:
-    """Return a function that lists holders and waiting processes, by the names that they have given."""
+    """Return a function that lists the holders of a structure and its waiting processes, by the names that they
+    chose."""
     return lambda store, name: {
         "held by": [holder[0] for holder in store.claim_holders(kind, name)],
         "waiting": store.claim_waiting(kind, name),
@@ -235,7 +238,7 @@ WHOLE: dict[str, Callable[[Structures, str], Figures]] = {
         for kind in ("lock", "rwlock", "semaphore", "election", "party", "barrier", "double barrier")
     },
 }
-"""Kinds that are short: a function for the whole content."""
+"""For each kind of structure that is short: a function that returns its whole content."""
 
 
 def finite(value: Any) -> Any:
@@ -248,7 +251,7 @@ def finite(value: Any) -> Any:
 
 
 def plain(value: Any) -> Any:
-    """Return the value in types of JSON. Values of other types become text, as Python would write them."""
+    """Convert the value to types that JSON supports. Values of other types become text, as Python would print them."""
     if value is None or isinstance(value, bool | float | str):
         return finite(value)
     if isinstance(value, int):

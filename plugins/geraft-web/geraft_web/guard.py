@@ -16,7 +16,7 @@ SAFE = ("GET", "HEAD")
 
 
 class Refusal(NamedTuple):
-    """Why a request is rejected. status: of HTTP."""
+    """Why a request is rejected. status: the HTTP status."""
 
     status: str
     sentence: str
@@ -53,7 +53,8 @@ def host_name(host: str) -> str:
 
 
 def is_own_name(name: str) -> bool:
-    """Whether no other site can have this name: an IP address, localhost, or a name from our certificates."""
+    """Whether no foreign web site can have this host name: an IP address, localhost, or a name from our
+    certificates."""
     if name == "localhost" or name.endswith((".localhost", ".geraft")):
         return True
     try:

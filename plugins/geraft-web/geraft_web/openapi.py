@@ -51,7 +51,8 @@ NOT_DONE = {
 
 
 def _json_body(fields: Mapping[str, tuple[type, str]]) -> dict[str, Any]:
-    """Describe a body in JSON. Every POST needs one, if only {}, because a form of another site cannot send it."""
+    """Describe a JSON request body. Every POST needs one, at least {}, because a form on another site cannot send
+    JSON."""
     properties = {name: {"type": NAMES[kind], "description": means} for name, (kind, means) in fields.items()}
     schema = {"type": "object", "properties": properties, "additionalProperties": False}
     return {"required": True, "content": {"application/json": {"schema": schema}}}

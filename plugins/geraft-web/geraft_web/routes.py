@@ -15,7 +15,7 @@ from geraft.kv import commands
 from geraft_web import changes, data
 
 ROLES = ("", "read", "write", "admin")
-"""Roles in ascending order: each includes the rights of those before it. "" has none."""
+"""Roles in ascending order. Each includes the rights of the earlier ones. The role "" has no rights."""
 LIMIT_MAX = 1000
 
 
@@ -55,10 +55,15 @@ NAMES: dict[type, str] = {str: "string", bool: "boolean", dict: "object", list: 
 
 @dataclass(frozen=True)
 class Route:
-    """One kind of request. needs: the role. says: a description for people. run: returns the response, for JSON.
+    """One kind of request of the API.
 
-    query: the description of each parameter. body: its fields, with types and descriptions; "bytes" for an undecoded
-    body. answer: the names of the fields in each response; may_answer: of those in some responses only.
+    needs: the required role.
+    summary: a description for people.
+    run: handles the request, and returns the value to send as JSON.
+    query: the description of each query parameter.
+    body: the fields of the body with their types and descriptions, or "bytes" for an undecoded body.
+    answer: the names of the fields that every response has.
+    may_answer: the names of the fields that only some responses have.
     """
 
     method: str
@@ -73,7 +78,7 @@ class Route:
 
     @property
     def pattern(self) -> re.Pattern[str]:
-        """Matches the path. Its last part may contain slashes, as keys may."""
+        """The regular expression for the path. The last part may contain slashes, because keys may contain them."""
         parts = re.sub(r"\\{(\w+)\\}", r"(?P<\1>[^/]+)", re.escape(self.path))
         return re.compile(re.sub(r"\[\^/\]\+\)$", ".+)", parts), re.DOTALL)
 
@@ -365,8 +370,10 @@ BACKUP = Stream(
 
 
 def find_route(method: str, path: str) -> tuple[Route, dict[str, str]] | list[str]:
-    """Return the route and the values in its path. For another method: the methods of the path; [] for an unknown
-    path."""
+    """Return the route and the values in its path.
+
+    If the path has no route for this method, returns the methods that it does have. An unknown path has none.
+    """
     methods = []
     for route in ROUTES:
         match = route.pattern.fullmatch(path)

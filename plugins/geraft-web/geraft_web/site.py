@@ -47,7 +47,7 @@ HEADERS = [
     ("Cache-Control", "no-cache"),
 ]
 TELLS = {401: [("WWW-Authenticate", "Bearer")], 503: [("Retry-After", str(RETRY_SECONDS))]}
-"""Additional headers by status."""
+"""Additional response headers, by HTTP status."""
 STREAM_SECONDS = 5.0
 """Longest pause between two writes to an event stream. Only a write reveals that the browser has disconnected."""
 NEEDS = {
@@ -236,7 +236,9 @@ def to_json(value: Any) -> str:
 
 
 def _body_of(environ: dict[str, Any]) -> bytes:
-    """Read the body. Raises ConfigError if its length is unknown, as it would be taken for an empty value."""
+    """Read the request body. Raises ConfigError if its length is unknown, as the body would be mistaken for an empty
+    value.
+    """
     length = environ.get("CONTENT_LENGTH") or ""
     if length.isdigit():
         return bytes(environ["wsgi.input"].read(int(length)))
@@ -248,7 +250,9 @@ def _body_of(environ: dict[str, Any]) -> bytes:
 
 
 def _told(error: Exception) -> tuple[int, str]:
-    """Return status and message for an exception. Operators get more details than visitors of a site."""
+    """Return the HTTP status and message for an exception. The message has more details than those of geraft.web, as
+    operators read it.
+    """
     if isinstance(error, Stranger):
         return 401, str(error)
     if isinstance(error, AccessDenied):
@@ -274,6 +278,11 @@ def site(cluster: Cluster | Callable[[], Cluster], *, role: Role = "read", hosts
     open their node later. role: of all visitors, "read", "write" or "admin"; or a function that returns it for the WSGI
     environment of a request, "" for none. hosts: accepted host names, beside localhost, IP addresses and the names of
     members.
+
+    The API rejects unknown parameters and fields, so a misspelt `expect` overwrites nothing. Numbers that JSON can't
+    represent become the strings "NaN", "Infinity" and "-Infinity". Browsers and curl change names such as ".." in a
+    path, so pass such a name as a parameter: `/v1/structure?name=..`. Visitors without a role can't see which groups
+    exist.
     """
     if not callable(role) and role not in ROLES:
         raise ConfigError(f"role must be one of {', '.join(ROLES[1:])}, or a function, not {role!r}")
@@ -291,7 +300,8 @@ def page(node: RaftNode) -> Site:
 
 
 def _events_of(node: RaftNode) -> Iterator[tuple[float, str, str]]:
-    """Return time, kind and text of the events that this process has logged, except for those of other groups."""
+    """Return time, kind and text of the events that this process has logged, without the events of other Raft
+    groups."""
     own = f"{node.id} of {node.group}: " if node.group else f"{node.id}: "
     for line in list(recent):
         about, of, group = line.sentence.partition(":")[0].partition(" of ")
