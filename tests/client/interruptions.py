@@ -73,8 +73,9 @@ def interrupted_at(point: int) -> Iterator[list[str]]:
     def enter(frame: FrameType, event: str, _: Any) -> Trace | None:
         if not frame.f_globals.get("__name__", "").startswith("geraft.") or gevent.getcurrent() is not struck:
             return None
+        frame.f_trace = trace = follow(frame)  # from Python 3.13 on, f_trace_opcodes has no effect without f_trace
         frame.f_trace_opcodes, frame.f_trace_lines = True, False
-        return follow(frame)
+        return trace
 
     before = sys.gettrace()
     sys.settrace(enter)

@@ -40,6 +40,7 @@ with geraft.open("n1", Shop, id="n1", members={"n1": sys.argv[1]}) as shop:
 
 
 @pytest.mark.slow
+@pytest.mark.interpreter
 @pytest.mark.skipif(not PYTHON, reason="needs Python 3.14 or later, as this interpreter or in NEWER_PYTHON")
 def test_annotations_may_name_what_is_not_defined(tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(PROGRAM)

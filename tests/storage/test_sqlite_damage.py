@@ -61,8 +61,9 @@ def flipped(rng: random.Random, content: bytes) -> bytes:
 def test_undecodable_name_is_reported_as_damage(closed_store: tuple[Path, Content], tmp_path: Path) -> None:
     """SQLite quotes the damaged name in its message, which Python can't decode. Found by tests/fuzz."""
     directory, _ = closed_store
-    at = (directory / "n1.db").read_bytes().index(b"tablesnapshots") + len("table")
-    damaged_copy(directory, tmp_path, "n1.db", at, b"\xce")
+    # Some versions of SQLite leave an unused copy of the name in the file, so every copy is damaged.
+    damaged = (directory / "n1.db").read_bytes().replace(b"tablesnapshots", b"table\xcenapshots")
+    damaged_copy(directory, tmp_path, "n1.db", 0, damaged)
     with pytest.raises(StorageCorrupt, match="is damaged"):
         content_of(tmp_path)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import re
 from collections.abc import Callable
 from typing import Any
 
@@ -18,6 +19,9 @@ def outcome(operation: Operation, of: Any) -> Any:
     try:
         result = operation(of)
     except (LookupError, ValueError, TypeError) as error:
+        # From Python 3.14 on, dict and set put their own words around the message of hash().
+        if wrapped := re.fullmatch(r"cannot use .* \((unhashable type: .*)\)", str(error)):
+            return type(error).__name__, wrapped.groups()
         return type(error).__name__, error.args
     return None if result is of else result
 

@@ -314,7 +314,7 @@ class List(StructureHandle[ListCommands], MutableSequence[T]):
     def index(self, value: Any, start: SupportsIndex = 0, stop: SupportsIndex = sys.maxsize) -> int:
         found, _ = call_store(self.store.list_find, self.name, value, integer(start), integer(stop))
         if found < 0:
-            raise ValueError(f"{value!r} is not in list")
+            return [].index(value)  # raises ValueError with the message of this version of Python
         return found
 
     def count(self, value: Any) -> int:
