@@ -63,7 +63,7 @@ def test_version_after_a_release_is_the_next_development_version(release: Module
 
 def test_release_rejects_an_existing_version_and_uncommitted_changes(release: ModuleType, tree: Path) -> None:
     git(tree, "tag", "v0.2.0")
-    with pytest.raises(SystemExit, match="never comes twice"):
+    with pytest.raises(SystemExit, match=r"the tag v0\.2\.0 exists"):
         release.cut(tree, "0.2.0", TODAY)
     with pytest.raises(SystemExit, match="is no version"):
         release.cut(tree, "next", TODAY)
@@ -85,7 +85,7 @@ def test_a_plugin_that_has_changed_gets_a_version_of_its_own(release: ModuleType
     release.check_plugins(tree)
     (plugin / "geraft_door.py").write_text("")
     commit(tree)
-    with pytest.raises(SystemExit, match=r"geraft-door has changed since v0\.1\.0, and is 0\.1\.0 still"):
+    with pytest.raises(SystemExit, match=r"geraft-door has changed since v0\.1\.0, but its version is still 0\.1\.0"):
         release.cut(tree, "0.2.0", TODAY)
     (plugin / "setup.cfg").write_text("[metadata]\nname = geraft-door\nversion = 0.1.1\n")
     commit(tree)
