@@ -398,11 +398,6 @@ class Transport(virtual.Transport):  # type: ignore[misc]
         self._bell: Bell | None = None
         self._news = Event()
         """Set when messages or broadcasts have arrived."""
-        self._expiring: set[str] = set()
-        """Queues that are not durable and have a short x-expires. At a fanout exchange, they end with their consumer.
-
-        Each server process of Socket.IO declares such a queue, which would otherwise grow for ever after its exit.
-        """
         self._group: tuple[list[str], QueueGroup[str]] | None = None
         """The queues from which drain_events takes messages, without an event loop."""
         self._groups_made = 0
