@@ -116,18 +116,16 @@ def open(
     app: a ReplicatedObject class, or a function that returns such an object. Then the result is the object, whose
     `node` is the OpenedNode, and which stops it at the end of a with block. geraft.sql.Database and every other
     AppHandle work the same way. Or a SimpleRaftApp, a RaftApp, or a callable that returns one. Then the result is the
-    OpenedNode.
-    id: name of the node, which never changes. By default the id that the directory has, else that of the only member
-    at an address of this machine.
-    members: addresses by id of the first members of a new cluster, equal on each of them.
-    join: instead of members, addresses of members of a cluster to join.
-    listen, advertise, config, secret, tls, insecure: see RaftNode.
-    any_port: for the only member of a cluster, on a loopback address. If its port is in use, the node moves to a free
-    one instead of raising AddressInUse. Other processes find the node through the directory alone.
-    role: "own" requires to run the node, and raises StorageLocked if another process does. "attach" never runs it.
+    OpenedNode. id: name of the node, which never changes. The default is the id stored in the directory, or else the id
+    of the only member at an address of this machine. members: addresses by id of the first members of a new cluster,
+    equal on each of them. join: instead of members, addresses of members of a cluster to join. listen, advertise,
+    config, secret, tls, insecure: see RaftNode. any_port: for the only member of a cluster, on a loopback address. If
+    its port is in use, the node moves to a free one instead of raising AddressInUse. Other processes find the node
+    through the directory alone. role: "own" insists on running the node, and raises StorageLocked if another process
+    does. "attach" never runs it.
 
-    Blocks until the node runs, or its process is known, not until there is a leader. Raises the errors of RaftNode and
-    RaftNode.start.
+    Blocks until the node runs here or the process that runs it is found. Does not wait for a leader. Raises the errors
+    of RaftNode and RaftNode.start.
     """
     if not os.fspath(directory):
         raise ConfigError("the directory is empty text, which means the current directory: pass a path")
@@ -227,9 +225,11 @@ class _AppSource:
 
 
 def _free_address(storage: RaftStorage, founders: Mapping[str, str]) -> str:
-    """Return an address with a free port for the node of the store; "" unless it is the only member, on loopback.
+    """Return an address with a free port for the store's node; "" unless that node is the only member and listens on
+    loopback.
 
-    A member of a larger cluster must not move by itself: its directory may be a copy of one whose node runs.
+    A member of a larger cluster must not move by itself: its directory may be a copy, while the original node still
+    runs.
     """
     state = storage.open()
     storage.close()

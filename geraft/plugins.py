@@ -119,7 +119,7 @@ def find(group: str, name: str) -> Any:
 
 
 def complaints(status: Any) -> Iterator[str]:
-    """Yield the reasons given by health checks of plugins why a node with this status can't serve requests."""
+    """Run the health checks of the plugins on this status, and yield each reason why the node can't serve requests."""
     global _checks
     if _checks is None:
         _checks = [(plugin, check) for plugin, check in _load(HEALTH) if check is not None]

@@ -56,6 +56,9 @@ class Site:
 
     The fields are the arguments of geraft.open. Without members and join the site runs alone.
     setting_format: turns a word such as MEMBERS into the name of the framework's setting, for error messages.
+
+    Without `id`, the node finds its id in its directory or by its address. If neither decides, the node is named after
+    its directory. With a secret, this last rule applies only if that member has an address of this machine.
     """
 
     directory: str
@@ -102,8 +105,8 @@ class Site:
     def _may_take(self, name: str, members: Mapping[str, str]) -> bool:
         """Return whether the name of the directory may decide which member this machine is.
 
-        With a secret an empty node replaces the member of its id, and the directory may have one name on all machines.
-        So the member's address must then be one of this machine.
+        With a secret, an empty node replaces the member that has its id. The directory may have the same name on all
+        machines, so the member's address must then belong to this machine.
         """
         from geraft.node.own_id import own_id
 
@@ -168,7 +171,9 @@ class Site:
         )
 
     def seeds(self) -> tuple[str, ...]:
-        """Return the listed addresses. For a site that runs alone, return the one at which its node ran last."""
+        """Return the addresses in `members` and `join`. For a site that runs alone, return the last address of its
+        node.
+        """
         if not self.is_alone:
             return (*(self.members or {}).values(), *(self.join or ()))
         from geraft.node.directory_client import seeds_of

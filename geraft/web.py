@@ -45,7 +45,7 @@ if TYPE_CHECKING:
 log = Logger(__name__)
 
 RETRY_SECONDS = 1
-"""Retry-After for errors that pass by themselves: an election takes less."""
+"""Retry-After for temporary errors. An election takes less time."""
 REPAIR_SECONDS = 30
 """Retry-After for errors that need a repair first."""
 
@@ -53,8 +53,8 @@ REPAIR_SECONDS = 30
 class Answer(NamedTuple):
     """HTTP answer for an error.
 
-    sentence: message for the visitor, without internals of the site, which str(error) may contain.
-    needs_repair: the error does not pass by itself, so log it for the operator.
+    sentence: the message for the visitor, also available as `message`. Unlike str(error), it reveals no internals of
+    the site. needs_repair: the error is not temporary, so log it for the operator.
     """
 
     status: int
@@ -185,13 +185,14 @@ class SiteNames:
     the same name. Names of other sites get the identity of the site appended. The cluster stores the identity for each
     secret key, so it stays the same when a key is replaced. May be used from any thread.
 
-    A new key without the older ones makes a new site, which is logged as a warning. It continues the lasting structures
-    of an earlier site, such as its tasks, if that is the only one with the same program.
+    A new key without the older ones makes a new site, which is logged as a warning. If exactly one earlier site has the
+    same program, the new site takes over its lasting structures, such as its tasks. The warning names the earlier
+    identity if the cluster knows only one other site.
 
-    store: the Structures.
-    secret_keys: the present key first, then the keys that it replaced. Without any, names stay unchanged.
-    site: identifies the site instead of the keys, if its settings name one.
-    program: text that describes the site's code and data apart from its keys, equal in all its processes.
+    store: the Structures. secret_keys: the present key first, then the keys that it replaced. Without any, names stay
+    unchanged. site: identifies the site instead of the keys, if its settings name one. program: text that describes the
+    site's code and data apart from its keys, equal in all its processes. For Django it consists of the settings module,
+    ROOT_URLCONF, ALLOWED_HOSTS and the default database with its user.
     """
 
     def __init__(self, store: Any, secret_keys: Sequence[str | bytes], site: str = "", program: str = "") -> None:
@@ -205,7 +206,7 @@ class SiteNames:
     def own(self, name: str, *, lasting: bool = False) -> str:
         """Return the name of this site's structure. The first use blocks for a few calls, and raises their errors.
 
-        lasting: the structure holds data that must outlast a new key. Pass the same at each use of a name.
+        lasting: the structure holds data that must outlast a new key. Pass the same value at each use of a name.
         """
         found = self._names.get(name)
         if found is None:
@@ -272,7 +273,9 @@ BEHIND_SECONDS = 1.0
 MARK_SECONDS = 2.0
 """Timeout for finding the index of a visitor's last write."""
 NOW = "now"
-"""Mark of a visitor whose last write has no known index: the next read must see all writes made until then."""
+"""The mark for a visitor whose last write has an unknown index. The visitor's next read must see all writes up to that
+moment.
+"""
 
 
 class Visit:

@@ -37,7 +37,9 @@ BODY_BYTES_MAX = 1024 * 1024
 """Size of one request. A single command may exceed it."""
 RETRY_SECONDS = 0.5
 RETRY_SECONDS_MAX = 60.0
-"""First and longest pause between two attempts. The pause doubles, and a random part of it is taken."""
+"""Shortest and longest pause between two attempts. The limit doubles after each failure, and the actual pause is a
+random fraction of it.
+"""
 LOOK_SECONDS = 0.25
 """Interval at which the webhook checks whether this node leads."""
 
@@ -51,14 +53,16 @@ class Webhook:
 
     Create one on every node and in every process: only the process that runs the leader sends. The position is part of
     the replicated state, so the next leader continues there, and may repeat the last requests. A request is accepted by
-    any answer with status 2xx. Otherwise it is repeated with growing pauses, and later commands wait.
+    any answer with status 2xx. Otherwise it is repeated with pauses that grow from half a second to a minute, and later
+    commands wait.
 
-    url: http or https.
-    secret: signs each request, which the receiver verifies by `is_genuine`.
-    name: of the feed that stores the position. Use one name per URL.
-    timeout_seconds: for each answer.
-    new_after: a new webhook begins after this entry, by default with the next command.
-    context: for https, by default with the certificate authorities of the system.
+    url: http or https. secret: signs each request, which the receiver verifies by `is_genuine`. name: the name of the
+    feed that stores the position. Use one name per URL. timeout_seconds: the time limit of each request. new_after: a
+    new webhook begins after this entry, by default with the next command. context: the SSL context for https; the
+    default trusts the certificate authorities of the system.
+
+    An item of a request has "text" if the command can be described, "result_base64" if the app's reply is known, and
+    "error" if the app refused the command.
     """
 
     def __init__(

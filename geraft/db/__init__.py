@@ -3,19 +3,19 @@
     store = geraft.open("n1", Structures, members={...})
     connection = geraft.db.connect(store)
 
-SQL runs in the caller's process, and the pages that a transaction has changed go through the log. geraft.pages is the
-side of the nodes.
+SQL runs in the caller's process, and the pages that a transaction has changed go through the log. geraft.pages has the
+code of the nodes.
 
 connection  Connection: transactions, and what happens after an exception
 link        the calls to the cluster: the newest version, the write lease, the commit
 keeper      the thread that renews leases and ends idle transactions
 vfs         the file on which the caller's SQLite works
 spill       the pages and the journal of a transaction, in memory or on disk
-errors      the errors beside those of SQLite
+errors      the errors that sqlite3 does not have
 files       import_file and export_file: a whole database from and to a plain SQLite file
 adapter/    the interface of sqlite3 over APSW
 
-dialect         the dialect of SQLAlchemy, which alone uses the next two
+dialect         the dialect of SQLAlchemy, the only user of url_nodes and repeated_reads
 url_nodes       the node that a geraft:// URL names
 repeated_reads  connections that repeat outdated reads instead of failing
 """
@@ -60,13 +60,12 @@ sqlite_version_info = tuple(map(int, sqlite_version.split(".")))
 def connect(store: Any, name: str = "default", *, factory: type[Connection] = Connection, **options: Any) -> Connection:
     """Open a connection to the database of this name, which is empty at first. Sends no message.
 
-    store: the result of geraft.open(directory, Structures), or its node.
-    name: 1 to 64 ASCII letters, digits, _ or -.
-    timeout: seconds for which a writer waits for the write lease; 30 by default.
-    consistency: "linearizable" (default) reads see every commit that was answered before. "stale" reads ask no other
-    process, and see what this machine has, including the commits of this process.
-    idle_seconds: a transaction without a statement for this long is ended; 60 by default, None for no limit.
-    detect_types, isolation_level, check_same_thread, cached_statements, autocommit, factory: as in sqlite3.connect.
+    store: the result of geraft.open(directory, Structures), or its node. name: 1 to 64 ASCII letters, digits, _ or -.
+    timeout: seconds for which a writer waits for the write lease; 30 by default. consistency: "linearizable" (default)
+    reads see every commit that was answered before. "stale" reads ask no other process, and see the version on this
+    machine, including the commits of this process. idle_seconds: a transaction without a statement for this long is
+    ended; 60 by default, None for no limit. detect_types, isolation_level, check_same_thread, cached_statements,
+    autocommit, factory: as in sqlite3.connect.
 
     Raises ConfigError. Statements raise the errors of sqlite3, and those of geraft.db.errors.
     """

@@ -1,4 +1,22 @@
-"""Connection: a connection of SQLite whose transactions are committed through the log."""
+"""Connection: a connection of SQLite whose transactions are committed through the log.
+
+A write transaction has these steps:
+
+1. The caller appends ACQUIRE, and waits until it is first in the queue of writers. A thread renews its place each
+second.
+
+2. It waits until its node has applied the newest version, and begins to read that version from the page store.
+
+3. SQLite works on a virtual file (vfs.py). Written pages stay in memory, and beyond 4 MiB in a temporary file.
+
+4. After SQLite's commit, the caller sends the base version and the changed blocks of each page in COMMIT, by an
+exactly-once session. More than 256 pages are sent ahead in STAGE commands.
+
+5. Each node accepts the pages only if their base is still the newest version. It writes them in one transaction, and
+passes the lease on.
+
+Readers see only committed pages, so nothing has to be undone when a caller dies.
+"""
 
 from __future__ import annotations
 
@@ -28,11 +46,13 @@ from geraft.threads.yield_timer import YieldTimer
 T = TypeVar("T")
 
 WRITING_KEYWORDS = frozenset({"INSERT", "UPDATE", "DELETE", "REPLACE", "CREATE", "DROP", "ALTER", "BEGIN IMMEDIATE"})
-"""Statements that take the lease without asking for the newest version first. Others take it when SQLite needs it."""
+"""Keywords of statements that acquire the write lease at once, without first reading the newest version. Other
+statements acquire it when SQLite needs it.
+"""
 STATEMENT_ERRORS = (apsw.Error, sqlite3.Error, OverflowError, UnicodeError)
 """Errors after which SQLite has left the transaction in a state that the program expects."""
 FATAL_ERRORS = (apsw.IOError, apsw.FullError, apsw.NoMemError)
-"""Exceptions to that: SQLite may roll the transaction back after them."""
+"""The subclasses of STATEMENT_ERRORS after which SQLite may have rolled the transaction back."""
 SECONDS_MAX = 1e9
 YIELD_STEPS = 20_000
 """Steps of SQLite's virtual machine, about a millisecond, after which a statement may yield to other greenlets."""
@@ -83,11 +103,12 @@ class Connection(SqliteConnection):
         self._lease: Lease | None = None
         self._failure: Failure | None = None
         self._is_abandoned = False
-        """Whether SQLite still has a transaction, pages or a schema that the cluster does not have."""
+        """Whether SQLite still holds a transaction, pages or a schema that were not committed to the cluster."""
         self._is_committing = False
         """Whether the present statement has begun to send its transaction."""
         self._is_running = False
-        """Whether a statement is under way, so that a further one comes from a user's function or a signal handler."""
+        """Whether a statement is running. Any further statement then comes from a user's function or a signal handler.
+        """
         self._watch: object = None
         self._used_at = 0.0
         super().__init__(
@@ -138,8 +159,8 @@ class Connection(SqliteConnection):
     def _guard(self, run: Callable[[Callable[[], T], str], T], step: Callable[[], T], keyword: str) -> T:
         """Run a step. After an unexpected exception, nothing of the transaction is committed.
 
-        A signal handler may raise at any call. So the state changes by plain assignments, and _clean_up does the rest,
-        at the latest before the next statement.
+        A signal handler may raise at any call. So the error path only assigns attributes, and _clean_up does the
+        remaining work, at the latest before the next statement.
         """
         self._follow_fork()
         if self._is_running:
@@ -176,7 +197,7 @@ class Connection(SqliteConnection):
             self._is_running = False
 
     def _clean_up(self) -> None:
-        """Make SQLite forget an abandoned transaction. May be repeated after an exception."""
+        """Discard an abandoned transaction in SQLite. May be repeated after an exception."""
         file = self._file
         lease, self._lease = self._lease, None
         file.is_discarded = True
@@ -228,7 +249,11 @@ class Connection(SqliteConnection):
             self._link.keeper.unwatch(watch)
 
     def _end_if_idle(self) -> bool:
-        """On the keeper's thread, which does not call SQLite: the owner of the connection cleans up."""
+        """End the transaction if it has been idle for too long; return whether none is open.
+
+        This runs on the keeper's thread, and so does not call SQLite. The thread that uses the connection cleans up
+        later.
+        """
         if self._is_closed:
             return True
         keeper = self._link.keeper
@@ -280,7 +305,7 @@ class Connection(SqliteConnection):
         return result
 
     def _start(self, step: Callable[[], T], keyword: str) -> T:
-        """Call the step until it has all that it needs of the cluster."""
+        """Call the step, and repeat it each time after getting the version or the lease that it lacked."""
         file = self._file
         while True:
             file.take_need()
@@ -340,7 +365,7 @@ class Connection(SqliteConnection):
         file.written = WrittenPages(file.spill_directory)
 
     def _finish(self) -> None:
-        """If a transaction with the lease has ended, send what SQLite has committed, and pass the lease on."""
+        """If a write transaction has ended, send the pages that SQLite has committed, and release the lease."""
         lease, file = self._lease, self._file
         if lease is None or self._db.in_transaction:
             return
@@ -388,7 +413,9 @@ def _outdated() -> Locked:
 
 
 def _translate(error: BaseException) -> BaseException:
-    """Return the error of sqlite3 for one of the page store or of a temporary file, and others unchanged."""
+    """Convert an error of the page store or of a temporary file to an error of sqlite3. Other errors are returned
+    unchanged.
+    """
     if isinstance(error, sqlite3.Error) or passed_signal_handler(error):
         return error
     if isinstance(error, StorageError | OSError):

@@ -69,7 +69,7 @@ def _read_parameter(name: str, value: Any) -> Any:
 
 
 def _directory_of(url: URL) -> str:
-    """Return the absolute path of the URL, which SQLAlchemy has stripped of its first slash; "" if it has none."""
+    """Return the absolute path in the URL; "" if it has none. SQLAlchemy has removed the first slash of the path."""
     if url.username or url.password or url.port or url.host not in (None, "localhost"):
         raise ArgumentError(
             f"{url} must name the directory of this machine's node with three slashes, as in geraft:///srv/shop/n1"
@@ -112,7 +112,13 @@ class _TransactionMode(ConnectionCharacteristic):
 
 
 class Dialect(SQLiteDialect_pysqlite):
-    """SQLite's dialect over geraft.db, with transactions that include reads, savepoints and DDL."""
+    """SQLite's dialect over geraft.db, with transactions that include reads, savepoints and DDL.
+
+    `store` among the connect_args may be a function that returns the store. Connections from `creator=` work, but do
+    not repeat their queries. The pool keeps 10 connections and opens up to 100. VACUUM and PRAGMA foreign_keys work as
+    the first statement of a transaction. Later in a transaction the dialect refuses that pragma, which SQLite would
+    ignore.
+    """
 
     driver = "geraft"
     supports_statement_cache = True
@@ -161,13 +167,17 @@ class Dialect(SQLiteDialect_pysqlite):
         self._node.stop()
 
     def is_disconnect(self, e: Any, connection: Any, cursor: Any) -> bool:
-        """A connection outlasts elections and takeovers, but not the stop of the node object that it uses."""
+        """Return whether the connection is unusable. It survives elections and takeovers, but not the stop of its node
+        object.
+        """
         return super().is_disconnect(e, connection, cursor) or isinstance(e.__cause__, NodeStopped)
 
     # Transactions
 
     def do_begin(self, dbapi_connection: Any) -> None:
-        """Begin at once. The driver would wait for the first INSERT, UPDATE or DELETE, and so lose updates."""
+        """Begin the transaction at once. The driver would begin it only at the first INSERT, UPDATE or DELETE, which
+        can lose updates.
+        """
         connection = dbapi_connection.dbapi_connection
         if connection.isolation_level is not None and not connection.in_transaction:
             self._begin(connection)

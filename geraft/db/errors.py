@@ -1,7 +1,7 @@
-"""The errors that a replicated database has beside those of SQLite.
+"""The errors that a replicated database raises in addition to SQLite's errors.
 
-Each is an OperationalError of sqlite3, so frameworks handle it as they handle that. Its second base class says whether
-the transaction may be repeated (geraft.errors).
+Each is an OperationalError of sqlite3, so frameworks handle it like any other operational error. Its second base class
+says whether the transaction may be repeated (geraft.errors).
 """
 
 from __future__ import annotations
@@ -48,4 +48,6 @@ class TransactionAborted(ClusterError, NothingHappened):
 
 
 class CommitUnknown(ClusterError, OutcomeUnknown):
-    """The transaction may be committed, or may still be: as a whole, and at most once."""
+    """The outcome of the commit is unknown. The transaction may be committed now or later, but only completely and at
+    most once.
+    """

@@ -27,9 +27,9 @@ STEP_PAGES = 1024
 STEP_INSTRUCTIONS = 100_000
 """Instructions of SQLite between two reports of progress, at which Python also handles signals."""
 SIDE_FILES = ("-wal", "-journal")
-"""Suffixes of the files with SQLite's changes to a database."""
+"""Suffixes of the files in which SQLite keeps pending changes of a database."""
 WITHOUT_LOCKS = "mode=ro&immutable=1"
-"""Parameters for a database in WAL mode that no program has open, and that this process may not write."""
+"""URI parameters for reading a database in WAL mode without write access. No other program may have it open."""
 CHECKS = (
     "PRAGMA integrity_check(1)",
     "PRAGMA quick_check(1)",
@@ -58,6 +58,12 @@ def import_file(
     The file is not changed, and other processes may use it meanwhile. It is first copied to the temporary directory,
     and checked there. Before anything is written, raises OSError if it is missing, sqlite3.DatabaseError if it is no
     database or is damaged, and Refused if the database has tables. Also raises the errors of a commit.
+
+    If the schema needs functions or collations of your program, the check for damage is weaker, and a page size other
+    than 4096 must be converted in that program. A conversion needs space for a second copy in the temporary directory.
+    Memory use does not grow with the file. The pages wait in the node's directory until the commit, and every node
+    stores them in its log, its snapshots and its page store. The database keeps the text encoding of the file; if
+    `replace` changes the encoding, open connections raise OperationalError until they are reopened.
     """
     report = on_progress or _ignore
     with closing(Connection(store, name, timeout=timeout)) as connection:
@@ -127,7 +133,7 @@ def _check_empty(has_tables: bool, name: str) -> None:
 
 
 def _check_target(path: str, overwrite: bool) -> None:
-    """Raise FileExistsError unless an export may get this path."""
+    """Raise FileExistsError if an export must not be written to this path."""
     check_no_node_file(path)
     if os.path.lexists(path) and not stat.S_ISREG(os.lstat(path).st_mode):
         raise FileExistsError(f"{path} exists and is no regular file: choose another name")
@@ -142,7 +148,7 @@ def _check_target(path: str, overwrite: bool) -> None:
 
 
 def _copy_pages(source: apsw.Connection, target: apsw.Connection, after_step: Callable[[int, int], None]) -> None:
-    """Replace all pages of the target. It commits with the last step, and rolls back after an exception before it."""
+    """Replace all pages of the target. The copy commits with its last step; an earlier exception rolls it back."""
     with target.backup("main", source, "main") as backup:
         while not backup.done:
             backup.step(STEP_PAGES)
@@ -150,7 +156,7 @@ def _copy_pages(source: apsw.Connection, target: apsw.Connection, after_step: Ca
 
 
 def _uri_of(path: str | Path) -> str:
-    """Return the URI of an absolute path. It can have bytes that are not UTF-8, which APSW rejects in a path."""
+    """Return the URI of an absolute path. Unlike a path, a URI can pass bytes that are not UTF-8 to APSW."""
     return Path(path).as_uri()
 
 
@@ -220,7 +226,8 @@ def _report_statements(file: apsw.Connection, report: Callable[[], None]) -> Non
 def _copy_file(path: Path, target: str, timeout: float, report: OnProgress) -> None:
     """Copy the committed content of a database, with that of its WAL.
 
-    Uses sqlite3, with which the calling program may have the file open: another library would release its locks.
+    Uses the sqlite3 module, because the calling program may have the file open with it. Closing the file in another
+    SQLite library would release the program's locks.
     """
     mode, before = _choose_mode(path), path.stat()
     with (

@@ -30,22 +30,25 @@ class Lease:
 
 
 class Owner(Protocol):
-    """What the keeper uses of a connection."""
+    """The interface of a connection that the keeper uses."""
 
     _lease: Lease | None
-    """The only record that a lease is in use. Wherever an exception strikes, it is either renewed or released."""
+    """The lease in use. This is its only record, so after an exception at any point the keeper either renews or
+    releases it.
+    """
     _is_closed: bool
-    """An exception may end `close` before it has dropped the lease."""
+    """Whether the connection is closed. `_lease` may still be set, if an exception has interrupted `close`."""
 
     def _end_if_idle(self) -> bool:
         """End a transaction that has been idle for too long; return whether none is open. Never waits."""
 
 
 class Keeper:
-    """For one process and one cluster. Any thread. It keeps no connection alive.
+    """Renews the write leases of one process in one cluster, and ends idle transactions. Safe in any thread.
 
-    send: writes commands, and waits for them at most for the given seconds.
-    commit: likewise for one command, without waiting until it is applied. It works while the leader's applier is busy.
+    It holds only weak references to connections. send: writes commands, and waits for them for at most the given
+    seconds. commit: writes one command without waiting until it is applied, and so also works while the leader's
+    applier is busy.
     """
 
     def __init__(self, send: Callable[[list[bytes], float], object], commit: Callable[[bytes, float], object]) -> None:

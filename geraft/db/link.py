@@ -53,7 +53,9 @@ CALL_SECONDS = 10.0
 COMMIT_SECONDS = 30.0
 """Time limit of the commit of a small transaction."""
 LARGE_SECONDS = 120.0
-"""Time limit of each call of a large one: meanwhile the nodes write large snapshots, and much work is at stake."""
+"""Time limit of each call of a large transaction. It is long because the nodes write large snapshots meanwhile, and a
+timeout would waste much work.
+"""
 RELEASE_SECONDS = 1.0
 CATCH_UP_SECONDS = 1.0
 """How long a reader waits for the node of this machine before it asks the cluster for the version again."""
@@ -61,15 +63,20 @@ POLL_SECONDS = 0.005
 REQUEST_SECONDS = 1.0
 """A long request asks for the newest version again after this time, as its node may be cut off."""
 FIRST_LEVEL_SECONDS = 5.0
-"""How long a writer waits at feature level 1: a new cluster has it until its leader knows what the members support."""
+"""How long a writer waits for the cluster to leave feature level 1. A new cluster stays at that level until its leader
+has learnt the levels of all members.
+"""
 PAGES_PER_COMMAND = 256
 
 Progress = Callable[[int, int], object]
-"""Gets the bytes of a large transaction that the cluster has, and their total."""
+"""A progress callback for a large transaction. It receives the bytes sent so far and the total bytes."""
 
 
 class DatabaseLink:
-    """Shared by all connections of one process to one database. Any thread. Raises the errors of geraft.db.errors."""
+    """The calls to the cluster for one database. All connections of a process to that database share this object.
+
+    Safe in any thread. Raises the errors of geraft.db.errors.
+    """
 
     def __init__(self, node: OpenedNode | RaftNode, name: str) -> None:
         self.node, self.name = node, name
@@ -114,7 +121,9 @@ class DatabaseLink:
         return self._seen[1]
 
     def least_version(self, *, is_stale: bool) -> int:
-        """Return the version that a read has to see: it includes every commit answered before, unless is_stale."""
+        """Return the oldest version that a read may see. Unless is_stale is set, it includes every commit answered so
+        far.
+        """
         if is_stale:  # a node without any commit may be new or rebuilding its file: then begin_reading asks
             return max(self.seen_version, 1)
         asked_at, now = present_request().asked_at, monotonic()
@@ -192,7 +201,9 @@ class DatabaseLink:
         return reply
 
     def check_writable(self) -> None:
-        """Raise NotSupportedError unless the cluster applies the commands: another app might take them for its own."""
+        """Raise NotSupportedError unless the cluster supports database commands. Another app might mistake them for its
+        own commands.
+        """
         deadline = monotonic() + FIRST_LEVEL_SECONDS
         while self._feature_level < DATABASES_LEVEL:
             with _translating_errors():
@@ -280,7 +291,9 @@ def _lease_lost() -> TransactionAborted:
 
 @contextlib.contextmanager
 def _translating_errors() -> Iterator[None]:
-    """Raise errors of sqlite3 for those of calls that commit nothing, whatever their own outcome is."""
+    """Convert geraft's errors to those of sqlite3. Use it only for calls that commit nothing, so that an unknown
+    outcome does not matter.
+    """
     try:
         yield
     except GeraftError as error:

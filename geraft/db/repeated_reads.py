@@ -88,7 +88,11 @@ class _RecordingCursor(Cursor):
 
 
 class RepeatingConnection(Connection):
-    """A connection that repeats the reads of a deferred transaction if they are outdated at its first write."""
+    """A connection that repeats the reads of a deferred transaction if they are outdated at its first write.
+
+    The reads can't be repeated if there are more than READS_MAX, if one has failed or has rows left to fetch, or if the
+    transaction has changed a temporary table. A query of the time or of random() never returns the same rows.
+    """
 
     _reads: list[_Read] | None = None
     """The statements of the open deferred transaction; None if they can't be repeated."""

@@ -1,4 +1,6 @@
-"""What a transaction writes before its commit: in memory while it is small, and then in a file without a name."""
+"""Buffers for the uncommitted data of a transaction. They use memory while they are small, and then an
+anonymous file.
+"""
 
 from __future__ import annotations
 
@@ -61,7 +63,7 @@ class WrittenPages:
                 self.put(number, EMPTY_PAGE)
 
     def truncate(self, page_count: int) -> None:
-        """Forget the pages with higher numbers."""
+        """Drop the pages beyond the given count."""
         self._recent = {number: page for number, page in self._recent.items() if number <= page_count}
         del self._is_in_file[page_count + 1 :]
 
@@ -98,7 +100,7 @@ class SpilledBytes:
         self._memory = bytearray()
         self._file: SpillFile | None = None
         self.size_bytes = 0
-        """Lower it to truncate the content."""
+        """The size of the content. Assign a lower value to truncate the content."""
 
     def read(self, size_bytes: int, offset: int) -> bytes:
         size_bytes = max(min(size_bytes, self.size_bytes - offset), 0)

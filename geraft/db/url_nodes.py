@@ -1,7 +1,8 @@
 """The node that the URL of an engine names, and whether this process may run it (docs/sqlalchemy.md).
 
 A directory does not record the class of its object, and a node of another class skips the commands of the log. So a URL
-runs a node only if it names the class, or if a URL has founded it and it is still alone. Otherwise it attaches.
+runs a node only if the URL names the class, or if a URL has founded the cluster and it still has only this member.
+Otherwise the process attaches to a node that another process runs.
 """
 
 from __future__ import annotations
@@ -46,9 +47,16 @@ class UrlNode(NamedTuple):
     tls: str = ""
 
     def get(self) -> SiteNode:
-        """Return the node, which is opened once per process. A web site that has the directory opens it.
+        """Return the node, which is opened once per process. If the directory belongs to a web site of this process,
+        that site opens the node.
 
         Blocks as geraft.open, and raises its errors, ConfigError and Unavailable.
+
+        A directory that does not exist or holds other files raises ConfigError, so that a mistyped path does not create
+        an empty database. An empty directory with named members needs `app`. A URL without `app` runs the node only if
+        such a URL has founded it, and it has not got another class or other members since. Otherwise the process
+        attaches, and Unavailable is raised if no process runs the node. While a URL runs a node that it has founded, a
+        site that lists several members refuses to start on that directory.
         """
         directory = self.directory and os.path.realpath(self.directory)
         for find in NODE_FINDERS:
@@ -124,7 +132,9 @@ class UrlNode(NamedTuple):
             raise ConfigError(f"can't open the directory of the URL: {error}") from None
 
     def _found(self, site: Site) -> OpenedNode:
-        """Found a cluster of one node. The marker comes first, so other processes never see the log without it."""
+        """Create a cluster of one node. The marker file is written first, so other processes never see the log without
+        it.
+        """
         check_id(site.node_id())
         log.warning("%s is empty, so a new cluster of one node begins there", self.directory)
         if site.app is Structures:

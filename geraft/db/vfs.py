@@ -1,7 +1,8 @@
 """The file on which the caller's SQLite works: one version of the page store, with the transaction's pages on top.
 
-No callback waits for the cluster. If SQLite asks for a lock that needs it, the callback records that need and fails the
-statement, which has had no effect by then. The connection then calls the cluster, and starts the statement again.
+No callback waits for the cluster. If SQLite asks for a lock that requires a call to the cluster, the callback records a
+Need and fails the statement before its first effect. The connection then calls the cluster, and starts the statement
+again.
 """
 
 from __future__ import annotations
@@ -40,21 +41,23 @@ FILE_VERSIONS = 16, 24
 
 
 class Need(Enum):
-    """What a statement needs before it can start."""
+    """A precondition of a statement that the connection has to get from the cluster."""
 
     NEWEST_VERSION = auto()
-    """The number of the version that it has to see."""
+    """The number of the oldest version that the statement may see."""
     PAGES = auto()
-    """That version in the page store."""
+    """The pages of that version, in the page store of this machine."""
     LEASE = auto()
 
 
 class CannotStart(Exception):
-    """Fails a statement that has a Need. SQLite would retry a BusyError by itself."""
+    """Raised to fail a statement that has a Need. BusyError is not used, because SQLite would retry it."""
 
 
 class _VirtualFile:
-    """Constant callbacks. They are functions of C, as APSW drops an exception of a signal handler there."""
+    """The file callbacks that return constants. They are C functions, because APSW would drop an exception that a
+    signal handler raises in a Python callback.
+    """
 
     xDeviceCharacteristics = int
     xSectorSize = staticmethod(partial(int, PAGE_BYTES))
@@ -67,7 +70,7 @@ class _VirtualFile:
 
 
 class DatabaseFile(_VirtualFile):
-    """The main file of one connection. directory: that of the node's page stores."""
+    """The main file of one connection. directory: the directory of the node's page stores."""
 
     def __init__(self, directory: str, name: str) -> None:
         self.path = PATH_PREFIX + secrets.token_hex(16)
@@ -78,7 +81,7 @@ class DatabaseFile(_VirtualFile):
         """The version that is being read; None between transactions."""
         self.page_count = 0
         self._first_page = Head(), EMPTY_PAGE
-        """Page 1 with its version, as SQLite reads a part of it for each statement."""
+        """A cached copy of page 1, with its version. SQLite reads a part of this page for each statement."""
         self.written: WrittenPages | None = None
         """The pages of the transaction; None unless it holds the write lease."""
         self.least_version: int | None = None
@@ -96,7 +99,9 @@ class DatabaseFile(_VirtualFile):
     # For the connection
 
     def begin(self, least_version: int) -> bool:
-        """Begin to read the newest version of the page store; False if that is older. Raises StorageError."""
+        """Begin to read the newest version of the page store; return False if it is older than least_version. Raises
+        StorageError.
+        """
         reader = self._reader
         head = reader.begin() if reader is not None and reader.is_open else None
         if head is None:
@@ -140,7 +145,7 @@ class DatabaseFile(_VirtualFile):
         return first is not None and first[CHANGE_COUNTER] != self._committed_page(1)[CHANGE_COUNTER]
 
     def check_page_size(self) -> None:
-        """Raise NotSupportedError if a VACUUM or a backup has filled the pages with ones of another size."""
+        """Raise NotSupportedError if a VACUUM or a backup has changed the page size of the database."""
         first = self.written.get(1) if self.written is not None else None
         if first is not None and int.from_bytes(first[PAGE_SIZE]) != PAGE_BYTES:
             raise sqlite3.NotSupportedError(
@@ -170,7 +175,7 @@ class DatabaseFile(_VirtualFile):
         return self._first_page[1]
 
     def take_need(self) -> Need | None:
-        """Return what a statement has lacked since the last call."""
+        """Return and clear the Need that a statement has recorded since the last call."""
         need, self._need = self._need, None
         return need
 

@@ -16,13 +16,13 @@ calls           encoding of method calls and their results
 history         method_calls: decodes the commands that feeds return
 link            ClusterLink: sends calls to the cluster, through a node or a client
 versions        choice of the command version to send during a rolling upgrade
-abilities       what the class of a process can run, by which the processes of a directory are ranked
+abilities       the methods and types that a process supports, for ranking the processes of a directory
 command_future  CommandFuture: the pending result of an asynchronous command
 batch_sender    BatchSender: sends asynchronous commands in batches
 app             ObjectApp: runs the object as the state machine of a node
 user_code       UserCode: notes the first use of each of the user's methods after a snapshot
 code_record     CodeRecord: the file by which a restarted node detects that these methods were edited
-fingerprints    digests of a method's code and of all that it refers to
+fingerprints    digests of a method's code and of the code and values that it refers to
 code_walk       finds the code and the values that a method refers to
 default_hash    the state hash of a class that defines none
 omitted         log entries that an operator excludes on all nodes, as no node can apply them

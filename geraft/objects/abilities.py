@@ -1,4 +1,6 @@
-"""What the class of a process can apply and answer, as names that the processes of a directory compare."""
+"""Abilities: names for the methods and types that a process supports. The processes of a directory compare them to
+decide which one runs the node.
+"""
 
 from __future__ import annotations
 

@@ -75,7 +75,7 @@ REPLAYED_BYTES = 64 * 1024
 Undoing a failed command replays the commands since the copy.
 """
 COMMAND_OVERHEAD_BYTES = 64
-"""Memory of a command beside its own bytes."""
+"""Memory that a stored command needs in addition to its own bytes."""
 CHANGES_AT_ONCE = 2000
 """Changes or commands that are merged or dropped in one step, which takes less than a millisecond."""
 REST_SECONDS = 4 * STEP_SECONDS
@@ -85,20 +85,20 @@ ANSWERS_BYTES_MAX = 64 * 1024 * 1024
 """Maximum size of the results of a batch. Each result may be as large as a value of the state."""
 MANY_LOST = f"but what it returned is lost: the answers of calls made at once may have {ANSWERS_BYTES_MAX:,} bytes"
 WORK_MAX = 500_000_000
-"""When the calls of a batch have done this much work, as counted by Context, the rest is refused: it takes some
-seconds.
+"""Work limit of one batch, in the units of Context.work; this much takes a few seconds. The remaining calls of the
+batch are refused.
 """
 LEVEL_CHANGE = -1
-"""Replaces the index in `_since` where the feature level was raised."""
+"""The index in `_since` that marks a change of the feature level."""
 UNKNOWN: tuple[Any, int] = None, 0
 UNPACK_ERRORS = (*DECODE_ERRORS, LookupError, Malformed)
-"""What Python and msgpack raise for invalid bytes."""
+"""The exceptions that Python and msgpack raise for invalid bytes."""
 
 
 class GradualCopy:
     """A copy of the state that is encoded while later commands change it. level: the feature level at its entry.
 
-    since_bytes: size of the commands between the copy before and this one.
+    since_bytes: total size of the commands between the previous copy and this one.
     """
 
     def __init__(self, snapshot: GradualSnapshot, context: bytes, level: int, since_bytes: int) -> None:
@@ -138,12 +138,12 @@ class ObjectApp(SimpleRaftApp):
             ) from None
         methods = kind._geraft_methods.values()
         self._methods = {seal_method(self._name, one): (one, 1 + len(one.parameters)) for one in methods}
-        """Each method and the length of its calls, by its sealed names."""
+        """Each method and the number of items in its encoded calls, by the method's sealed names."""
         self._commands = {sealed: known for sealed, known in self._methods.items() if known[0].noun == "command"}
-        """The commands among them, for the fast path."""
+        """The part of `_methods` that has only commands, for the fast path."""
         self._checks = kind._geraft_check is not ReplicatedObject._geraft_check
         self._fit: set[tuple[Any, ...]] = set()
-        """Commands with argument types for which the checks need not be repeated."""
+        """The combinations of command and argument types that have passed the checks, and need no further check."""
         self._time_passed: Callable[[Any], None] | None = getattr(kind, "time_passed", None)
         self._next_deadline: Callable[[Any], float | None] | None = getattr(kind, "next_deadline", None)
         self._state_hash: Callable[[Any, bool], bytes] | None = getattr(kind, "state_hash", None)
@@ -155,7 +155,9 @@ class ObjectApp(SimpleRaftApp):
         self._user_code = UserCode(make, state)
         self._geraft_has_user_code = bool(self._user_code.unrecorded)
         self._geraft_lacked_a_method = False
-        """Set by a read that needs a newer class. The OpenedNode resets it, and looks for a fitter process."""
+        """Set by a read that needs a newer class. The OpenedNode resets it, and looks for a process that has such a
+        class.
+        """
         self._unrecorded = self._user_code.unrecorded
         self._left_out = UnknownCommandGuard(log)
         self._omitted = OmittedEntries() or None
@@ -176,17 +178,18 @@ class ObjectApp(SimpleRaftApp):
         self._copy: Sequence[bytes] | None = None if copy is None else [copy]
         """The serialised state before the commands in `_older` and `_since`; None: the initial state."""
         self._since: list[tuple[int, bytes | LogTime | int]] = []
-        """Applied commands and log times since the copy, by the index of their entries. Index 0: a time that the object
-        did not process.
+        """The commands and log times applied since the copy, each with the index of its entry.
+
+        The index is 0 for a log time that was not passed to the object's time_passed.
         """
         self._older: list[tuple[int, bytes | LogTime | int]] = []
-        """Those before the copy that is being made; it replaces them."""
+        """The items of `_since` that precede the copy in progress. They are dropped when that copy is complete."""
         self._copying: ref[GradualCopy] | None = None
         """The copy that is being made; it ends when nothing refers to it."""
         self._renewal: Iterator[None] | None = None
         """The steps of a copy that is made between commands."""
         self._renew_at = 0.0
-        """When the next of these steps is due."""
+        """The time at which the next step of `_renewal` is due."""
         self._since_bytes = 0
         self._copy_at_bytes = 2 * len(copy) if copy is not None else 0
         self._copy_level = 1
@@ -370,7 +373,7 @@ class ObjectApp(SimpleRaftApp):
         return keys
 
     def _why_not(self, sealed: Any) -> str:
-        """Return the reason why a method must not be written for this node, "" if there is none.
+        """Return why callers must not write a call of this method; "" if this node can run it.
 
         The feature level is checked here, and never when an entry is applied: release 0.2.0 wrote commands of level 2
         at level 1, and acknowledged them.
@@ -532,7 +535,9 @@ class ObjectApp(SimpleRaftApp):
     # Undoing failed commands
 
     def _failed(self, method: Method[..., Any], error: BaseException, place: int = 0) -> bytes:
-        """Undo a method that raised, and return the answer for its caller, which is the same on every node."""
+        """Undo a method that raised an exception, and return the answer for its caller. The answer is the same on every
+        node.
+        """
         sentence, seconds = self._undone(method.attribute, error)
         self._rejected_index = self._newest[0]
         log.warning(
@@ -660,7 +665,9 @@ class ObjectApp(SimpleRaftApp):
         return copying
 
     def _make_copy(self, copying: GradualCopy, guard: AbstractContextManager[Any]) -> Iterator[None]:
-        """Complete a copy in steps of about a millisecond. guard: the lock of the commands, if it is not held."""
+        """Complete a copy in steps of about a millisecond. guard: the lock that commands run under, or a null context
+        if the caller holds it.
+        """
         snapshot, encoded = copying.snapshot, []
         for piece in snapshot.pieces(guard):
             encoded.append(piece)
@@ -692,7 +699,9 @@ class ObjectApp(SimpleRaftApp):
             return self._save()
 
     def _geraft_prepare_snapshot(self) -> bool:
-        """Return whether a snapshot can begin without holding up commands. Else continue the copy that is under way."""
+        """Return whether a snapshot can begin without delaying commands. If not, continue the copy that is
+        in progress.
+        """
         with self._lock:
             if self._renewal is None or self._half_changed:
                 return True

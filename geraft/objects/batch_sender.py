@@ -16,7 +16,7 @@ BATCH_BYTES = 256 * 1024
 """Maximum size of the calls that are sent as one log entry."""
 BATCH_CALLS_MAX = 1000
 WAITING_BYTES_MAX = 16 * 1024 * 1024
-"""A caller blocks while more than this is pending, until some of it is answered."""
+"""A caller blocks while the pending calls exceed this size, until some of them are answered."""
 
 
 class _QueuedCall(NamedTuple):
@@ -29,8 +29,9 @@ class _QueuedCall(NamedTuple):
 
 
 class BatchSender:
-    """Sends pending calls in a thread of its own, which lives while there are any. All pending calls become one log
-    entry.
+    """Sends the pending calls in a thread, which runs only while calls are pending.
+
+    The calls that are pending at the same time share one log entry.
     """
 
     def __init__(self, apply: Callable[..., bytes], timeout_seconds: float) -> None:
@@ -43,7 +44,9 @@ class BatchSender:
         self._work: CommandFuture[None] = CommandFuture()
         """Done when no call is pending; replaced each time the thread starts."""
         self.pid = os.getpid()
-        """The process that it works in. A forked child lacks the thread, and can't know who holds the lock."""
+        """The id of the process that created the sender. A forked child can't use it: the thread is missing there, and
+        the lock may be held.
+        """
 
     def send(self, call: bytes, confirm: Callable[[], bytes]) -> CommandFuture[Any]:
         later: CommandFuture[Any] = CommandFuture()
@@ -115,8 +118,8 @@ class BatchSender:
             return
 
     def _confirmed(self, waiting: _QueuedCall) -> bytes:
-        """Return the bytes to send; empty if the time limit has passed or the cluster can't run the call, which gets
-        the error.
+        """Return the bytes to send for a call. If its time limit has passed or the cluster can't run it, fail its
+        future and return b"".
         """
         try:
             call = waiting.confirm()

@@ -1,8 +1,8 @@
 """Decodes MessagePack from untrusted clients, at a cost that is bounded by its size.
 
-A call stands in the log, so every node decodes it, also after each restart. Without limits, a few megabytes could take
-hours or tens of gigabytes: by keys with equal hashes, integers of millions of digits, announced lengths of lists that
-do not follow, or millions of empty containers. BoundedReader refuses these, with the same result on every node.
+A call is stored in the log, so every node decodes it, also after each restart. Without limits, a few megabytes could
+take hours or tens of gigabytes: by keys with equal hashes, integers of millions of digits, announced lengths of lists
+that do not follow, or millions of empty containers. BoundedReader refuses these, with the same result on every node.
 
 For keys with different hashes that have the same effect, see probing.py.
 """
@@ -41,18 +41,20 @@ INTEGER_BYTES_MAX = UNCHECKED_BYTES_MAX
 EQUAL_HASHES_MAX = 100
 """Maximum number of different keys with the same hash, as each new one is compared with all of them."""
 CONTAINERS_MAX = 2_000_000
-"""Maximum number of lists, dicts, sets and the like in a call: an empty one takes one byte there, and a hundred in
-memory.
+"""Maximum number of containers (lists, dicts, sets and the like) in a call. An empty one takes one byte in the call,
+but about a hundred in memory.
 """
 _OF_TEXT = frozenset({2, 3, 4})
 """Extensions whose hashes are randomised like those of text: dates and times."""
 LARGE_CONTAINERS = {deque: 10}
-"""Containers that count as several, because of their size in memory."""
+"""Container types that count as several containers towards CONTAINERS_MAX, because of their size in memory."""
 
 _BEGINS_NO_CONTAINER = bytes(byte for byte in range(256) if not (0x80 <= byte < 0xA0 or 0xDC <= byte < 0xE0))
 _BEGINS_EXTENSION = bytes([*range(0xC7, 0xCA), *range(0xD4, 0xD9)])
 _BEGINS_CHOSEN_KEY = bytes([*range(0xC7, 0xD9)])
-"""First bytes of numbers and extensions: the types whose keys can be chosen to make a table slow."""
+"""The first bytes of encoded numbers and extensions. An attacker can choose keys of these types that make a hash table
+slow.
+"""
 PLAIN_INTEGERS = range(-(2**63), 2**64)
 """The integers that MessagePack supports natively."""
 _SEEDED = (str, bytes)
@@ -64,7 +66,7 @@ class TooCostly(Malformed):
 
 
 def check_lengths(packed: bytes) -> None:
-    """Raises Malformed for bytes that end before the lists and dicts that they announce.
+    """Raise Malformed if the bytes declare a list or dict that is longer than the remaining data.
 
     Decoding would refuse them as well, but only after allocating the memory.
     """
@@ -84,7 +86,9 @@ class BoundedReader:
         self._level = 0
         self._containers = CONTAINERS_MAX
         self._hashed: dict[int, bytes | set[bytes]] = {}
-        """Possible keys by their hashes: their packed bytes, as a set where there are several."""
+        """The packed values that may become keys, by their hashes. Several values with the same hash are stored as a
+        set.
+        """
 
     def unpack(self, packed: bytes) -> Any:
         """Decode a part of the call, like values.unpack."""

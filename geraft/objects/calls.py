@@ -1,7 +1,7 @@
 """Encoding of method calls as log entries, and of their results.
 
-A call is a list: the sealed names of its method, then the arguments. A batch is a list of such calls as bytes. A result
-starts with a byte for its kind, followed by a value.
+A call is a list: the sealed names of its method (the names with a checksum, see values.seal), then the arguments. A
+batch is a list of such calls as bytes. A result starts with a byte for its kind, followed by a value.
 """
 
 from __future__ import annotations
@@ -27,16 +27,20 @@ from geraft.objects.values import (
 )
 
 BATCH = seal("at once")
-"""Stands where a single call has the names of its method."""
+"""The first item of a batch, in place of the sealed names of a method."""
 
 CHECK_METHODS = seal("what is known")
 """Starts a read request that asks whether the node's class has the given methods."""
 
 CLUSTER_LEVEL = seal("feature level")
-"""Stands for a method in such a request, and is answered with the feature level; before release 0.3.0, with text."""
+"""A pseudo-method in a CHECK_METHODS request. Nodes answer it with the feature level; releases before 0.3.0 answer with
+text.
+"""
 
 NEWEST_VERSION_USED = seal("what is used")
-"""Starts a read request for the newest version in which a command was ever called, 0 if it never was."""
+"""Starts a read request for the newest version of a command that was ever called. The answer is 0 if it was never
+called.
+"""
 
 SCALAR_TYPES = frozenset(PLAIN)
 """Types without parts. Calls with only these need no check for nesting."""
@@ -85,7 +89,9 @@ def pack_batch(calls: Iterable[bytes]) -> bytes:
 
 
 def pack_method_check(sealed: Iterable[bytes]) -> bytes:
-    """Encode the question whether a node can run these methods. The result has "" or the reason for each."""
+    """Encode a request that asks whether a node can run these methods. For each method, the answer has "" or the reason
+    why it can't.
+    """
     return pack([CHECK_METHODS, *sealed])
 
 
@@ -94,9 +100,9 @@ def pack_version_query(name: str) -> bytes:
 
 
 def read_call(packed: bytes, unpack: Callable[[bytes], Any] = unpack) -> list[Any]:
-    """Return the sealed names and the arguments; or BATCH and its calls. Raises Malformed and ClassMismatch.
+    """Decode a call into its sealed names and arguments, or a batch into BATCH and its calls.
 
-    unpack: that of a BoundedReader, for data from clients.
+    unpack: for data from clients, pass BoundedReader.unpack. Raises Malformed and ClassMismatch.
     """
     parts = unpack(packed)
     if type(parts) is not list or not parts or type(parts[0]) is not bytes:
@@ -110,7 +116,9 @@ def read_call(packed: bytes, unpack: Callable[[bytes], Any] = unpack) -> list[An
 
 
 def describe_call(command: bytes) -> str | None:
-    """Return the command as Python source, for people; None if it is not a call. Does not need its class."""
+    """Format the command as Python source for display; None if it is not a call. The class of the object is
+    not needed.
+    """
     try:
         sealed, *parts = read_call(command, unpack_bounded)  # the log contains refused calls, too
         if sealed == BATCH:

@@ -8,9 +8,9 @@ The record is a JSON file beside the snapshots:
 
 store     the identity of the log store; the record of another store is ignored
 bytecode  the version of Python that computed the fingerprints
-used      by method: the index of its first entry after the newest snapshot at that time, the same for its first call
-          that raised (0 if none did), and its fingerprint
-edited    by method: the index of a snapshot that contains all entries which its earlier code has applied
+used      three items for each method: the index of its first entry after the snapshot that was then the newest, the
+          index of its first such entry that raised an exception (0 if none did), and its fingerprint
+edited    for each edited method, the index of a snapshot that covers all entries which its earlier code has applied
 """
 
 from __future__ import annotations
@@ -41,9 +41,9 @@ class _Use(NamedTuple):
 
 
 class CodeRecord:
-    """The record of one node. For the applier's thread. Stores nothing until it is opened.
+    """The code record of one node. Only the applier's thread may use it. It stores nothing until it is opened.
 
-    methods: the function that computes the fingerprint of each method, by a name such as "Bank.deposit".
+    methods: for each method, by a name such as "Bank.deposit", a function that computes its fingerprint.
     """
 
     def __init__(self, methods: Mapping[str, Callable[[], Fingerprint]], sources: SourceFiles) -> None:
@@ -95,7 +95,9 @@ class CodeRecord:
         return edited_parts(self._used[name].fingerprint, self._methods[name](), self._sources, has_failed=has_failed)
 
     def _check_accepted(self, blocking: Mapping[str, list[str]], snapshot_index: int) -> None:
-        """Raise ClassEdited unless the operator has accepted exactly these edits. blocking: the parts by method."""
+        """Raise ClassEdited unless the operator has accepted exactly these edits. blocking: the names of the edited
+        parts, by method.
+        """
         present = [self._methods[name]() for name in sorted(blocking) if name in self._methods]
         stable = [blocking, [(one.code, sorted(digest for _, digest in one.files.values())) for one in present]]
         mark = f"{crc32(json.dumps(stable, sort_keys=True).encode()):08x}"  # values may differ at each start
@@ -112,7 +114,7 @@ class CodeRecord:
         log.warning("%s are applied again with the edited code of %s, as %s says", entries, methods, VARIABLE)
 
     def begin_anew(self) -> None:
-        """Record the next use of each method, as a snapshot begins."""
+        """Record each method again at its next use. Call it when a snapshot begins."""
         self._noted.clear()
 
     def note(self, names: Iterable[str], index: int, *, has_failed: bool) -> None:
@@ -134,9 +136,9 @@ class CodeRecord:
         self.last_index = max(self.last_index, index)
 
     def expect_snapshot(self, index: int) -> None:
-        """Count the next calls as later than this entry, of which a snapshot of the leader arrives.
+        """Record later calls with an index above `index`, the last entry of a snapshot that the leader is sending.
 
-        The node may record that snapshot without installing it, and then go on with its own state.
+        The node may store that snapshot without installing it, and then continue with its own state.
         """
         self._foreign_index = index
 

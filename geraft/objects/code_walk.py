@@ -1,4 +1,4 @@
-"""Finds the code and the values of the application that a method refers to by name, directly or not."""
+"""Finds the application's code and values that a method refers to by name, directly or indirectly."""
 
 from __future__ import annotations
 
@@ -15,18 +15,19 @@ from geraft.objects.methods import Method
 from geraft.objects.registry import by_name
 
 OWN_CODE = ""
-"""The name under which the method itself is found."""
+"""The key of the method itself in CodeWalk.code."""
 
 
 class CodeWalk:
-    """Follows the names in a method of the class. Libraries are not entered.
+    """Collects the code and values that a method refers to, by following the names in its bytecode. Libraries are
+    skipped.
 
     The types of values are unknown, so each name counts as an attribute of the class, of the registered types, and of
     all classes and modules that were found.
 
     code: the functions by name; the methods of the class are named "self.name". values: the global variables and the
     attributes of classes by name. settings: defaults of parameters and fields, and variables of closures, by name.
-    modules: those that contain any of these.
+    modules: the modules that define any of these.
     """
 
     def __init__(self, kind: type, function: Any) -> None:
@@ -127,7 +128,7 @@ class CodeWalk:
 
 
 def source_path(module: str) -> str:
-    """Return the file of a loaded module; "" if it has none, as the cells of a notebook."""
+    """Return the file of a loaded module; "" if it has none, as in a notebook."""
     path = getattr(sys.modules.get(module), "__dict__", {}).get("__file__")
     return path if type(path) is str else ""
 

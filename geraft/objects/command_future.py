@@ -49,7 +49,7 @@ class CommandFuture(Generic[R_co]):
         return waiter.wait(timeout_seconds)
 
     def end(self, value: Any, error: BaseException | None = None) -> None:
-        """Set the result or the error. Any thread, once."""
+        """Set the result or the error. Call it once, from any thread."""
         with self._lock:
             self._value, self._error, self._done = value, error, True
             waiting, self._waiting = self._waiting, []

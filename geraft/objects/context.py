@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 class Context:
-    """What the methods of a replicated object use in place of clocks, random numbers and new ids.
+    """Deterministic time, random numbers and ids for the methods of a replicated object.
 
     All values are derived from the log, so they are the same on every node, and when an entry is applied again.
 
@@ -40,7 +40,9 @@ class Context:
         self.work = 0
         """Approximate number of items that geraft's structures have read or moved for this entry."""
         self.versions: dict[str, int] = {}
-        """The newest version called of each command, by name; without commands that were called in version 1 only."""
+        """The newest version in which each command was called, by name. Commands that were only called in version 1 are
+        left out.
+        """
         self._of = of
         self._on_node = False
         self._within = False  # whether an entry has begun, which later commands belong to
@@ -54,10 +56,10 @@ class Context:
 
     @property
     def generation(self) -> int:
-        """A number that rises when the cluster is recovered from one store or restored from a backup, as indexes then
-        recur.
+        """A number that rises when the cluster is recovered from one store or restored from a backup. Log indexes can
+        recur after that.
 
-        A fencing token is (generation, a number of the state that only grows).
+        To build a fencing token, pair the generation with a counter of your state that only grows.
         """
         return self.time.generation
 
@@ -70,8 +72,8 @@ class Context:
 
     @property
     def random(self) -> Random:
-        """A random number generator, seeded anew for each entry. Read this property in each command; do not store its
-        value.
+        """A random number generator, with a new seed for each entry. Read this property in each command; do not store
+        its value.
 
         The numbers are not secret: they can be computed from the log. All nodes need the same version of Python for
         them.
@@ -126,7 +128,7 @@ class Context:
 
     @property
     def within_entry(self) -> bool:
-        """Whether a command called now belongs to an entry that has begun."""
+        """Whether a log entry is being applied, so that a command called now is part of it."""
         return self._within
 
     @contextmanager

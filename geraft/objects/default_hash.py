@@ -1,7 +1,7 @@
 """The hash of a plain object whose class has no state_hash.
 
-A rolling upgrade that adds or removes an attribute or a field must cause no report. So the hash has a version that
-follows from the names of the initial attributes, and fields with their defaults are left out.
+A rolling upgrade that adds or removes an attribute or a field must not be reported as a divergence. So the version of
+the hash is derived from the names of the initial attributes, and fields that have their default values are left out.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from geraft.objects.values import Unserializable, pack
 def hash_attributes(state: Any, make: Callable[[], Any]) -> bytes | None:
     """Return four bytes of version and the hash; None if the attributes are not serialisable. make: creates an object.
 
-    The version begins with 0xFF, so that it equals none of a class that gains a state_hash.
+    The version begins with 0xFF, so that it differs from every version of a state_hash that the class may get later.
     """
     new = make()
     version = b"\xff" + blake2b(repr(sorted(vars(new))).encode(), digest_size=3).digest()
@@ -48,7 +48,7 @@ def _pack_comparably(value: Any) -> bytes:
 
 
 def _plain_form(value: Any) -> Any:
-    """Return a value of a type that MessagePack lacks as one that it has."""
+    """Convert a value that MessagePack can't encode to a type that it can encode."""
     kind = type(value)
     registered = by_kind.get(kind)
     if registered is not None and registered.fields is not None:

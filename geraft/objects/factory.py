@@ -28,9 +28,10 @@ def app_from_factory(factory: Callable[[], Any]) -> Any:
 
 
 def open_empty(app: RaftApp) -> Callable[[], None]:
-    """Open an app outside of a node, if it keeps its state on disk; return a function that closes it.
+    """Open an app that keeps its state on disk, for use outside of a node; return a function that closes it. Other apps
+    need no opening.
 
-    Raises ConfigError if the app finds the state of a node there, which would be lost.
+    Raises ConfigError if the app's files hold the state of a node, which would be lost.
     """
     if isinstance(app, AppWithFiles):
         return app._geraft_close_files
@@ -46,7 +47,7 @@ def open_empty(app: RaftApp) -> Callable[[], None]:
 
 
 def object_on_node(node: OpenedNode, kind: type[ReplicatedObject]) -> ReplicatedObject:
-    """Return a stand-in for the object of this class on the node. The end of a with block over it stops the node."""
+    """Return a stand-in for the node's object of this class. Leaving a with block on the stand-in stops the node."""
     from geraft.objects.link import ClusterLink
 
     made: ReplicatedObject = make_stand_in(kind, ClusterLink.to(node, kind, owned=True))

@@ -1,8 +1,8 @@
 """Fingerprints of a user's methods, by which a node detects that they were edited.
 
-Code counts by the bytecode that runs, as source files may be newer or absent: docstrings, line numbers, and the names
-of the method and its variables do not count. Values count only if a source file has changed too, as an unedited program
-may give them other contents at each start.
+Code is compared by the bytecode that runs, as source files may be newer or absent. Docstrings, line numbers, and the
+names of the method and its variables are ignored. A changed value counts as an edit only if a source file has changed
+too, as an unedited program may compute other values at each start.
 """
 
 from __future__ import annotations
@@ -22,15 +22,15 @@ from geraft.objects.code_walk import OWN_CODE, CodeWalk, source_path
 from geraft.objects.values import pack
 
 BYTECODE = sys.implementation.cache_tag or sys.version
-"""Fingerprints are comparable only if this is equal."""
+"""Identifies the bytecode format. Fingerprints can be compared only if they were computed with the same format."""
 CONTAINERS = (list, dict, set, deque)
 
 
 class Fingerprint(NamedTuple):
-    """Digests of the parts of a method, by their names.
+    """Digests of the parts of a method, by the names of the parts.
 
-    code: of all functions of each name. values: of constants and defaults. files: path and digest of the source of each
-    module with such parts; both are "" if it has no file.
+    code: the digests of all functions with each name. values: the digests of constants and defaults. files: the path
+    and the digest of the source file of each module that has such parts; both are "" for a module without a file.
     """
 
     code: dict[str, list[str]]
@@ -39,7 +39,7 @@ class Fingerprint(NamedTuple):
 
 
 class SourceFiles:
-    """Digests of source files as they were when they were first asked for: a deployment may replace them later."""
+    """A cache of the digests of source files. Each file is read once, as a deployment may replace it later."""
 
     def __init__(self) -> None:
         self._digests: dict[str, str] = {}
@@ -58,7 +58,9 @@ class SourceFiles:
 
 
 def is_user_code(function: Callable[..., Any]) -> bool:
-    """Return whether the function is not geraft's own, whose behaviour changes only with the feature level."""
+    """Return whether the function belongs to the user. The behaviour of geraft's own functions changes only with the
+    feature level.
+    """
     return not str(getattr(function, "__module__", "")).startswith("geraft.")
 
 
@@ -84,7 +86,7 @@ def fingerprint_attributes(first: dict[str, Any], second: dict[str, Any]) -> dic
 
 
 def digest_outer_containers(kind: type, functions: Iterable[Callable[..., Any]]) -> dict[str, str]:
-    """Return digests of the lists, dicts and sets of classes and modules that these methods refer to, by name."""
+    """Return digests of the class-level and module-level lists, dicts and sets that these methods refer to, by name."""
     found = {name: values for function in functions for name, values in CodeWalk(kind, function).values.items()}
     return {
         name: _digest([(len(value), _describe_value(value)) for value in containers])
@@ -96,8 +98,9 @@ def digest_outer_containers(kind: type, functions: Iterable[Callable[..., Any]])
 def edited_parts(earlier: Fingerprint, present: Fingerprint, sources: SourceFiles, *, has_failed: bool) -> list[str]:
     """Return the names of the parts that were edited.
 
-    A part that only one of them has is no edit, as its module may be loaded later. has_failed: a call of the earlier
-    code has raised, perhaps for a missing name. Then every change of its source files counts.
+    A part that only one of the two fingerprints has does not count as edited, as its module may be loaded later.
+    has_failed: a call of the earlier code has raised, perhaps for a missing name. Then every change of its source files
+    counts.
     """
     edited = set()
     for name in earlier.code.keys() & present.code.keys():
@@ -122,7 +125,7 @@ def edited_parts(earlier: Fingerprint, present: Fingerprint, sources: SourceFile
 
 
 def _describe_value(value: Any) -> str:
-    """Describe a value by a text that is the same in every process; by its type alone if there is none."""
+    """Describe a value by a text that is the same in every process. If no such text exists, describe only its type."""
     kind = type(value)
     if issubclass(kind, Enum):
         return _describe_value(value.value)

@@ -11,7 +11,7 @@ from geraft.objects.values import ClassMismatch, Malformed, unpack, unseal
 
 
 class MethodCall(NamedTuple):
-    """A call of a command, as it stands in the log.
+    """A call of a command, as it is stored in the log.
 
     owner: the name of its class. name: the name of the command. arguments: all arguments that were passed, in order.
     is_known: whether the outcome is known; then `returned` is the result of the method, or `error` the error of its

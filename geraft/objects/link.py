@@ -1,4 +1,4 @@
-"""ClusterLink: how a stand-in reaches the cluster; RemoteCommand and RemoteQuery, its methods."""
+"""ClusterLink, which connects a stand-in to the cluster; RemoteCommand and RemoteQuery, the methods of a stand-in."""
 
 from __future__ import annotations
 
@@ -36,16 +36,16 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 MEMBER_ANSWER_SECONDS = 0.25
-"""How long a first call waits for the capabilities of the members. A member that does not answer is assumed to have
-all.
+"""How long a first call waits for the capabilities of the members. A member that does not answer is assumed to support
+all commands.
 """
 DEFAULT_CALL_SECONDS = 5.0
-"""Default time limit of a background call, that of a node."""
+"""Default time limit of a background call. It equals the default of a node."""
 CONSISTENCIES = ("linearizable", "lease", "stale")
 
 
 class Cluster(Protocol):
-    """What an object can be reached through: a RaftNode or a Client."""
+    """The interface through which a stand-in reaches the cluster. RaftNode and Client implement it."""
 
     def apply(self, command: bytes, /) -> bytes: ...
 
@@ -55,13 +55,16 @@ class Cluster(Protocol):
 
 
 def is_node(cluster: Any) -> bool:
-    """Whether the cluster is reached through a node. A substitute for one, as in a test, offers sessions."""
+    """Return whether `cluster` is a node rather than a client. A test double counts as a node if it has a `session`
+    method.
+    """
     return bool(getattr(cluster, "is_node", hasattr(cluster, "session")))
 
 
 class _SharedLink:
-    """What all objects from the same open() or over() share: the cluster, and a session. owned: stop the node with the
-    object.
+    """The cluster and the session that all objects from the same open() or over() share.
+
+    owned: stop the node when the object is closed.
     """
 
     def __init__(self, cluster: Any, owned: bool) -> None:
@@ -71,14 +74,16 @@ class _SharedLink:
         known = capabilities_of(cluster)
         self.known, self.shorter = known.commands, known.shorter
         self.required_until: dict[Method[..., Any], float] = {}
-        """By command: until when no fitter process is looked for."""
+        """For each command, the time until which no process with a newer class is searched for."""
         self.kept: dict[str, Any] = {}
         self.versions: dict[type, VersionSelector] = {}
         self.senders: WeakSet[BatchSender] = WeakSet()
         self._session: Any = None
 
     def session(self) -> Any:
-        """Return the session for exactly-once writes: one of the node, opened at first use, or the client itself."""
+        """Return the session for exactly-once writes. For a node, it is opened at the first use; a client is its own
+        session.
+        """
         if not is_node(self.cluster):
             if self.cluster.exactly_once:
                 return self.cluster
@@ -122,7 +127,7 @@ class ClusterLink:
         self._consistency = consistency
         self._exactly_once = exactly_once
         self._freshness = freshness or {}
-        """What stale queries have to include: min_index, max_age_seconds, or both."""
+        """The freshness that stale queries require: min_index, max_age_seconds, or both."""
         writer = way.session() if exactly_once else way.cluster
         limit = {} if timeout_seconds is None else {"timeout_seconds": timeout_seconds}
         self._apply = apply = writer.apply
@@ -146,7 +151,9 @@ class ClusterLink:
         *,
         owned: bool = False,
     ) -> Self:
-        """Return the link through which objects of the class reach the cluster. owned: stop the node with them."""
+        """Return the link through which objects of the class reach the cluster. owned: stop the node when the link is
+        closed.
+        """
         if not all(callable(getattr(cluster, name, None)) for name in ("apply", "commit", "read")):
             raise ConfigError(f"{kind.__name__}.over takes a RaftNode or a Client, not {cluster!r}")
         return cls(_SharedLink(cluster, owned), kind, timeout_seconds, consistency, exactly_once)
@@ -215,7 +222,7 @@ class ClusterLink:
 
     @property
     def reached(self) -> str:
-        """A description of the node or client, for people."""
+        """A readable description of the node or client."""
         return repr(self._way.cluster)
 
     def close(self) -> None:
@@ -242,7 +249,7 @@ class ClusterLink:
         """Return the version of a command that the cluster can run now. Raises Refused if there is none.
 
         An entry that the nodes' class lacks would block all of them, as no node may skip it. So a caller with a newer
-        class must not write one by mistake. Of many first calls at the same time, one asks the members.
+        class must not write one by mistake. If several first calls run concurrently, only one of them asks the members.
         """
         if monotonic() < self._way.required_until.get(method, 0.0):
             return self._choose_form(method, args, kwargs)
@@ -252,7 +259,9 @@ class ClusterLink:
         return chosen
 
     def require(self, method: Method[..., Any], count: int) -> bool:
-        """As OpenedNode.require_ability, for a call with this many arguments; False for other ways to a cluster."""
+        """Call OpenedNode.require_ability for a call with `count` arguments. Returns False if the cluster is not
+        reached through an OpenedNode.
+        """
         require = getattr(self._way.cluster, "require_ability", None)
         return require is not None and bool(require(ability_for(method, count), self.call_seconds))
 
@@ -305,7 +314,9 @@ class ClusterLink:
         raise Refused(f"the cluster can't run {method.attribute}, so nothing was written: {why_not[forms[-1]]}")
 
     def _level_in_status(self, needed: int) -> int:
-        """Return the feature level if the asked node runs a release before 0.3.0, whose app does not report it."""
+        """Read the feature level from the status. This is for nodes of releases before 0.3.0, whose app does not report
+        it.
+        """
         cluster = self._way.cluster
         if max(cluster.status().feature_level, 1) < needed:
             self.catch_up()  # a node that has just started may not have applied the entry that raised the level
@@ -329,7 +340,7 @@ class ClusterLink:
         return sorted((one for one in same if one.version < method.version), key=lambda one: -one.version)
 
     def _confirmed(self, method: Method[..., Any]) -> Method[..., Any]:
-        """Return the command as the members have it: with all parameters, or without those that some members lack.
+        """Return the command in a form that all members can run: without the parameters that some members lack.
 
         The members are asked once for all commands. Raises Refused if the leader lacks the command.
         """
@@ -356,7 +367,11 @@ class ClusterLink:
         return method  # a new command: members that lack it wait at the entry for the newer class
 
     def _why_not(self, methods: Sequence[Method[..., Any]]) -> tuple[dict[Any, str], dict[Any, str]]:
-        """Return for each method why the leader can't run it, and why another member that answers soon can't; or ""."""
+        """Return two dicts by method: why the leader can't run it, and why another member can't. A reason is "" if
+        there is none.
+
+        Members that do not answer within MEMBER_ANSWER_SECONDS are ignored.
+        """
         request = pack_method_check([self.seal(one) for one in methods])
         try:
             of_leader = dict(zip(methods, self._ask_leader(request), strict=True))

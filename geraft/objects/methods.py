@@ -47,7 +47,8 @@ class CommandCall(Generic[P, R_co]):
 
     @abstractmethod
     def many(self, calls: Iterable[Arguments]) -> list[R_co]:
-        """Call the command once for each tuple of arguments, or dict of them by name, in one log entry.
+        """Call the command several times in one log entry. Each call is a tuple of arguments or a dict of keyword
+        arguments.
 
             bank.deposit.many([("ann", 500), ("bob", 20)])
 
@@ -111,8 +112,8 @@ class Method(Generic[P, R]):
         self.positional = -1 if self.by_name else len(self.parameters)
         """The number of arguments of a call with positional arguments only; -1 if the method has keyword-only ones."""
         self.run: Callable[..., R] = self._run_by_name if self.by_name else self.function
-        """Calls the method on a state with the arguments from bind, also from a version of the class with fewer
-        parameters.
+        """Calls the method on a state with the arguments that `bind` returns. It also accepts the shorter arguments of
+        an older class.
         """
 
     def __set_name__(self, owner: type, attribute: str) -> None:
@@ -133,8 +134,8 @@ class Method(Generic[P, R]):
         return older
 
     def bind(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> tuple[Any, ...]:
-        """Return all arguments in order, including today's defaults, so that the entry means the same after they have
-        changed.
+        """Return all arguments in order. Defaults are filled in, so that the log entry keeps its meaning if they change
+        later.
 
         Raises ArgumentRefused, a TypeError, where Python would raise a TypeError.
         """
@@ -223,8 +224,11 @@ def command(method: Any = None, /, *, version: int = 1, name: str = "") -> Any:
     numbers or the order of a set. self.context supplies a time, random numbers and new ids that are the same on every
     node. To reject a call, raise geraft.Refused("why") before you change anything.
 
-    version, name: identify the command in the log. When the same call shall do something else, raise the version, and
-    keep the old method for existing log entries: see docs/objects.md.
+    version, name: identify the command in the log. To change what a call does, raise the version, and keep the old
+    method for existing log entries: see docs/objects.md.
+
+    During a rolling restart, callers use the old version until all members have the new one; a member that does not
+    answer counts as old. Every node refuses an entry that is not a call of the class.
     """
     if method is None:
         return lambda method: Command(method, name, version)

@@ -1,7 +1,7 @@
 """Log entries that an operator excludes on every node, because no node can apply them.
 
-What applying an entry refuses changes only with the feature level, so an entry of an earlier level may need more memory
-than any node has. Then all nodes wait at this entry. Omitting it is safe if every node does so:
+The limits for entries change only with the feature level, so an entry of an earlier level may need more memory than any
+node has. Then all nodes wait at this entry. Omitting it is safe if every node does so:
 
 1. A node that is configured to omit an entry does so even if it could apply it. The caller gets a refusal.
 2. The state records the omitted entries, and so do snapshots. A node that is past such an entry without this record has
@@ -15,7 +15,7 @@ that they have not applied it and never will, restarts included, and the leader 
 is committed. An operator who stops all nodes achieves just that.
 
 So no two nodes continue with different states unnoticed. An entry is identified by its index and a checksum of the
-command: after a recovery, which assigns indexes anew, the setting has no effect.
+command: after a recovery, which reuses indexes, the setting has no effect.
 """
 
 from __future__ import annotations
@@ -31,12 +31,13 @@ _MARK = re.compile(r"(\d+)-([0-9a-f]{8})")
 
 
 def mark_of(index: int, command: bytes) -> str:
-    """Return the name of an entry in the setting."""
+    """Return the name of an entry in GERAFT_LEAVE_OUT: its index and the checksum of its command."""
     return f"{index}-{crc32(command):08x}"
 
 
 class OmittedEntries:
-    """The entries listed in GERAFT_LEAVE_OUT, separated by commas. False if there are none, so that they cost nothing.
+    """The entries listed in GERAFT_LEAVE_OUT, separated by commas. The object is false if the list is empty, so that
+    callers can skip all checks.
 
     Raises ConfigError for an invalid name.
     """
@@ -53,9 +54,10 @@ class OmittedEntries:
         return bool(self._wanted)
 
     def check(self, index: int, command: bytes, done: set[str]) -> None:
-        """Raise Refused for an entry to omit, and StateDiverged if this node has applied one.
+        """Raise Refused if this entry must be omitted, and StateDiverged if this node has already applied such an
+        entry.
 
-        done: the names of the omitted entries. It belongs to the state and its snapshots.
+        done: the names of the entries omitted so far. This set is part of the state and of its snapshots.
         """
         if self._wanted.get(index) == mark_of(index, command):
             done.add(self._wanted[index])
@@ -69,13 +71,13 @@ class OmittedEntries:
 
 
 def explain(error: BaseException, index: int, command: bytes) -> None:
-    """Add a note to an out-of-memory error: what to do if every node has it."""
+    """Add a note to a MemoryError that explains what to do if every node fails at this entry."""
     if isinstance(error, MemoryError | RecursionError):
         error.add_note(way_out(index, command))
 
 
 def way_out(index: int, command: bytes) -> str:
-    """Return what an operator can do if every node fails or hangs at an entry."""
+    """Return the instructions for an operator in case every node fails or hangs at this entry."""
     return (
         f"If no node can apply this entry, stop all, and start all with {VARIABLE}={mark_of(index, command)}:"
         " then none does, and the cluster goes on"

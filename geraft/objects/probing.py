@@ -16,7 +16,7 @@ from typing import Any
 from uuid import UUID
 
 UNCHECKED_KEYS_MAX = 10_000
-"""This many keys take half a second at most, whatever they are."""
+"""Up to this many keys need no check: inserting any such keys takes at most half a second."""
 PROBES_MAX = 30
 """Maximum average number of occupied slots per key. Ordinary keys probe about one, multiples of 2^47 about ten."""
 DICT_SIZES = tuple(1 << power for power in range(4, 40))

@@ -60,6 +60,32 @@ class ReplicatedObject:
 
     class Bank(ReplicatedObject, name="Bank"): the name of the class in log and snapshots; keep it when you rename the
     class.
+
+    Limits: A call is refused if it exceeds message_bytes_max, or if it has an integer of more than 2,048 bytes, more
+    than 2,000,000 containers (a deque counts as ten), more than 100 different keys or members with the same hash(), or
+    integer keys that are chosen to make a dict or set slow. Containers may be nested 64 levels deep, of which 30 may be
+    containers other than lists and dicts. The results of all calls in one entry may have 64 MiB; further calls are
+    applied, but raise AnswerLost.
+
+    Failures: To undo a call that raised, a node restores its last copy in memory and repeats the commands since. If
+    time_passed raises, the error is logged and its changes are undone.
+
+    State checks: Without state_hash, nodes compare hashes of the attributes, but only after new entries or a restart,
+    and at most every ten election timeouts. Hashing takes at most a hundredth of the leader's time. Writes wait for a
+    hash about as long as for a snapshot. Nodes whose __init__ sets different attributes are not compared.
+    state_check_entries=0 turns the checks off.
+
+    Edits: After a crash, a node raises ClassEdited if the code of a command or of time_passed has changed (docstrings
+    are ignored), or that of a method, function or property of yours that this code names, directly or indirectly. The
+    same holds for constants in capitals, enums and defaults that the code names, if a source file has changed too, and
+    for the initial values of attributes before the first snapshot. If a call of the command has raised since the
+    snapshot, any change of these source files counts.
+
+    Snapshot at a stop: A node stops without a snapshot, and logs why, if a value is referenced twice or can't be
+    stored, a command changes a list or dict of a class or module, a type was registered after geraft.open, or a feed
+    has not confirmed a refused or failed call. The snapshot has to be complete within stop_timeout_seconds, and within
+    two seconds at the exit of the interpreter. In a process patched by gevent, a signal handler can't wait for the
+    snapshot: let the handler set a flag, and stop the node outside it.
     """
 
     __slots__ = ("__dict__", "__weakref__", "_geraft_context")  # a slot, so that it is not an attribute of the state
@@ -143,8 +169,8 @@ class ReplicatedObject:
 
     @classmethod
     def _geraft_keys_of(cls, method: Method[..., Any], arguments: Sequence[Any]) -> list[Key] | None:
-        """Return the keys that a call accesses, for the rules of geraft.rights; None if unknown, as for all objects of
-        users.
+        """Return the keys that a call accesses, for the rules of geraft.rights. Returns None if they are unknown, as
+        for all classes of users.
         """
         return None
 
@@ -154,21 +180,22 @@ class ReplicatedObject:
         return 1
 
     def _geraft_check(self, method: Method[..., Any], arguments: Sequence[Any]) -> bool:
-        """Raise Refused for a call that must not run on this state. Classes of users do that in their commands.
+        """Raise Refused for a call that must not run on this state. Classes of users make such checks in their commands
+        instead.
 
-        Returns whether the result holds for every call with plain arguments of the same types.
+        Returns True if every call with plain arguments of the same types would pass too.
         """
         return True
 
     def _geraft_begin_snapshot(self, check_hashes: bool) -> GradualSnapshot | None:
-        """Begin a snapshot of the present state that commands need not wait for; None if the object has none.
+        """Begin a snapshot that is encoded while commands continue; None if the class does not support that.
 
-        check_hashes: whether it has to detect changes outside of commands, by a hash of the whole state.
+        check_hashes: also hash the whole state, to detect changes outside of commands.
         """
         return None
 
     def _geraft_begin_hash(self, anew: bool) -> GradualStateHash | None:
-        """Begin a hash of the present state that commands need not wait for; None if state_hash takes little time."""
+        """Begin a state hash that is computed while commands continue; None if state_hash is fast enough."""
         return None
 
     @property
@@ -248,8 +275,8 @@ def _methods_of(kind: type) -> dict[str, Method[..., Any]]:
 
 
 class _StateAttribute:
-    """Replaces an attribute of the state in a stand-in, where reading the default of the class would give a wrong
-    value.
+    """A descriptor that hides a state attribute in a stand-in. Without it, a read would return the class's default
+    instead of the replicated value.
     """
 
     def __init__(self, owner: str, attribute: str) -> None:
@@ -277,7 +304,7 @@ def _refuse_attribute(self: object, attribute: str, *value: object) -> Any:
 
 
 def _like(kind: type[Any], attribute: str) -> list[str]:
-    """Return the method that was probably meant, if there is one."""
+    """Return a hint with the method that the caller probably meant, if there is one."""
     from difflib import get_close_matches
 
     return get_close_matches(
@@ -296,8 +323,8 @@ STAND_IN_METHODS: dict[str, Any] = {
     "__hash__": object.__hash__,
     "__bool__": lambda self: True,
 }
-"""Methods that Python, a prompt or a debugger calls on any object. Those of a dataclass, for example, would read the
-state.
+"""Replacements for the methods that Python, a prompt or a debugger calls on any object. The class's own versions, as in
+a dataclass, would read the state.
 """
 
 

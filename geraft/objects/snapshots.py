@@ -31,24 +31,26 @@ VERSIONS = "versions in use"
 OMITTED = "entries left out"
 """Names of the records with the data of the context. No attribute can have such a name."""
 CONTEXT_RECORDS_MAX = 4
-"""The record with format and class, and the three above."""
+"""Maximum number of context records: one with format and class, and TIME, VERSIONS and OMITTED."""
 CHECKED_PARTS_MAX = 100_000
 """Visiting this many parts of a state takes at most a tenth of a second."""
 LARGE_OWN_BYTES = 2**16
-"""From this size on, the results of own snapshot methods have heads of one length."""
+"""From this size on, the result of a class's own snapshot method always has a header of the same length."""
 
 
 class GradualSnapshot(Protocol):
-    """The snapshot of an object's own methods, made in steps of a millisecond while commands change it."""
+    """A snapshot that an object encodes itself, in steps of a millisecond, while commands continue to change it."""
 
     def pieces(self, guard: AbstractContextManager[Any]) -> Iterator[bytes]:
         """Encode the state as it was at the beginning. guard: the lock that commands run under."""
 
     def end(self) -> None:
-        """Nothing reads the state at the beginning any more. Call it between two commands, as merge."""
+        """Mark the snapshot as completely read. Like merge, it must be called between two commands."""
 
     def merge(self, changes_max: int) -> bool:
-        """Undo what the snapshot needed, for at most this many changes of commands; return whether all is done."""
+        """Merge up to changes_max changes that commands made during the snapshot into the state; return whether all are
+        merged.
+        """
 
 
 class GradualStateHash(Protocol):
@@ -61,7 +63,7 @@ class GradualStateHash(Protocol):
 def save(state: Any, name: str, initial: frozenset[str]) -> bytes:
     """Return the snapshot of an object and its context.
 
-    name: that of its class. initial: the attributes of a new object. Raises Unserializable, naming the attribute.
+    name: the name of its class. initial: the attributes of a new object. Raises Unserializable, naming the attribute.
     """
     return b"".join(_pieces(state, name, initial))
 
@@ -95,7 +97,8 @@ def encode_context(state: Any, name: str) -> bytes:
 
 
 def own_record_head(size_bytes: int) -> bytes:
-    """Return what precedes the result of a class's own snapshot method: the record [OWN, "", result] without its end.
+    """Return the bytes of the record [OWN, "", result] that precede `result`, the output of a class's own snapshot
+    method.
 
     Raises Unserializable if MessagePack can't hold that many bytes.
     """
@@ -176,7 +179,8 @@ def load(make: Callable[[], Any], name: str, snapshot: bytes) -> Any:
 
 
 def _split_large_own(snapshot: bytes) -> tuple[bytes, bytes | None]:
-    """Return the records before a large result of an own snapshot method, and that result; else (snapshot, None).
+    """Split a snapshot into its leading records and the large result of the class's own snapshot method. Returns
+    (snapshot, None) if it has no such result.
 
     msgpack would copy the result several times, and block the interpreter for over a second if it has 350 MB.
     """
@@ -227,7 +231,9 @@ def items_of(snapshot: bytes) -> dict[str, Any]:
 
 
 def check_round_trip(state: Any) -> None:
-    """Raises Unserializable for values that would be restored as another type. Visits all parts: for small states."""
+    """Raise Unserializable for values that would be restored as another type. This visits every value, so use it only
+    for small states.
+    """
     for attribute, value in vars(state).items():
         layer = [value]
         while layer:

@@ -21,10 +21,10 @@ from geraft.objects.values import Unserializable
 
 
 class UserCode:
-    """The commands and the time_passed that the user has written. make: creates the object. state: a new one.
+    """Tracks the user's commands and time_passed, and records their first use after each snapshot.
 
-    unrecorded: those that have not run since the last snapshot began; always the same set object.
-    is_initial: whether the state began with the attributes of a new object, and not with a snapshot.
+    make: creates the object. state: a new object. unrecorded: the methods that have not run since the last snapshot
+    began; this set is changed in place. is_initial: whether the state began as a new object, and not from a snapshot.
     """
 
     def __init__(self, make: Callable[[], Any], state: Any) -> None:
@@ -53,12 +53,14 @@ class UserCode:
         self._outer_containers: dict[str, str] = {}
 
     def open(self, directory: str, store_id: str, snapshot_index: int) -> int:
-        """As CodeRecord.open."""
+        """Check the code and begin to record; see CodeRecord.open."""
         self._outer_containers = digest_outer_containers(self._kind, self._functions)
         return self.record.open(directory, store_id, snapshot_index)
 
     def begin_anew(self) -> None:
-        """Record each method again at its next use, as a snapshot may come to contain its earlier calls."""
+        """Record each method again at its next use. Call it when a snapshot begins, which may cover the
+        earlier calls.
+        """
         self.unrecorded.update(self._names)
         self.record.begin_anew()
         self.is_initial &= not self.record.last_index  # else its first entry is recorded already
@@ -71,7 +73,9 @@ class UserCode:
             self.unrecorded.discard(method)
 
     def check_restorable(self, state: Any, *, is_first_snapshot: bool) -> None:
-        """Raise Unserializable if a start from a snapshot would not give this state, while a replay of the log may."""
+        """Raise Unserializable if restoring a snapshot would not reproduce this state, although a replay of the log
+        might.
+        """
         if late := sorted(by_name.keys() - self._known_types):
             raise Unserializable(f"the type {late[0]} was registered after the object was opened: register it before")
         for name, digest in digest_outer_containers(self._kind, self._functions).items():

@@ -30,7 +30,7 @@ CALL_LEVELS_MAX = LEVELS_MAX - 2
 DEPTH_MAX = 64
 """Maximum nesting of containers in a call, so that a state that holds them can be serialised."""
 KEPT_BYTES_MAX = 64 * 1024
-"""Packers whose buffers have grown further are not reused."""
+"""A packer whose buffer has grown beyond this size is not reused."""
 
 
 class Unserializable(Exception):
@@ -77,7 +77,9 @@ _DELTA = struct.Struct(">iII")
 
 
 def _offset_of(moment: datetime | time) -> bytes:
-    """Return the UTC offset of an aware time. Names of zones may have other meanings on other machines."""
+    """Return the UTC offset of an aware time. The name of the zone is not stored, as other machines may define it
+    differently.
+    """
     offset = moment.utcoffset()
     return b"" if offset is None else _OFFSET.pack(offset // timedelta(microseconds=1))
 
@@ -154,11 +156,13 @@ _CONTAINERS: dict[type, tuple[int, Callable[[Any, Callable[[Any], bytes]], list[
     OrderedDict: (20, lambda parts, _: [list(pair) for pair in parts.items()], OrderedDict),
     Counter: (21, lambda parts, _: [dict(parts)], lambda parts: Counter(*parts)),
 }
-"""Types with parts: code, function that returns the parts in an order that depends only on them, and constructor."""
+"""For each container type: its extension code, a function that returns its parts in a deterministic order, and its
+constructor.
+"""
 
 INTEGER, ENUM, _DATACLASS = 1, 32, 33
 SETS = frozenset(_CONTAINERS[kind][0] for kind in (set, frozenset))
-"""Extensions whose parts become keys; in an OrderedDict, the first part of each pair does."""
+"""Codes of the extensions whose parts become hash keys. In an OrderedDict, the first part of each pair is the key."""
 ORDERED_DICT = _CONTAINERS[OrderedDict][0]
 
 flat_by_code = {code: back for code, _, back in _FLAT.values()}
@@ -257,7 +261,7 @@ def _find_dataclass(schema: object) -> tuple[type[Any], tuple[str, ...]]:
 
 
 def _add_defaults(made: Any, fields: Iterable[str]) -> None:
-    """Set the fields that the class has gained since the value was written to their defaults."""
+    """Give default values to the fields that were added to the class after the value was written."""
     for field in dataclasses.fields(made):
         if field.name in fields:
             continue
@@ -351,8 +355,8 @@ _of_call = _levels(CALL_LEVELS_MAX)
 _pack, _read_extension = _outermost.pack, _outermost.read_extension
 
 DECODE_ERRORS = (ValueError, TypeError, ArithmeticError, struct.error)
-"""What constructors and msgpack raise for invalid bytes. MemoryError is not included: it does not depend on the bytes
-alone.
+"""The exceptions that constructors and msgpack raise for invalid bytes. MemoryError is not included: it does not depend
+on the bytes alone.
 """
 
 
@@ -375,8 +379,8 @@ _idle_plain: list[Callable[[Any], bytes]] = []
 def pack_plain(values: list[Any]) -> bytes:
     """Serialise a list of PLAIN types, faster than pack.
 
-    Each call uses its own packer: an unserialisable value raises in the middle of packing, where garbage collection may
-    run finalizers, and these let other threads run.
+    Each call uses its own packer, because other threads can run during packing: an unserialisable value raises an
+    exception, which may start the garbage collector and its finalizers.
     """
     try:
         packer = _idle_plain.pop()
@@ -447,12 +451,12 @@ def _why_not(value: Any) -> str:
 
 _BEGINS = {*range(0x80, 0xA0), *range(0xDC, 0xE0), *range(0xC7, 0xCA), *range(0xD4, 0xD9)}
 _BEGINS_NOTHING = bytes(byte for byte in range(256) if byte not in _BEGINS)
-"""All bytes except those with which a list, dict or extension begins."""
+"""All byte values that can't begin a list, dict or extension."""
 
 
 def may_be_deep(packed: bytes) -> bool:
-    """Return False if there are at most DEPTH_MAX bytes with which a container could begin, so that no further check is
-    needed.
+    """Quickly check whether the value may be nested too deeply. Returns False if at most DEPTH_MAX of its bytes could
+    begin a container.
     """
     return len(packed.translate(None, _BEGINS_NOTHING)) > DEPTH_MAX
 
@@ -481,7 +485,7 @@ def parts_of(value: Any) -> Iterable[Any]:
 
 
 def has_part(value: Any, is_wanted: Callable[[Any], bool]) -> bool:
-    """Return whether the value or one of its parts is wanted. Visits each container once."""
+    """Return whether `wanted` is true for the value or for any of its parts. Visits each container once."""
     waiting, seen = [value], set()
     while waiting:
         part = waiting.pop()

@@ -19,13 +19,17 @@ AnyMethod = Method[..., Any]
 
 
 class MemberCapabilities:
-    """What the members of a cluster can run, for all objects that are reached through one node or client."""
+    """The commands that the members of a cluster can run. All objects that use the same node or client share this
+    cache.
+    """
 
     def __init__(self) -> None:
         self.commands: set[bytes] = set()
-        """Sealed names of the commands that they can run."""
+        """Sealed names of the commands that all members can run."""
         self.shorter: dict[AnyMethod, tuple[AnyMethod, float]] = {}
-        """For a command with parameters that some members lack: the form to call instead, and until when."""
+        """For each command with parameters that some members lack: the shorter form to call instead, and the time at
+        which this entry expires.
+        """
 
 
 _known: WeakKeyDictionary[Any, MemberCapabilities] = WeakKeyDictionary()
@@ -50,7 +54,8 @@ def why_level_too_low(needed: int, level: int) -> str:
 
 
 class VersionSelector:
-    """Selects the newest version that every member knows, but none older than was ever used. Safe in any thread.
+    """Selects the newest version of a command that every member has, but never an older one than the cluster has
+    already used. Safe in any thread.
 
     seal: returns the sealed names of a method. ask_members: returns each member's answer to a request, or its error, by
     id.
@@ -62,13 +67,15 @@ class VersionSelector:
         self._seal = seal
         self._ask_members = ask_members
         self._chosen: dict[AnyMethod, tuple[AnyMethod, float]] = {}
-        """The version to call in place of the newest one, and until when."""
+        """For the newest version of each command: the version to call instead, and the time at which this entry
+        expires.
+        """
 
     def choose(self, versions: Sequence[AnyMethod], in_use: Callable[[], int]) -> AnyMethod:
         """Return the version to call now.
 
-        versions: those of one command, the newest first. in_use: asks the leader for the newest version that was ever
-        called. Raises Refused if there is none, and the errors of these requests.
+        versions: all versions of one command, the newest first. in_use: asks the leader for the newest version that was
+        ever called. Raises Refused if there is none, and the errors of these requests.
         """
         newest = versions[0]
         chosen, until = self._chosen.get(newest, (newest, 0.0))

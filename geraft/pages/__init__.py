@@ -1,12 +1,12 @@
 """The databases of geraft.db on the nodes: pages and write leases. Nodes run none of the callers' SQL.
 
-app          DatabasesApp: the state machine of a node whose app is Structures, with databases beside them
+app          DatabasesApp: the state machine of a node whose app is Structures, and which also holds databases
 commands     the bytes of commands, queries and replies
 deltas       the bytes of changed pages
 state        Database: the replicated state of one database, without its pages
 directory    PageStores: the files of all databases of a node, at its start and when it installs a snapshot
 store        PageStore: the file with the pages of one database, which only the applier writes
-checkpoints  moves that file's WAL into it, in the background if it is long
+checkpoints  copies the WAL into that file; a long WAL is copied in the background
 reader       PageReader: reads one version from that file, in any process of the machine
 file         names, format and connections of these files, and their handling in forked children
 snapshots    the format of a snapshot with databases

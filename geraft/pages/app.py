@@ -1,4 +1,4 @@
-"""DatabasesApp: the state machine of a node whose app is Structures, with the databases of geraft.db beside them."""
+"""DatabasesApp: the state machine of a node whose app is Structures. It adds the databases of geraft.db."""
 
 from __future__ import annotations
 
@@ -37,15 +37,22 @@ if TYPE_CHECKING:
     from geraft.objects.app import ObjectApp
 
 DATABASES_MAX = 100
-"""Each database keeps three files open on every node."""
+"""Maximum number of databases in a cluster. Each database keeps three files open on every node."""
 WRITERS_MAX = 100_000
 
 
 class DatabasesApp(TimedAppAdapter):
     """Applies the commands of databases, and passes all others to the structures. to_raft_app creates it.
 
-    What a command does depends on the replicated state alone, never on the content of pages. A command changes the page
-    store before that state, so an error of the disk leaves the state as it was, and the entry can be retried.
+    The effect of a command depends only on the replicated state, never on the content of pages. A command changes the
+    page store before that state, so an error of the disk leaves the state as it was, and the entry can be retried.
+
+    The replicated state of each database is its version and a FIFO queue of writers with leases in log time. The first
+    writer holds the write lease. All replicas have equal pages.
+
+    After a restart the structures begin at a snapshot, but the page stores are usually ahead of it. The node applies
+    the log again, and skips the pages of commits that a file already has. It makes no snapshot and no state hash until
+    it has caught up with the files.
     """
 
     app: ObjectApp
@@ -57,7 +64,9 @@ class DatabasesApp(TimedAppAdapter):
         self._files = PageStores()
         self._read_entry: ReadEntry | None = None
         self._databases: dict[str, Database] = {}
-        """Other threads read the state without a lock, as a signal handler could make them hold one for long."""
+        """The state of each database, by name. Other threads read it without a lock, as a signal handler could delay
+        them while they hold one.
+        """
 
     # The files
 
@@ -77,7 +86,9 @@ class DatabasesApp(TimedAppAdapter):
         self._files.close()
 
     def _is_ahead(self, name: str) -> bool:
-        """Return whether the page store has commits that the node has yet to apply again after its start."""
+        """Return whether the page store is ahead of the replicated state, as it is while a restarted node replays its
+        log.
+        """
         store = self._files.stores.get(name)
         return store is not None and store.head.version > self._databases.get(name, Database()).head.version
 
@@ -234,7 +245,10 @@ class DatabasesApp(TimedAppAdapter):
     # The hash of the state
 
     def _hash_state(self, entry_index: int, anew: bool) -> bytes | Callable[[], bytes] | None:
-        """Hash structures, leases and pages. A cluster without databases has the hash of its structures."""
+        """Hash the structures, and the version, writers and sum of page checksums of each database.
+
+        A cluster without databases has the hash of its structures.
+        """
         if not self._databases:
             return self._hash_structures(entry_index, anew)
         if self._is_any_ahead():

@@ -18,22 +18,25 @@ from geraft.threads.native import native_lock, start_native_thread
 INTERVAL_ROWS = 1000
 """Changed rows between two attempts. A row adds about one page to the WAL."""
 BACKLOG_ROWS_MAX = 4 * INTERVAL_ROWS
-"""A larger backlog is copied in the background. The applier copies the rest, as only then can the WAL start again."""
+"""A backlog of more rows is copied in the background. The applier copies the remainder itself, as the WAL can restart
+only after a complete checkpoint.
+"""
 END_SECONDS = 60.0
 
 
 class Checkpoints:
-    """For the applier's thread."""
+    """Schedules the checkpoints of one page store. Only the applier's thread may use it."""
 
     def __init__(self) -> None:
         self._tried_at = self._copied = 0
-        """The writer's count of changed rows at the last attempt, and the count up to which the file has them."""
+        """The writer's count of changed rows at the last attempt, and the count up to which rows were copied to the
+        file.
+        """
         self._in_background = native_lock()
 
     def after_write(self, writer: StoreFile) -> None:
-        """Begin a checkpoint if one is due on the connection that writes the file.
-
-        Its failure is no error: the WAL keeps the pages.
+        """Begin a checkpoint on the writing connection, if one is due. A failure is ignored, as the WAL keeps the
+        pages.
         """
         changed = writer.connection.total_changes
         if changed < self._tried_at + INTERVAL_ROWS or self._in_background.locked():

@@ -25,13 +25,15 @@ MARK = b"\xc1db"
 DATABASES_LEVEL = 3
 """The feature level from which nodes apply these commands."""
 LEASE_SECONDS = 4.0
-"""Log time after its last command for which a writer keeps its place in the queue."""
+"""A writer loses its place in the queue after this much log time without a command."""
 TOKEN_BYTES = 16
 NO_TOKEN = bytes(TOKEN_BYTES)
 DESCRIPTION_BYTES_MAX = 100
 NAME = re.compile(r"[A-Za-z0-9_-]{1,64}")
 COMMIT_HEAD = struct.Struct(f">Q{TOKEN_BYTES}sII")
-"""Version and token of the commit from which the pages were made, the new number of pages, and the staged pages."""
+"""The header of a COMMIT: version and token of the base commit, the new number of pages, and the number of staged
+pages.
+"""
 REPLY = struct.Struct(f">{len(MARK)}sIQQQB?")
 
 
@@ -80,7 +82,7 @@ class Reply(NamedTuple):
 
     @classmethod
     def decode(cls, encoded: bytes) -> Reply:
-        """Raises ValueError for the answer of another app."""
+        """Decode a reply. Raises ValueError if the answer comes from another app."""
         if len(encoded) != REPLY.size or not encoded.startswith(MARK):
             raise ValueError("the answer is none of a database")
         _, level, generation, version, entry_index, place, is_accepted = REPLY.unpack(encoded)
@@ -104,7 +106,7 @@ def encode_request(kind: Kind, name: str, token: bytes = NO_TOKEN, body: bytes =
 
 
 def decode_request(request: bytes) -> Request:
-    """Raises ValueError, with the same message on every node."""
+    """Decode a request. Raises ValueError, with the same message on every node."""
     name_at = len(MARK) + 2
     if len(request) < name_at or request[name_at - 2] >= len(Kind):
         raise ValueError("its kind is unknown")

@@ -1,8 +1,8 @@
 """The bytes of changed pages in a command.
 
 Each page is its number (32 bits), a mask (64 bits) and one block of 64 bytes for each bit of the mask, lowest first.
-The other blocks are those of the committed page, or zeros if there is none. A small transaction changes few blocks,
-and no library decides whether a command is valid.
+The other blocks are those of the committed page, or zeros if there is none. This is compact, as a small transaction
+changes few blocks. It needs no compression library, on which the validity of a command would then depend.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ def encode_difference(number: int, old: bytes, new: bytes) -> bytes:
 
 
 def encode_new(number: int, page: bytes) -> bytes:
-    """Encode a page beyond the committed ones, also if it consists of zeros."""
+    """Encode a page beyond the end of the committed file. It is encoded even if it has only zeros."""
     return encode_difference(number, EMPTY_PAGE, page) or HEAD.pack(number, 1) + EMPTY_PAGE[:BLOCK_BYTES]
 
 

@@ -1,7 +1,8 @@
 """PageStores: the files of all databases of a node, at its start and when it installs a snapshot.
 
 Structures restart from a snapshot, and apply the log after it again. A page store is kept if it belongs to that
-history, so it may be ahead of the replicated state for a while. The commits that it has already are then skipped.
+history, so it may be ahead of the replicated state for a while. The node then skips the commits that the page store
+already has.
 """
 
 from __future__ import annotations
@@ -25,11 +26,14 @@ from geraft.threads.native import native_lock
 log = Logger(__name__)
 
 ReadEntry = Callable[[int], bytes]
-"""Returns the command of the log's entry at an index, with the head of its session; b"" if there is none."""
+"""A function that returns the command at a log index, including its session header; b"" if there is none."""
 
 
 class PageStores:
-    """For the applier's thread. path: the directory; "" for a temporary one. All methods raise StorageError."""
+    """The page stores of one node. Only the applier's thread may use it. All methods raise StorageError.
+
+    path: the directory; "" for a temporary one.
+    """
 
     def __init__(self, path: str = "") -> None:
         self._path = path
@@ -61,10 +65,13 @@ class PageStores:
                 self.stores.pop(name).remove()
 
     def install(self, snapshot: Snapshot, index: int, read_entry: ReadEntry | None) -> None:
-        """Give each database the pages of the snapshot, whose last entry has this index.
+        """Install the pages of a snapshot for each database. The index is that of the snapshot's last entry.
 
-        read_entry: at the start of a node, which keeps the files that have this version or a later one of its log.
-        With None all files are rebuilt, as they may be the reason for which the node needs a snapshot.
+        read_entry is passed at the start of a node. A file is then kept if it has the version of the snapshot, or if
+        its last commit is in the log after the snapshot. Otherwise the node builds a file with the next number.
+
+        If read_entry is None, as for a snapshot of the leader, all files are rebuilt: a damaged file may be the reason
+        why the node needs the snapshot.
         """
         with self._errors(), contextlib.ExitStack() as stack:
             if not self.stores and self._path:

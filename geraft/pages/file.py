@@ -2,7 +2,8 @@
 
 A page store is an SQLite file in WAL mode, so each reader sees one version while the applier writes the next. Every
 process opens it with the standard sqlite3 module only: two SQLite libraries in one process break each other's locks.
-It is derived from snapshots and log, and can always be rebuilt from them.
+Only the node writes the file, and all processes of the machine read it. The file is derived from snapshots and log, and
+can always be rebuilt from them.
 """
 
 from __future__ import annotations
@@ -28,8 +29,12 @@ CREATE TABLE pages (number INTEGER PRIMARY KEY, slot, checksum);
 CREATE TABLE staged (number INTEGER PRIMARY KEY, slot, checksum);
 CREATE TABLE slots (slot INTEGER PRIMARY KEY, data);
 """
-"""`head` has one row, whose checksum is the sum of those in `pages`. The data is kept in slots, so
-that the commit of staged pages moves none of it."""
+"""The tables of a page store, in format 1.
+
+`head` has one row with the version, the id and log index of its commit, the number of pages and the sum of their
+checksums. `pages` has the slot and the CRC-32 of each page of 4,096 bytes. `staged` has the same for a large
+transaction that has not committed yet. The data is kept in slots, so that committing staged pages moves no data.
+"""
 FILE_NAME = re.compile(r"((?:[a-z0-9_-]|\+[a-z])+)\.(\d+)\.pages")
 DAMAGED = "-damaged"
 """Suffix of an empty file that marks a page store for the next start of the node, which rebuilds it."""
@@ -81,7 +86,7 @@ def checksum_of(number: int, page: bytes) -> int:
 
 
 class StoreFile:
-    """A connection to a page store. Each use holds `lock`, and switches to no other greenlet.
+    """A connection to a page store. Each use must hold `lock`, and must not switch to another greenlet.
 
     A forked child closes the connections of its parent. Otherwise its SQLite would rely on the parent's file locks,
     also for new connections, and a checkpoint could overwrite the pages that it reads.
@@ -90,7 +95,7 @@ class StoreFile:
     is_open = False
 
     def __init__(self, path: str, *, is_writable: bool) -> None:
-        """Raises StorageError."""
+        """Open the file. Raises StorageError."""
         self.path = path
         self.lock = unpatched("_thread", "RLock")()
         with self.lock:
@@ -131,13 +136,13 @@ class StoreFile:
             raise self.explain(error) from error
 
     def explain(self, error: sqlite3.Error) -> StorageError:
-        """Return the error of geraft for one of SQLite."""
+        """Convert an error of SQLite to a StorageError."""
         if getattr(error, "sqlite_errorcode", 0) & 0xFF in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB):
             return self.mark_damaged(str(error))
         return StorageFailed(f"{self.path} can't be used: {error}", path=self.path)
 
     def mark_damaged(self, reason: str) -> StorageCorrupt:
-        """Have the next start of the node rebuild the file, and return the error that says so."""
+        """Mark the file so that the node rebuilds it at its next start, and return the error to raise."""
         with contextlib.suppress(OSError):
             make_private(self.path + DAMAGED)
         return StorageCorrupt(
@@ -146,7 +151,9 @@ class StoreFile:
         )
 
     def verified(self, number: int, page: Any, checksum: int) -> bytes:
-        """Return the page. Raises StorageCorrupt, so that no transaction carries a damaged page to other nodes."""
+        """Return the page if its checksum is correct. Otherwise raise StorageCorrupt, so that no transaction spreads a
+        damaged page to other nodes.
+        """
         if type(page) is not bytes or checksum_of(number, page) != checksum:
             raise self.mark_damaged(f"page {number} has the wrong checksum")
         return page

@@ -22,7 +22,9 @@ Pages = list[tuple[int, bytes]]
 
 
 class PageReader(StoreFile):
-    """Between `begin` and `end` it sees the same version, whatever is committed. All methods raise StorageError."""
+    """Reads pages from a page store. Between `begin` and `end` it sees one version, despite later commits. All methods
+    raise StorageError.
+    """
 
     def __init__(self, path: str) -> None:
         self._inode = _inode_of(path)
@@ -63,14 +65,16 @@ class PageReader(StoreFile):
                 self._query("ROLLBACK")
 
     def page(self, number: int) -> bytes:
-        """Return a page up to the version's page count. Writers send each new page, so a missing one is damage."""
+        """Return a page whose number is within the version's page count. Writers send every new page, so a missing page
+        means that the file is damaged.
+        """
         rows = self._query(READ_PAGE, number)
         if not rows:
             raise self.mark_damaged(f"page {number} is missing")
         return self.verified(number, *rows[0])
 
     def all_pages(self) -> Iterator[Pages]:
-        """Yield the pages that have a row, some at a time. Damage may be detected only after the last one."""
+        """Yield all stored pages in batches. Damage may be detected only after the last batch."""
         total = 0
         for rows in self._rows("pages"):
             total += sum(checksum for _, _, checksum in rows)
@@ -79,7 +83,7 @@ class PageReader(StoreFile):
             raise self.mark_damaged("pages are missing")
 
     def staged_pages(self, count: int) -> Iterator[Pages]:
-        """Yield the staged pages, as all_pages. count: how many there have to be."""
+        """Yield the staged pages, like all_pages. count: the expected number of pages."""
         for rows in self._rows("staged"):
             count -= len(rows)
             yield [(row[0], self.verified(*row)) for row in rows]

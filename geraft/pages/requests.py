@@ -11,17 +11,19 @@ from contextvars import ContextVar
 
 
 class WebRequest:
-    """What a request has done with the databases. Tasks and threads with a copy of its context share this object."""
+    """The state of one web request's use of the databases. Tasks and threads with a copy of its context share this
+    object.
+    """
 
     def __init__(self, *, is_block: bool = False) -> None:
         self.asked_at: dict[object, float] = {}
-        """The time at which it has asked for the newest version of each database."""
+        """For each database, the time at which the request last asked for the newest version."""
         self.commits: set[bytes] = set()
-        """The tokens of the transactions that it has committed, or may have."""
+        """The tokens of the transactions that the request has committed, or may have committed."""
         self.is_block = is_block
-        """Whether request_block has begun it."""
+        """Whether request_block has begun this request."""
         self.has_ended = False
-        """A task may outlive the request, and its copy of the context still has this object."""
+        """Whether the request has ended. A task may outlive the request, and still have this object in its context."""
 
 
 _request: ContextVar[WebRequest | None] = ContextVar("geraft_web_request", default=None)
@@ -34,7 +36,11 @@ def present_request() -> WebRequest:
 
 
 def begin_request() -> None:
-    """Begin a request in this thread, greenlet or task. The plugins for Django and Flask do that themselves."""
+    """Begin a request in this thread, greenlet or task. The plugins for Django and Flask do that themselves.
+
+    Only the first read of a request asks for the newest version. The request asks again after a second, and after it
+    has acquired a lock. A transaction with the write lease always reads the newest version.
+    """
     _request.set(WebRequest())
 
 
@@ -57,7 +63,9 @@ def request_block() -> Iterator[None]:
 
 
 def ask_again() -> None:
-    """Have the next read of the request ask again: a caller that gets a lock must see what the last holder wrote."""
+    """Make the next read of the request ask for the newest version again. A caller that has acquired a lock must see
+    the writes of the last holder.
+    """
     present_request().asked_at.clear()
 
 

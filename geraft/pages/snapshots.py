@@ -47,7 +47,7 @@ class SnapshotPages(NamedTuple):
 
 
 class Snapshot(NamedTuple):
-    """A snapshot that is being read. pages: reads the rest."""
+    """A snapshot that is being read. pages: an iterator over the remaining records, which hold the pages."""
 
     databases: dict[str, Database]
     structures: bytes
@@ -60,7 +60,9 @@ def encode_state(databases: Mapping[str, Database]) -> bytes:
 
 
 def encode_snapshot(state: bytes, structures: Iterable[bytes], readers: Mapping[str, PageReader]) -> Iterator[bytes]:
-    """Yield a snapshot. state: from encode_state. readers: have begun to read the versions of that state."""
+    """Yield the bytes of a snapshot. state: the result of encode_state. readers: a PageReader for each database, at its
+    version in that state.
+    """
     yield MAGIC + _record(Record.STATE, state)
     for piece in structures:
         yield _record(Record.STRUCTURES, piece)

@@ -9,7 +9,7 @@ from geraft.pages.commands import NO_TOKEN, Place
 
 
 class Head(NamedTuple):
-    """One version of a database. version: the number of commits. token, entry_index: of the last one."""
+    """One version of a database. version: the number of commits. token, entry_index: identify the last commit."""
 
     version: int = 0
     token: bytes = NO_TOKEN
@@ -36,9 +36,9 @@ class Database:
     writers: dict[bytes, Writer] = field(default_factory=dict)
     """The writers by token, in the order of arrival. The first one holds the write lease."""
     staged_count: int = 0
-    """The number of pages that the holder has sent ahead of its commit."""
+    """The number of pages that the holder of the write lease has staged before its commit."""
     staged_last: int = 0
-    """The highest number among these pages."""
+    """The highest number of a staged page."""
 
     @property
     def holder(self) -> bytes | None:
@@ -55,7 +55,8 @@ class Database:
         """Return whether the pages of a transaction may become the next version.
 
         Pages apply only to the version from which they were made. This alone makes transactions serializable; the lease
-        turns conflicts into waiting. The token of the base excludes a version of the same number in a lost history.
+        turns conflicts into waiting. The token of the base version is compared too, as version numbers can recur after
+        a recovery.
         """
         is_current = (base_version, base_token) == (self.head.version, self.head.token)
         return is_current and self.holder in (token, None) and staged_count == self.staged_count

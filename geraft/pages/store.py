@@ -28,8 +28,9 @@ UNSYNCED_PAGES_MAX = 2048
 
 
 class PageStore(StoreFile):
-    """Each method that writes is one transaction, and may be repeated after an error. All raise StorageError.
+    """The writer's connection to a page store.
 
+    Each method that writes is one transaction, and may be repeated after an error. All methods raise StorageError.
     head: the version in the file. checksum: the sum of the checksums of its pages.
     """
 
@@ -182,7 +183,7 @@ class NewPageStore(StoreFile):
             sync(self.path)
 
     def finish(self) -> PageStore:
-        """Give the file its name, durably, and open it."""
+        """Sync the file, rename it durably to its final name, and open it."""
         execute = self.connection.execute
         self.call(execute, "INSERT INTO head VALUES (?, ?, ?, ?, ?)", (*self._head, self._checksum))
         self.call(lambda: execute("PRAGMA journal_mode = WAL").fetchall())

@@ -18,8 +18,8 @@ counters        keeps last_insert_rowid() and changes() the same on all nodes
 schema_rules    rules that depend on the tables in the database
 stored_times    keeps 'now' out of indexes and generated columns
 level_2         guards that only entries of feature level 2 have
-limits          what a call may read, return and add
-light_calls     which calls are costly, so that the leader executes them first
+limits          limits of the data that a call may read, return and add
+light_calls     detects costly calls, which the leader executes first
 snapshots       copies of the database file, and their installation
 hashes          state hashes, by which nodes find out whether their databases differ
 

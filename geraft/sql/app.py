@@ -56,13 +56,15 @@ SETTINGS = (
 
 # Names of records in the internal table. Snapshots contain those that begin with "app/".
 TIME_RECORD = "app/time"
-"""Time of the log."""
+"""Key of the record with the log time."""
 LONGEST_CALL_RECORD = "app/longest call"
-"""Size of the longest call, stored once it is large enough to raise the limit for values."""
+"""Key of the record with the size of the longest call. It is stored once that size raises the limit for values."""
 OMITTED_RECORD = "app/left out"
-"""Entries that every node has omitted, see OmittedEntries."""
+"""Key of the record with the entries that every node has omitted; see OmittedEntries."""
 UNKNOWN_COMMAND_RECORD = "left-out"
-"""Why the first unknown command was skipped. After a restart an applied command is not read again."""
+"""Key of the record with the reason why the first unknown command was skipped. It is stored because a restarted node
+does not read applied commands again.
+"""
 CREATE_INTERNAL_TABLE = f"CREATE TABLE IF NOT EXISTS {INTERNAL_TABLE} (name TEXT PRIMARY KEY, value BLOB) WITHOUT ROWID"
 STORE_RECORD = f"INSERT OR REPLACE INTO {INTERNAL_TABLE} VALUES (?, ?)"
 DELETE_RECORD = f"DELETE FROM {INTERNAL_TABLE} WHERE name = ?"
@@ -160,7 +162,7 @@ class DatabaseApp(DiskRaftApp):
         return connection
 
     def _restore_records(self, records: Mapping[str, bytes]) -> None:
-        """Take over the app's own records. The feature level is 1 until feature_level_raised is called."""
+        """Load the app's own records from the database. The feature level is 1 until feature_level_raised is called."""
         self._time = LogTime(*msgpack.unpackb(records[TIME_RECORD])) if TIME_RECORD in records else LogTime()
         self._writer.longest_call_bytes = int(records.get(LONGEST_CALL_RECORD, 0))
         self._writer.level = 1

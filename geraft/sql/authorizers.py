@@ -1,11 +1,11 @@
-"""Authorizers: SQLite calls them for each action of a statement that it prepares, and they deny what is not allowed.
+"""Authorizers: SQLite calls them for each action of a statement that it prepares, and they deny forbidden actions.
 
-WriteAuthorizer denies what can't be the same on every node. QueryAuthorizer denies what reads more than this database
-or changes the process.
+WriteAuthorizer denies actions whose effect may differ between nodes. QueryAuthorizer denies actions that read outside
+this database or change the process.
 
 On feature level 1 writes are checked against lists of refused names. From level 2 on writes are checked against lists
 of allowed names, as queries always are. The texts of refused writes are results of log entries, the same on all nodes,
-so those of a released level never change.
+so the texts of a released level never change.
 """
 
 from __future__ import annotations
@@ -157,7 +157,9 @@ class WriteAuthorizer:
         return sqlite3.SQLITE_DENY
 
     def _is_denial_ignored(self, action: int, first: str) -> bool:
-        """Whether FTS3 or FTS4 asks for the page size, as when a node first uses the table. The statement continues."""
+        """Whether this denial is harmless: FTS3 and FTS4 ask for the page size when a node first uses a table, and
+        continue without it.
+        """
         if action != sqlite3.SQLITE_PRAGMA or first != "page_size":
             return False
         sql = self._sql or ""
@@ -188,7 +190,9 @@ class WriteAuthorizer:
         return ""
 
     def _is_exempt(self, action: int, first: str, second: str, database: str) -> bool:
-        """Whether the action is allowed although the lists deny it: SQLite does it by itself, or it is harmless."""
+        """Whether the action is allowed although the lists deny it, because SQLite performs it internally or it is
+        harmless.
+        """
         if self.level > 2:
             if action == sqlite3.SQLITE_READ and self._is_table_of_user(first.lower()):
                 return True
@@ -204,14 +208,19 @@ class WriteAuthorizer:
         return is_temporary and self._only_sqlite_reads_schema
 
     def _is_table_of_user(self, table: str) -> bool:
-        """Whether a name of SQLite's own means a table of the user. After the name of another schema it does not."""
+        """Whether the name refers to a user's table that has the same name as a built-in virtual table.
+
+        A name that is qualified with a schema does not count as the user's table.
+        """
         if table not in self._schema.table_names or not (table in self._foreign_modules or table.startswith("pragma_")):
             return False
         return re.search(rf"\.\s*{re.escape(table)}\b", code_of(self._sql or ""), re.I) is None
 
     @property
     def _only_sqlite_reads_schema(self) -> bool:
-        """Whether reads of the schema come from SQLite itself, as these statements can't contain any."""
+        """Whether the statement is an ALTER or DROP. These can't contain a query, so each read of the schema comes from
+        SQLite itself.
+        """
         return keyword_of(self._sql or "") in ("ALTER", "DROP")
 
     def _deny_unlisted(self, action: int, first: str, second: str, by: str) -> str:

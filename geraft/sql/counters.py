@@ -1,7 +1,7 @@
 """The counters of a connection that statements can read: last_insert_rowid() and changes().
 
-The writer's own statements change them, and not every node runs the same ones. SQLite has no call that sets changes(),
-so both are set by writes to a temporary table.
+The writer's internal statements change these counters, and differ between nodes. SQLite has no call that sets
+changes(), so both are set by writes to a temporary table.
 """
 
 from __future__ import annotations
@@ -35,7 +35,9 @@ def read(cursor: sqlite3.Cursor) -> tuple[int, int]:
 
 
 def restore(cursor: sqlite3.Cursor, last_id: int, changes: int) -> None:
-    """Set the counters to values that read() has returned. Takes time in proportion to changes, if they differ."""
+    """Set the counters to values that read() has returned. If changes() has to be set, the time is proportional to its
+    value.
+    """
     if read(cursor) == (last_id, changes):
         return
     # For an INSERT of many rows SQLite may open a savepoint, at which it flushes the search indexes.

@@ -51,6 +51,36 @@ class Database(AppHandle):
     database in a file, `path`, which any tool may read while it is written; connect() and sqlite_utils() open it.
 
     Objects can be used by any thread, greenlet and forked process. geraft.open and Database.over create them.
+
+    Further restrictions of writes: A write can't read dbstat, rootpage, sqlite_temp_master, pragma_table_list, or
+    built-in virtual tables other than json_each, json_tree and the allowed pragma functions. Virtual tables must use
+    one of the modules fts3, fts4, fts5, fts5vocab, rtree, rtree_i32 and geopoly. A write can't set a rowid in
+    sqlite_sequence or sqlite_stat1, and a trigger can't name sqlite_stat1. A write can't change a shadow table such as
+    docs_data, or name one after ON, REFERENCES, TABLE or INTO. `_geraft` must not appear anywhere in the text of a
+    statement: pass such a text as a parameter. randomblob() returns at most 1,000,000 bytes.
+
+    Time: 'now' is log time in a CHECK, and fails in an index or generated column. In a query it is the clock of the
+    answering machine. Text that is not UTF-8 raises OperationalError as the argument of a time function, or beside
+    'now' in a row with an index on a time function.
+
+    Queries can't use ATTACH, VACUUM, transactions, a PRAGMA that is a setting, the table `_geraft`, or functions and
+    virtual tables that reach beyond the database. They may call sqlite_version() and read dbstat. The table `_geraft`
+    is hidden where a query itself reads sqlite_master or table_list, but writes, views, main.sqlite_master, dbstat and
+    connections to the file list it. A function in a query occupies a read thread until it returns.
+
+    Limits: One call may take 1,000 million steps of SQLite's virtual machine. It may return 128 MiB, or twice the size
+    of the longest call so far if that is more. A LIKE or GLOB pattern may have 1,000 bytes. An index of plain columns
+    is exempt from the limit on growth. SQLite may use three quarters of the memory of the machine or container, for all
+    databases of the process; a query that needs more fails.
+
+    Costs: printf() and format() make a write costly: it takes a second round of replication while no other write runs,
+    so prefer `||`. A write to a virtual table is executed twice, first as a trial of its cost.
+
+    On all nodes, SQLite runs each insert as on a table with a trigger. So REPLACE ... SELECT also reads the rows that
+    its own cascade deletes, and an insert may miss a foreign key if it supplies the key of rows that lacked it before.
+
+    State checks compare the results of statements and a changing sample of rows, and only between equal versions of
+    SQLite. They compare the terms of a search index and the rows of an R-tree, not their shadow tables.
     """
 
     def __init__(self, link: ClusterLink, path: str) -> None:
@@ -129,10 +159,13 @@ class Database(AppHandle):
         return self._write([make_statement(sql, parameters, many=True)])[0]
 
     def executescript(self, script: str) -> list[Result]:
-        """Execute all statements of a script or none. BEGIN and COMMIT around them, as in a dump, are ignored.
+        """Execute a script as one transaction. A BEGIN and COMMIT around its statements, as in a dump, are ignored.
 
         Rows of a dump are inserted in an order that satisfies foreign keys. A dump can't contain virtual tables, and no
         other script can turn foreign keys off. An error has a note with the line of the failed statement.
+
+        Commands of the sqlite3 shell are rejected with their line number. After PRAGMA defer_foreign_keys = ON, foreign
+        keys are checked at the end of the call, which reads the whole database twice.
         """
         statements = split_script(script)
         if statements[:1] != [DEFER_KEYS]:
@@ -194,8 +227,9 @@ class Database(AppHandle):
         """Open a read-only connection to the database file of the node in this process.
 
         It has all writes that were answered before this call, and sees later ones as the node executes them; catch_up()
-        waits for those answered so far. stale: don't wait, open the file as it is. End transactions soon: SQLite can't
-        reuse the space of its WAL while one is open. Raises ConfigError if this process has no database file.
+        waits for the writes answered so far. stale: don't wait, open the file as it is. End transactions soon: SQLite
+        can't reuse the space of its WAL while one is open, and from 256 MB of WAL on, the process logs a warning.
+        Raises ConfigError if this process has no database file.
         """
         if not self.path:
             raise ConfigError("this database is reached through a client, which has no file: use query(), or pass path")

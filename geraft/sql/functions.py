@@ -24,7 +24,9 @@ NODE_FUNCTIONS = {
     **dict.fromkeys(("fts5_source_id", "sqlite_source_id", "sqlite_version", "total_changes"), 0),
     **dict.fromkeys(("sqlite_compileoption_get", "sqlite_compileoption_used"), 1),
 }
-"""Functions that describe the node, with their numbers of arguments. No authorizer sees a call in a DEFAULT."""
+"""Functions whose results depend on the node, with their numbers of arguments. They are replaced, because SQLite does
+not call the authorizer for a function in a DEFAULT.
+"""
 
 
 class DeterministicFunctions:
@@ -32,7 +34,9 @@ class DeterministicFunctions:
 
     def __init__(self) -> None:
         self.error: Exception | None = None
-        """What a function has raised in the running statement. SQLite drops the exception."""
+        """The exception that a replacement function has raised in the running statement. It is kept here because SQLite
+        drops it.
+        """
         self.used_now = False
         """Whether a time function was called with 'now' in the running statement."""
         self.built_in = sqlite3.connect(":memory:", isolation_level=None, check_same_thread=False)
@@ -135,7 +139,7 @@ class DeterministicFunctions:
 
 
 def _lower(value: Any = None) -> str:
-    """The word that SQLite reads in an argument: it takes a blob as text, and stops at a NUL."""
+    """Return a text argument in lower case, as SQLite reads it: a blob counts as text, and a NUL ends the text."""
     if type(value) is bytes:
         value = value[:20].decode("latin-1")
     return value[:20].partition("\0")[0].lower() if type(value) is str else ""

@@ -2,7 +2,7 @@
 
 SQLite does not report which rows a statement changes, so no hash can be updated per write. Most checks therefore hash
 the results of the statements and a sample of the rows; the sample moves from check to check, so that it covers all rows
-in time. Only after a difference, the whole database is hashed, beside the writes.
+in time. The whole database is hashed only after a difference, while writes continue.
 
 Nodes with different versions of SQLite are compared too. So the hashes cover the content of search indexes and R-trees,
 and not the shadow tables in which each version arranges it in its own way.
@@ -85,7 +85,9 @@ def _sample(database: sqlite3.Connection, table: str, place: int) -> Iterable[tu
 
 
 def _select_stored(database: sqlite3.Connection, table: str) -> str:
-    """Make a query for the rows without virtual generated columns, which may fail. text_factory must be bytes."""
+    """Build a query for the rows of a table. It omits virtual generated columns, as computing them may fail.
+    text_factory must be bytes.
+    """
     columns = database.execute(f"PRAGMA main.table_xinfo({table})")
     names = [quoted(name.decode()) for _, name, *_, hidden in columns if hidden != VIRTUAL_COLUMN]
     return f"SELECT {', '.join(names)} FROM {table}"

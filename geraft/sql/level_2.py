@@ -4,6 +4,11 @@ Both can change what a statement computes, which is why level 3 has neither:
 
 - Statements read temporary views without the node's internal table in place of SQLite's lists of tables.
 - Functions that search in texts are replaced by ones that take linear time, but fail for text that is not UTF-8.
+
+Level 2 also refuses defer_foreign_keys, an ADD COLUMN for which SQLite checks the stored rows, values of more than 128
+MiB, sqlite_master in a view or trigger, rowid beside sqlite_sequence, and text that is not UTF-8 in instr, replace and
+trim. It treats the names dbstat and sqlite_master as SQLite's tables wherever they appear. Below level 2, the step
+limit applies to each statement of a write, and otherwise only SQLite's own limits apply.
 """
 
 from __future__ import annotations
@@ -48,14 +53,16 @@ _SCHEMA_NAMES = re.compile(
     """,
     re.I | re.S | re.X,
 )
-"""Names of lists of tables, unless called with arguments. Also matches texts and comments, which stay as they are."""
+"""Matches the names of SQLite's lists of tables, unless arguments follow. It also matches strings and comments, so that
+the rewrite can skip them.
+"""
 
 _STORES_DEFINITION = re.compile(rf"{BLANK}(?:alter|drop|create{BLANK}(?!table\b))", re.I | re.S)
 """Statements that store SQL without running it. A stored view or trigger can't name a temporary view."""
 
 
 def hide_internal_table(connection: sqlite3.Connection) -> None:
-    """Create the views, except those of tables that this SQLite does not have."""
+    """Create the temporary views that hide the internal table. Lists that this version of SQLite lacks get no view."""
     for view, query in _DEFINITIONS.items():
         connection.execute(f"CREATE TEMP VIEW IF NOT EXISTS {view} AS {query}")
         try:
@@ -65,13 +72,13 @@ def hide_internal_table(connection: sqlite3.Connection) -> None:
 
 
 def show_internal_table(connection: sqlite3.Connection) -> None:
-    """Drop the views."""
+    """Drop the views that hide_internal_table has created."""
     for view in VIEWS:
         connection.execute(f"DROP VIEW IF EXISTS temp.{view}")
 
 
 def rewrite_schema_names(sql: str) -> str:
-    """Replace the names of SQLite's lists of tables by those of the views."""
+    """Rewrite a statement so that it reads the temporary views instead of SQLite's lists of tables."""
     return _cached(sql) if len(sql) < CACHE_MAX else _rewrite(sql)
 
 
@@ -99,7 +106,9 @@ def _replacement(found: re.Match[str]) -> str:
 TEXT_FUNCTIONS = {"instr": (2,), "replace": (3,), "trim": (1, 2), "ltrim": (1, 2), "rtrim": (1, 2)}
 """Replaced functions, with the numbers of arguments that SQLite has them for."""
 BUILT_IN_COST_MAX = 1_000_000
-"""Size of the value times size of the searched text, in bytes, up to which the built-in function is fast enough."""
+"""The built-in function is used while the product of the sizes of the value and the searched text, in bytes, is at most
+this.
+"""
 STRIP_CHARACTERS_MAX = 50
 """str.strip compares each of the characters to remove, so a longer list is looked up in a set instead."""
 

@@ -1,10 +1,11 @@
-"""Light calls: how much a call may cost before the leader has to execute it first (replicated/costly_commands.py).
+"""Classifies calls as light or costly. The leader executes a costly call before the other nodes do
+(replicated/costly_commands.py).
 
 A statement takes time and memory for each step of SQLite's virtual machine and for the length of the values, so a light
 call may take many steps with short values or few steps with long ones.
 
-A budget lowers SQLite's limit for the length of values, and must not change a result. SQLite raises an error at that
-limit, with two exceptions, which the program of a statement shows (see Program):
+A budget limits the steps and lowers SQLite's limit for the length of values. It must never change a result. SQLite
+raises an error at that limit, with two exceptions, which the program of a statement shows (see Program):
 
 - printf() returns NULL instead. A call that uses it is costly.
 - Search indexes store NULL in place of a long part of the index. A call that uses a virtual table runs under a budget
@@ -31,27 +32,36 @@ class Budget(NamedTuple):
 
 
 LIGHT_BUDGETS = tuple(Budget(16 * 1024 << 3 * n, 250_000 >> 3 * n) for n in range(5))
-"""A call is light if it stays within one of these. Their products are equal: 4 GB that are read or written in steps."""
+"""A call is light if it stays within one of these budgets. In each of them, value size times steps is about 4 GB."""
 LEVEL_3_BUDGETS = 3
-"""Number of budgets that hold from feature level 3 on. For longer values a single call of instr(), replace() or trim()
-may take hours."""
+"""Number of LIGHT_BUDGETS that apply from feature level 3 on. With the longer values of the other budgets, a single
+call of instr(), replace() or trim() may take hours.
+"""
 CHECKS = 8
-"""Checks of the steps within a budget, for each statement of a call. SQLite counts a check too many or too few for a
-statement."""
+"""How often each statement of a call checks its steps within a budget. SQLite's count for a statement may be off by one
+check.
+"""
 LEADER_MARGIN = 2
-"""A leader finds a call costly only beyond so many times the budget, so that every other node does so, too."""
+"""The leader classifies a call as costly only if it exceeds the budget by this factor, so that all other nodes agree.
+"""
 CONFIRMED_PART = 2
-"""From this part of a budget on, a leader appends a verdict, because another node may find the call costly."""
+"""The leader appends a verdict for a call that uses at least 1 / CONFIRMED_PART of a budget, because another node may
+classify it as costly.
+"""
 
 ATTEMPT_SECONDS = 50.0
-"""Time that a leader gives to a costly call. All later writes wait meanwhile."""
+"""Time limit for a costly call on the leader. All later writes wait meanwhile."""
 INTERRUPT_SECONDS = 0.01
 """Interval at which an overdue statement is interrupted: SQLite ignores an interrupt between two statements."""
 STUCK_SECONDS = 1.0
-"""Interval at which the refusal of an overdue statement is proposed: SQLite can't interrupt a single function."""
+"""Interval at which the leader proposes to refuse an overdue statement that keeps running. SQLite can't interrupt a
+single function call.
+"""
 
 LIGHT_KEYWORDS = frozenset({"DELETE", "INSERT", "REPLACE", "SELECT", "UPDATE", "VALUES", "WITH"})
-"""Statements that only read and change rows. Others may read whole tables, or long texts of the schema."""
+"""Keywords of statements that only read and change rows. Other statements may read whole tables, or long texts of the
+schema.
+"""
 
 REFUSED_ANSWER = pack_error(
     Refused(
@@ -59,11 +69,11 @@ REFUSED_ANSWER = pack_error(
         " values or fewer rows at a time"
     )
 )
-"""Part of the log format, as every node gives this answer."""
+"""The result of a refused costly call. It is part of the log format, as every node returns it."""
 
 
 class TooCostly(Exception):
-    """The call is not light. It has had no effect. is_certain: whether every node finds so."""
+    """The call is costly. It has had no effect. is_certain: whether every node is certain to classify it as costly."""
 
     def __init__(self, is_certain: bool) -> None:
         super().__init__()
@@ -73,7 +83,7 @@ class TooCostly(Exception):
 class OverBudget(Exception):
     """The call exceeds one budget, and may be within another. It has had no effect.
 
-    takes_many_steps: whether it exceeds the steps, and not the size of a value.
+    takes_many_steps: True if it exceeded the limit of steps, False if it exceeded the size limit of a value.
     """
 
     def __init__(self, *, takes_many_steps: bool) -> None:
@@ -86,14 +96,14 @@ class TrialEnded(Exception):
 
 
 class Program(NamedTuple):
-    """What a statement uses, with its triggers, views, defaults and indexes."""
+    """The features that a compiled statement uses, including those of its triggers, views, defaults and indexes."""
 
     uses_printf: bool = False
     uses_virtual_table: bool = False
 
 
 def read_program(connection: sqlite3.Connection, sql: str, parameters: Parameters) -> Program:
-    """Have SQLite compile the statement. Raises what the statement would raise before it begins."""
+    """Compile the statement, and return the features that it uses. Raises the errors of its compilation."""
     connection.text_factory = bytes  # the program contains the blobs of the statement as texts
     try:
         steps = [(step[1], step[5]) for step in connection.execute(f"EXPLAIN {sql}", parameters)]
@@ -106,9 +116,9 @@ def read_program(connection: sqlite3.Connection, sql: str, parameters: Parameter
 
 
 class Deadline:
-    """Interrupts the statements of a connection from a certain time on. has_passed: whether it has begun to.
+    """Interrupts the statements of a connection once a time limit has passed.
 
-    on_stuck: called again and again while a statement does not react.
+    has_passed: whether the interrupts have begun. on_stuck: called repeatedly while a statement ignores them.
     """
 
     def __init__(self, connection: sqlite3.Connection, seconds: float, on_stuck: Callable[[], None]) -> None:
@@ -122,14 +132,14 @@ class Deadline:
         self.has_passed = False
 
     def lift(self) -> None:
-        """Interrupt nothing from now on. May be repeated."""
+        """Cancel the deadline. May be called more than once."""
         with self._interrupting:
             if not self._lifted:
                 self._lifted = True
                 self._end.release()
 
     def run(self) -> None:
-        """Wait, and interrupt. On a thread of its own."""
+        """Wait for the deadline, and then interrupt the statements. Runs in a separate thread."""
         seconds, stuck_at = self._seconds, monotonic() + self._seconds + STUCK_SECONDS
         while not self._end.acquire(timeout=seconds):
             seconds = INTERRUPT_SECONDS
@@ -145,7 +155,7 @@ class Deadline:
 
 @contextmanager
 def deadline(connection: sqlite3.Connection, seconds: float, on_stuck: Callable[[], None]) -> Iterator[Deadline]:
-    """Interrupt the statements in the block if it takes longer."""
+    """Interrupt the statements in the block if it exceeds its time limit."""
     limit = Deadline(connection, seconds, on_stuck)
     with suppress(NodeStopped):  # the process ends and starts no more threads
         start_native_thread(limit.run, name="geraft deadline")

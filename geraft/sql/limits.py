@@ -1,4 +1,4 @@
-"""Limits of what one call may read, return and add, and of the memory of SQLite.
+"""Limits for the data that one call may read, return and add, and for the memory of SQLite.
 
 A refused call is a result of its log entry, so the limits of writes are the same on every node. They hold for writes
 from feature level 2 on, and for queries always. Changing one for writes needs a new feature level.
@@ -20,9 +20,10 @@ from geraft.sql.statements import BLANK
 MIB = 1024 * 1024
 
 VALUE_BYTES_MAX = 128 * MIB
-"""Size limit of all results of a call. On feature level 2 also of a value or row that a write reads or makes.
+"""Size limit of all results of a call. On feature level 2, it also limits each value or row that a write reads or
+creates.
 
-Twice the size of the longest call so far, if that is larger, so that all stored values can be read and changed.
+The limit rises to twice the size of the longest call so far, so that all stored values can be read and changed.
 """
 GROWTH_BYTES_MAX = 512 * MIB
 """Size that a call may add to the database. Changed pages stay in memory until the commit."""
@@ -83,7 +84,9 @@ PAGE_BYTES = 4096
 SQLITE_PAGES_MAX = 1_073_741_823
 """Limit of SQLite in its default build."""
 COUNT_INTERVAL_SECONDS = 0.01
-"""Interval between two counts of the pages, too short to free a quarter of what a call may add."""
+"""Interval between two counts of the pages. It is so short that calls can't free a quarter of GROWTH_BYTES_MAX within
+it.
+"""
 _COLUMN_INDEX = re.compile(rf"{BLANK}create{BLANK}(?:unique{BLANK})?index\b[^(|]*+\([^(|]*+", re.I | re.S)
 
 
@@ -96,12 +99,12 @@ def creates_column_index(sql: str) -> bool:
 
 
 class GrowthLimit:
-    """Limits the pages that a call adds to those in use, to GROWTH_BYTES_MAX.
+    """Limits the growth of the pages in use to GROWTH_BYTES_MAX for each call.
 
     The number of pages in use is the same on every node, but not the size of the file, which also has free pages.
-    SQLite can limit the file only. Most calls therefore run under a coarse limit that takes free pages into account and
-    that no call reaches before it has added half of what it may. A call that reaches it runs again under the exact
-    limit.
+    SQLite can limit the file only. Most calls therefore run under a coarse limit of the file size, which allows for the
+    free pages. A call reaches that limit only after it has added at least half of GROWTH_BYTES_MAX, and then runs again
+    under the exact limit.
     """
 
     def __init__(self, connection: sqlite3.Connection) -> None:

@@ -1,4 +1,4 @@
-"""QueryRunner: answers queries on read-only connections beside the one that writes."""
+"""QueryRunner: answers queries on read-only connections, concurrently with the writer."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from geraft.sql.statements import (
 )
 
 QUERY_SECONDS = 60.0
-"""Time limit of a query, as few threads answer queries."""
+"""Time limit of a query. It is needed because only a few threads answer queries."""
 STEPS_PER_CHECK = 1_000_000
 """Steps of SQLite's virtual machine between two checks of the time limit."""
 IDLE_CONNECTIONS_MAX = 8
@@ -55,7 +55,7 @@ def fetch_result(cursor: sqlite3.Cursor, bytes_max: int | None = None) -> Result
 
 
 def _fetch(cursor: sqlite3.Cursor, bytes_left: int, rows: list[Row] | None = None) -> list[bytes]:
-    """Return the encoded rows, and add them to rows. Fetches one at a time, as each may have a gigabyte."""
+    """Return the encoded rows, and append them to `rows`. Fetches one row at a time, as a row may have a gigabyte."""
     parts: list[bytes] = []
     pack = msgpack.Packer(buf_size=4096).pack  # allocating the default buffer takes longer than a small answer
     try:
@@ -77,10 +77,10 @@ def _fetch(cursor: sqlite3.Cursor, bytes_left: int, rows: list[Row] | None = Non
 
 
 def _execute(connection: sqlite3.Connection, sql: str, parameters: Parameters) -> sqlite3.Cursor:
-    """Begin a query, in which SQLite's lists of tables leave out the internal table.
+    """Start a query, with the internal table hidden from SQLite's lists of tables.
 
-    Common table expressions take the names of the lists, so the text of the query stays as it is. A query that uses
-    more of a list than its rows, such as its arguments, reads the list itself.
+    Common table expressions shadow the names of those lists, so the text of the query is unchanged. A query that needs
+    more than the rows of a list, for example its arguments, reads the real list.
     """
     lowered = sql.lower()
     if "sqlite_" in lowered or "table_list" in lowered:

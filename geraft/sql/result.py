@@ -11,9 +11,9 @@ Row = tuple[Any, ...]
 class Result:
     """The complete result of a statement; nothing is fetched later.
 
-    columns: names, empty if the statement returns no rows. rows: a tuple for each. rowcount: number of changed rows, -1
-    if the statement changes none by its kind. lastrowid: id of the row that the call inserted last up to this
-    statement, None if there is none.
+    columns: names, empty if the statement returns no rows. rows: a tuple for each. rowcount: number of changed rows, or
+    -1 for a kind of statement that changes no rows. lastrowid: id of the last row that this statement or an earlier one
+    of the call inserted; None if there is none.
     """
 
     __slots__ = ("_next", "columns", "lastrowid", "rowcount", "rows")

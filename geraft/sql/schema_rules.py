@@ -54,16 +54,23 @@ _SHADOW_SUFFIXES |= {
 _ALL_SHADOW_SUFFIXES = sorted({suffix for suffixes in _SHADOW_SUFFIXES.values() for suffix in suffixes})
 _MODULE = re.compile(r"\busing\s+(\w+)", re.I)
 _OWN_CONTENT = re.compile(r"\bcontent\s*=(?!.*\bcontentless_u)", re.I | re.S)
-"""Option of FTS4 and FTS5 that leaves out the shadow table for the texts: a table of that name is the user's."""
+"""Matches the option with which an FTS4 or FTS5 table has no shadow table for its texts. A table of that name then
+belongs to the user.
+"""
 _BEFORE_TABLE = (
     r"\b(?:into|update|or\s+(?:abort|fail|ignore|replace|rollback)|delete\s+from|table|exists|on|references"
     r"|rename\s+to)\s*(?:\bmain\s*\.\s*)?"
 )
-"""What precedes the name of a table that a statement changes or refers to, but not one that it only reads."""
+"""Pattern for the keywords before the name of a table that a statement changes or references. It does not match a table
+that is only read.
+"""
 _ASCII_LOWER = {ord(letter): letter.lower() for letter in string.ascii_uppercase}
 _ORDINARY_TABLES = "SELECT name FROM main.sqlite_master WHERE type = 'table' AND rootpage > 0"
-"""Names of the ordinary tables. Virtual ones are left out: FTS4 takes its settings from the rights of the statement
-that first connects a table, which must not be one of the node's own."""
+"""Query for the names of the ordinary tables.
+
+It avoids virtual tables. FTS4 derives its settings from the authorizer of the statement that first connects a table, so
+that must not be an internal statement of the node.
+"""
 
 
 def shadow_tables(connection: sqlite3.Connection) -> frozenset[str]:
@@ -89,16 +96,16 @@ def module_of(sql: str) -> str:
 
 
 def _module_and_options(sql: str) -> tuple[str, str]:
-    """The module as module_of returns it, and the text behind it without strings and comments."""
+    """Return the module, as module_of does, and the text that follows it, without strings and comments."""
     code = code_of(sql)
     found = _MODULE.search(code)
     return (found[1].lower(), code[found.end() :]) if found else ("", "")
 
 
 class ChangedTables:
-    """Finds the first of some tables that a statement changes or refers to, however its name is quoted.
+    """Searches a statement for changes of, or references to, a given set of tables, however their names are quoted.
 
-    Strings, comments and columns may contain the same names.
+    The same names in strings, comments and columns are ignored.
     """
 
     def __init__(self, tables: frozenset[str]) -> None:
@@ -107,7 +114,7 @@ class ChangedTables:
         self._pattern = re.compile(rf"{_BEFORE_TABLE}(?:\0([^\0]*)\0|({names})(?![\w$]))", re.I | re.A)
 
     def first(self, sql: str) -> str:
-        """The name as the statement has it; "" if there is none."""
+        """Return the first such table, spelt as in the statement; "" if there is none."""
         found = self._pattern.search(NOT_CODE.sub(self._mark, sql)) if self._tables else None
         return (found[1] or found[2]) if found else ""
 
@@ -143,7 +150,7 @@ ID_TRIGGER = f"{INTERNAL_PREFIX}_ids"
 OWN_IDS_ERROR = "statements that write can't name the ids of rows in tables of SQLite's own"
 _FAIL = f"SELECT RAISE(FAIL, '{LARGEST_ID_ERROR}')"  # cheaper than ABORT, and the writer undoes the whole entry anyway
 _SUFFIXES_WITH_IDS = ("_content", "_docsize", "_rowid")
-"""Those of the shadow tables from which virtual tables get the ids of their rows."""
+"""Suffixes of the shadow tables from which virtual tables get the ids of their rows."""
 _ID_ALIASES = ("rowid", "oid", "_rowid_")
 _ID_TRIGGERS = "SELECT name, lower(tbl_name) FROM sqlite_temp_master WHERE type = 'trigger'"
 _USER_TABLES = f"""
@@ -186,7 +193,9 @@ def _drop_id_triggers(connection: sqlite3.Connection) -> None:
 
 
 def _id_columns(connection: sqlite3.Connection, table: str) -> tuple[str, list[str]]:
-    """The name by which statements reach the row id, "" if the table has none; and the column that is its alias."""
+    """Return the name by which statements access the row id ("" if the table has none), and the column that is its
+    alias.
+    """
     columns = connection.execute("SELECT name, type, pk FROM pragma_table_xinfo(?, 'main')", (table,)).fetchall()
     taken = {name.lower() for name, _, _ in columns}
     keys = [(name, kind) for name, kind, place in columns if place]
@@ -263,11 +272,13 @@ class SchemaRules:
 
     @property
     def is_outdated(self) -> bool:
-        """Whether begin() has to read the schema, or SQLite has to do so for the next statement."""
+        """Whether the schema has to be read again, either by begin() or by SQLite for the next statement."""
         return self._statistics_changed or not self._is_current
 
     def begin(self) -> None:
-        """Put the connection into the state of a node that has just started, whatever ran before."""
+        """Reset the connection to the state that it has after a restart, so that earlier entries can't affect the next
+        one.
+        """
         self._schema_changed = False
         if self._statistics_changed:
             # The query planner chooses the order of rows by the statistics, and with it the ids of new rows.
@@ -292,7 +303,7 @@ class SchemaRules:
             _drop_id_triggers(self._connection)  # ALTER would parse each of them
 
     def _check(self, sql: str, keyword: str) -> bool:
-        """Return whether the statement may change statistics."""
+        """Check the text of the statement like `check`, and return whether the statement may change statistics."""
         if not keyword or BYTE_ORDER_MARK in sql:
             check_sqlite_reads_the_same(sql)
         if self._shadow_tables and not is_read_only(sql) and (table := self._changed_tables.first(sql)):
@@ -308,9 +319,11 @@ class SchemaRules:
         return names_statistics or keyword == "ANALYZE"
 
     def program_of(self, sql: str, keyword: str, parameters: Any, many: bool) -> Program:
-        """Return what the statement uses. Call it under its authorizer, as it may connect virtual tables.
+        """Return the features that the statement uses. Call it under the statement's authorizer, as it may connect
+        virtual tables.
 
-        Sets changes() to 0 if SQLite has to compile the statement, which depends on what this node has seen before.
+        Sets changes() to 0 if SQLite has to compile the statement, which depends on the statements that this node has
+        run before.
         """
         if (program := self._programs.get(sql)) is not None:
             return program

@@ -1,4 +1,4 @@
-"""Scripts, split into single statements, and dumps of SQLite databases, by which existing databases are imported."""
+"""Splits SQL scripts into statements, and prepares dumps of existing SQLite databases for import."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ from geraft.sql.statements import (
 )
 
 DEFER_KEYS = "PRAGMA defer_foreign_keys = ON; -- the tables of this dump refer to each other"
-"""First statement of a dump for whose rows no order satisfies all foreign keys for certain."""
+"""The statement that is put before a dump if no order of its rows is certain to satisfy all foreign keys."""
 
 _ENDS = re.compile(
     r"""'(?:[^']++|'')*+'|"(?:[^"]++|"")*+"|`(?:[^`]++|``)*+`|\[[^\]]*+(?:\]|$)|--[^\n]*+|/\*.*?(?:\*/|$)|;""", re.S
 )
-"""Semicolons, and the texts, names and comments that may contain some. Only the former can end a statement."""
+"""Matches semicolons, and also strings, quoted names and comments, whose semicolons do not end a statement."""
 _NAME = r"""("(?:[^"]|"")*"|'(?:[^']|'')*'|`(?:[^`]|``)*`|\[[^\]]*\]|[^\s("'`\[]+)"""
 _TABLE = re.compile(rf"CREATE TABLE\s+(?:IF NOT EXISTS\s+)?{_NAME}\s*\(", re.I)
 _VIRTUAL_TABLE = re.compile(rf"CREATE VIRTUAL TABLE\s+(?:IF NOT EXISTS\s+)?{_NAME}", re.I)
@@ -36,7 +36,7 @@ _SHADOW_SUFFIXES = frozenset(
 """Suffixes of shadow tables, in which virtual tables keep their rows."""
 _ROW = re.compile(rf"INSERT INTO {_NAME} VALUES\s*(?=\()", re.I)
 _NOT_LITERAL = re.compile(r"\b(?!(?:x|null|replace|char|unistr)\b)[^\W\d]", re.I)
-"""Start of a word that dumps don't use for values."""
+"""Matches the start of a word that does not occur in the values of a dump."""
 _CREATE_SEQUENCE_TABLE = "CREATE TABLE IF NOT EXISTS sqlite_sequence(name,seq);"
 _KEYS_OFF = re.compile(r"\s*pragma\s+foreign_keys\s*=\s*off\s*;", re.I)
 _BEGIN = re.compile(r"\s*begin(?:\s+(?:deferred|immediate|exclusive))?(?:\s+transaction(?:\s+\w+)?)?\s*;", re.I)
@@ -45,7 +45,7 @@ _STATISTICS = re.compile(r"\s*(?:analyze\s+sqlite_(?:master|schema)|insert\s+int
 _INDEX_OR_VIEW = re.compile(r"\s*create\s+(?:unique\s+index|index|view)\b", re.I)
 _UNIQUE_INDEX = re.compile(r"\s*create\s+unique\s+index\b", re.I)
 _AFTER_ROWS = re.compile(r"\s*(?:create\s+trigger|(?:delete\s+from|insert\s+into)\s+sqlite_sequence)\b", re.I)
-"""Statements of a dump that would have an effect on rows which follow them."""
+"""Matches the statements of a dump that must run after its rows, because they would affect rows inserted later."""
 _KEYWORDS = frozenset(
     (
         *("ALTER", "ANALYZE", "ATTACH", "BEGIN", "COMMIT", "CREATE", "DELETE", "DETACH", "DROP", "END", "EXPLAIN"),
@@ -112,10 +112,9 @@ def _describe_invalid(script: str, statements: list[str], place: int) -> str:
 
 
 def line_of(script: str, statements: list[str], place: int) -> int:
-    """Line of the script on which the code of a statement begins, from 1; 0 if the script does not contain the
-    statement.
+    """Return the line of the script on which a statement begins, starting at 1; 0 if the script does not contain it.
 
-    place: index of the statement in statements.
+    place: the index of the statement in `statements`.
     """
     statement, position = statements[place], -1
     for _ in range(statements[: place + 1].count(statement)):
@@ -148,7 +147,7 @@ def _check_no_virtual_tables(statements: list[str]) -> None:
 
 
 def _order_dump(statements: list[str]) -> list[str] | None:
-    """Return the statements of a dump with each row after the rows that it refers to; None if they are no dump.
+    """Return the statements of a dump with each row after the rows that it refers to; None if the script is not a dump.
 
     A dump fills only tables that it creates, with literal values and before their triggers exist. So neither the order
     of its tables nor the check of foreign keys changes its result. The internal table, which the file of another

@@ -20,7 +20,7 @@ from geraft.sql.hashes import hash_database
 from geraft.sql.statements import INTERNAL_PREFIX
 
 STEP_PAGES = 1000
-"""Pages copied without a pause for others that need the disk and the processor."""
+"""Number of pages that are copied between two pauses, which leave the disk and the processor to other work."""
 CHUNK_BYTES = 256 * 1024
 BUSY_SECONDS = 30.0
 """Time that a connection waits while another program has locked the database."""
@@ -35,9 +35,9 @@ def connect(path: str, mode: str = "rwc") -> sqlite3.Connection:
 
 
 class DatabaseCopy:
-    """The database at path as it was when this object was made, between two transactions.
+    """A copy of the database at `path`, as of the creation of this object. Create it between two transactions.
 
-    Any thread may then call hash() or chunks(), one of them and once.
+    Any thread may then make a single call of either hash() or chunks().
     """
 
     def __init__(self, path: str) -> None:

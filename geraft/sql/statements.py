@@ -25,7 +25,8 @@ Parameters = Sequence[Any] | Mapping[str, Any]
 class Statement(NamedTuple):
     """One SQL statement.
 
-    parameters: a list, or a dict for named ones; with many, a list of those, as for executemany.
+    parameters: a list, or a dict for named parameters. If `many` is set, it is a list of such lists or dicts, as for
+    executemany.
     """
 
     sql: str
@@ -44,7 +45,8 @@ class MalformedStatements(ValueError):
 # Checks of the text --------------------------------------------------------------------------------------------------
 
 INTERNAL_PREFIX = "_geraft"
-"""Name of the node's internal table, and prefix of its temporary tables, views and triggers. They differ between nodes.
+"""Name of the node's internal table, and prefix of its temporary tables, views and triggers. These objects differ
+between nodes.
 """
 
 ROWS_MAX = 100_000
@@ -76,16 +78,18 @@ REFUSED_KEYWORDS = {
     "VACUUM": "the file belongs to its node, and copies of it are made by take_snapshot() and geraft backup",
 }
 STORED_PRAGMAS = frozenset({"application_id", "user_version"})
-"""Part of the database; statements may set them."""
+"""PRAGMAs whose values are stored in the database. Statements may set them."""
 SCHEMA_PRAGMAS = frozenset(
     {
         *("foreign_key_check", "foreign_key_list", "index_info", "index_list", "index_xinfo"),
         *("table_info", "table_list", "table_xinfo"),
     }
 )
-"""Describe the schema, the same on every node. Their argument in parentheses is not a value to set."""
+"""PRAGMAs that describe the schema, with the same result on every node. Their argument in parentheses is not a value to
+set.
+"""
 DEFER_PRAGMA = "defer_foreign_keys"
-"""Has foreign keys checked at the end of the call. From feature level 3 on."""
+"""The PRAGMA that defers the check of foreign keys to the end of the call. Allowed from feature level 3 on."""
 
 
 def keyword_of(sql: str) -> str:
@@ -117,7 +121,9 @@ def without_byte_order_marks(sql: str) -> str:
 
 
 def check_sqlite_reads_the_same(sql: str) -> None:
-    """Raise Refused for text that SQLite parses in another way than check_replicable. Used from feature level 2 on."""
+    """Raise Refused for text that SQLite would parse differently from check_replicable. Used from feature level
+    2 on.
+    """
     if without_leading_comments(sql).startswith(";"):
         raise Refused("a statement can't begin with a semicolon")
     if without_byte_order_marks(sql) != sql:
@@ -131,15 +137,17 @@ def pragma_of(sql: str) -> tuple[str, bool]:
 
 
 _passed: dict[str, str] = {}
-"""Keywords of statements that passed check_replicable, as programs repeat statements with other parameters."""
+"""Cache of the statements that have passed check_replicable, with their keywords. Programs often repeat a statement
+with other parameters.
+"""
 CACHE_MAX = 1000
-"""Statements in each cache, and the length in characters from which a statement is not cached."""
+"""Maximum number of statements in each cache. A statement with this many characters or more is not cached."""
 
 
 def check_replicable(sql: str) -> str:
     """Return the statement's keyword. Raises Refused for statements whose text shows that they can't be replicated.
 
-    WriteAuthorizer finds the others.
+    WriteAuthorizer detects the remaining cases.
     """
     known = _passed.get(sql)
     if known is not None:
@@ -183,7 +191,7 @@ def quoted(name: str) -> str:
 
 
 def code_of(sql: str) -> str:
-    """The statement without comments and texts. A single word in any kind of quotes may be a name, and stays."""
+    """Return the statement without comments and strings. A single quoted word is kept, as it may be a name."""
 
     def unquoted(found: re.Match[str]) -> str:
         name = _QUOTED_WORD.fullmatch(found[0])
@@ -261,7 +269,7 @@ _PLACEHOLDER = re.compile(
 
 
 def for_any_python(statement: Statement) -> Statement:
-    """Return a statement that all versions of Python execute as Python 3.11 executes the given one.
+    """Rewrite a statement so that every version of Python binds its parameters as Python 3.11 does.
 
     Python 3.14 rejects a list of parameters for named placeholders, which earlier versions bind by position.
     """
@@ -280,7 +288,9 @@ def for_any_python(statement: Statement) -> Statement:
 
 
 def _keys_of(sql: str) -> tuple[str, list[str]]:
-    """Return the statement and the keys of its placeholders in order. If no dict can fill them, number them instead."""
+    """Return the statement and the keys of its placeholders in order. If a dict can't fill the placeholders, they are
+    replaced by numbered ones.
+    """
     names = dict.fromkeys(found[1] for found in _PLACEHOLDER.finditer(sql) if found[1])
     keys = [name[1:] for name in names if name[0] != "?"]
     if not keys or len(set(keys)) == len(names):

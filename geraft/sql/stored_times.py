@@ -19,13 +19,15 @@ _CALLS_TIME = re.compile(rf"\b(?:{'|'.join(TIME_FUNCTIONS)})\s*\(", re.I)
 _NAMES_NOW = re.compile(
     rf"""['"]now['"]|\b(?:{"|".join(TIME_FUNCTIONS)})\s*\(\s*\)|\bstrftime\s*\(\s*'[^']*'\s*\)""", re.I
 )
-"""Finds 'now', also where it is the default of a call without a time."""
+"""Matches 'now', and calls of time functions without a time argument, which default to 'now'."""
 _GENERATES = re.compile(r"\bas\s*\(", re.I)
 _USED_NOW, _ADD_VALUE, _CHECK_ROW = (f"{INTERNAL_PREFIX}_{name}" for name in ("used_now", "add_value", "check_row"))
 
 
 def use_of_now_error() -> sqlite3.OperationalError:
-    """Make the error for a definition that SQLite has evaluated with 'now' for the stored rows."""
+    """Create the error for an index or generated column that used 'now' while SQLite computed it for the
+    existing rows.
+    """
     error = sqlite3.OperationalError("non-deterministic use of 'now' in an index, a generated column or a constraint")
     error.sqlite_errorcode, error.sqlite_errorname = sqlite3.SQLITE_ERROR, "SQLITE_ERROR"
     return error
@@ -45,7 +47,10 @@ def has_index_on_now(connection: sqlite3.Connection) -> bool:
 
 
 class StoredTimes:
-    """Temporary triggers on the writer's connection, whose names begin with prefix, and the copies of the tables."""
+    """Detects 'now' in indexes and generated columns, by temporary triggers and empty copies of the tables.
+
+    The triggers are on the writer's connection, and their names begin with `prefix`.
+    """
 
     def __init__(self, connection: sqlite3.Connection, functions: DeterministicFunctions, prefix: str) -> None:
         self._connection = connection
@@ -59,7 +64,9 @@ class StoredTimes:
         connection.create_function(_CHECK_ROW, 1, self._check_row)
 
     def create_triggers(self, schema: list[tuple[str, str, str, str]]) -> None:
-        """Guard the tables that need it. schema: the rows of DEFINITIONS."""
+        """Create the triggers for the tables whose indexes or generated columns call time functions. schema: the rows
+        of DEFINITIONS.
+        """
         for table in sorted({table for kind, _, table, sql in schema if _may_store_time(kind, sql)}):
             if self._copies is None:
                 self._copies = sqlite3.connect(":memory:", isolation_level=None, check_same_thread=False)

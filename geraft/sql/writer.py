@@ -64,7 +64,9 @@ READ_SCHEMA = "SELECT 1 FROM main.sqlite_master LIMIT 0"
 STEPS_PER_CHECK = 1_000_000
 """Steps of SQLite's virtual machine between two calls of the progress handler."""
 STEPS_PER_CHECK_MIN = 1000
-"""A call with many statements is checked more often, as SQLite does not count an incomplete interval."""
+"""Smallest interval of the progress handler. A call with many statements uses a short interval, as SQLite does not
+count the incomplete interval at the end of each statement.
+"""
 CHECKS_MAX = 1000
 """A call that takes CHECKS_MAX * STEPS_PER_CHECK steps, about a minute, is refused on every node.
 
@@ -81,8 +83,8 @@ NODE_ERRORS = frozenset(
 )
 """SQLite errors caused by this machine and not by the statement. The node retries the entry.
 
-SQLITE_FULL is not among them. It means a full disk, or a table without free ids, which all nodes have alike. Before the
-commit nothing is written to the disk, so a statement can only mean the second.
+SQLITE_FULL is not listed. It means either a full disk, or a table without free ids, which is the same on all nodes.
+Nothing is written to the disk before the commit, so in a statement it always has the second meaning.
 """
 
 
@@ -100,7 +102,7 @@ class _NearLimit(Exception):
 
 
 class StatementWriter:
-    """The open transaction with all entries since the last commit. For one thread at a time.
+    """Executes log entries in one open transaction until the next commit. Only one thread may use it at a time.
 
     Each entry is a savepoint, so a failed entry is rolled back alone. If SQLite rolls back the whole transaction, for a
     full disk or by the conflict clause ROLLBACK, the earlier entries are executed again.
@@ -141,14 +143,16 @@ class StatementWriter:
         """Configure a new connection for feature level 1, and write with it from now on."""
         self.connection = connection
         self._cursor = connection.cursor()
-        """For the node's own statements in each call: creating a cursor takes longer than they do."""
+        """A cursor for the node's internal statements. It is reused because creating a cursor takes longer than these
+        statements.
+        """
         self._schema_rules = SchemaRules(connection, self._functions)
         self._authorizer = WriteAuthorizer(connection, self._schema_rules)
         self._growth = GrowthLimit(connection)
         self._configured_level = 1  # 0 if unknown
         self._has_text_functions = False  # those of feature level 2
         self._value_bytes_max = 0
-        """Size limit of values in force on the connection; 0 for that of SQLite."""
+        """The present size limit of values on the connection; 0 if SQLite's default applies."""
         self._data_version = 0  # changes when another connection writes
         self._checks_max = CHECKS_MAX
         self._steps_per_check = STEPS_PER_CHECK
@@ -208,7 +212,7 @@ class StatementWriter:
         raise TooCostly(as_leader is not None)
 
     def attempt(self, request: bytes, entry_index: int, time: LogTime, leader: LeaderFirst) -> bytes:
-        """Execute the statements as execute() does, and have the log accept them before they count.
+        """Execute the statements as execute() does, but keep their effect only after the log has accepted them.
 
         Raises Exhausted if they take more than ATTEMPT_SECONDS or too much memory.
         """
@@ -235,7 +239,9 @@ class StatementWriter:
         return answer
 
     def commit(self) -> None:
-        """Commit the transaction and begin the next one. After an error ensure_transaction() executes all again."""
+        """Commit the transaction and begin the next one. After an error, ensure_transaction() executes its entries
+        again.
+        """
         self.connection.execute("COMMIT")
         self._uncommitted.clear()
         with contextlib.suppress(sqlite3.OperationalError):  # the next write tries again and raises
@@ -304,9 +310,11 @@ class StatementWriter:
     def _apply(
         self, entry: Entry, budget: Budget | None = None, leader: LeaderFirst | None = None
     ) -> tuple[bytes, bool]:
-        """Return the packed answer and whether the entry had an effect. Raises errors of this node.
+        """Execute an entry; return its packed answer and whether it had an effect. Errors that are local to this node
+        are raised.
 
-        budget: raise OverBudget for an entry that exceeds it. leader: given if this node leads; its verdict counts.
+        budget: if the entry exceeds it, OverBudget is raised. leader: passed only on the leader, whose verdict decides
+        about the entry.
         """
         request, index, time, level = entry
         try:
@@ -401,12 +409,14 @@ class StatementWriter:
         return answer, True
 
     def _flush_virtual_tables(self) -> None:
-        """Have search indexes write what they keep in memory, so that the limits of the next call don't apply."""
+        """Make search indexes write their buffered changes, so that these do not count towards the limits of the next
+        call.
+        """
         self._cursor.execute("SAVEPOINT flush")
         self._cursor.execute("RELEASE flush")
 
     def _read_program(self, statement: Statement, keyword: str) -> Program:
-        """Return what the statement uses, without an effect on the counters or on the count of steps."""
+        """Return the features that the statement uses, without affecting the counters or the count of steps."""
         checks, cursor = self._checks, self._cursor
         before = counters.read(cursor) if self._reads_counters else None
         if before is not None and self._uses_virtual_table and self._authorizer.level > 2:
@@ -423,7 +433,9 @@ class StatementWriter:
         return program
 
     def _check_deferred_keys(self) -> None:
-        """Check all foreign keys now, as the commit that SQLite would wait for includes other calls."""
+        """Check all deferred foreign keys now. SQLite would check them only at the commit, which includes
+        other calls.
+        """
         self._end_deferral()
         if self._find_missing_keys() - self._missing_keys:
             error = sqlite3.IntegrityError("FOREIGN KEY constraint failed")
@@ -442,11 +454,13 @@ class StatementWriter:
 
     @property
     def _is_near_budget(self) -> bool:
-        """As leader: whether the call has taken so many steps that other nodes may find it costly."""
+        """On the leader: whether the call has taken so many steps that other nodes may classify it as costly."""
         return self._checks * CONFIRMED_PART * LEADER_MARGIN >= self._checks_max
 
     def _is_accepted(self, leader: LeaderFirst, index: int) -> bool:
-        """As leader: have the log accept an entry that other nodes may find costly, and return the verdict."""
+        """On the leader: append a verdict for an entry that other nodes may classify as costly; return whether the
+        entry is accepted.
+        """
         if self._budget is not None and not self._is_near_budget:
             return True
         if self._deadline is not None:
@@ -569,9 +583,9 @@ class StatementWriter:
         return result
 
     def _describe_outdated_index(self, error: sqlite3.Error) -> str:
-        """Describe a missing or stale entry of an index that got 'now' before feature level 3; "" for other errors.
+        """Describe an error caused by an index that stored values of 'now' before feature level 3; "" for other errors.
 
-        All nodes have such an index alike, so a retry would stop them for good.
+        The error occurs on all nodes, so retrying the entry would block the cluster permanently.
         """
         code = getattr(error, "sqlite_errorcode", None)
         if code == sqlite3.SQLITE_CORRUPT:  # a partial index has kept the entry of a deleted row
@@ -625,7 +639,7 @@ class StatementWriter:
             self._counts_exactly = False
 
     def _delete_internal_statistics(self) -> None:
-        """Delete what ANALYZE found in the internal table, whose rows differ between nodes."""
+        """Delete the statistics that ANALYZE has collected for the internal table, whose rows differ between nodes."""
         tables = "SELECT name FROM sqlite_schema WHERE name LIKE 'sqlite_stat_'"
         for (name,) in self.connection.execute(tables).fetchall():
             self.connection.execute(f"DELETE FROM {name} WHERE tbl = '{INTERNAL_PREFIX}'")
@@ -653,9 +667,10 @@ class StatementWriter:
 
 
 def _database_full() -> sqlite3.OperationalError:
-    """Make the error for a call that adds too much.
+    """Create the error for a call that exceeds the growth limit.
 
-    It is the same whether SQLite found no page or took free pages of the file, whose number differs between nodes.
+    The error is the same whether SQLite ran out of pages or reused free ones, as the number of free pages differs
+    between nodes.
     """
     error = sqlite3.OperationalError(
         f"database or disk is full: {limits.TOO_MUCH_ADDED}; or else a table has no id left"
@@ -665,7 +680,9 @@ def _database_full() -> sqlite3.OperationalError:
 
 
 def _answer_to(error: BaseException, place: int) -> bytes | None:
-    """Pack an error that all nodes get alike; None for an error of this node. place: of the failed statement."""
+    """Pack an error that occurs on all nodes; return None for a local error. place: the number of the
+    failed statement.
+    """
     if isinstance(error, ArgumentRefused | ValueError | TypeError):  # raised by sqlite3 for invalid parameters
         return pack_error(sqlite3.ProgrammingError(str(error)), place)
     if not isinstance(error, sqlite3.Error | OverflowError | Refused):

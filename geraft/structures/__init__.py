@@ -9,7 +9,7 @@ Each structure has two sides. The handle (Dict, Lock, ...) is what callers use; 
 query. The state (DictState, ...) is what every node holds and changes while it applies the log.
 
 store          Structures, the app: one method for each kind of structure
-base/          what all structures share: state, handles, snapshots, feature levels
+base/          the common parts of all structures: state, handles, snapshots, feature levels
 collections/   Dict, Cache, Transaction, Flags, Set, List, SortedSet, Counter, Event, RateLimiter
 coordination/  leases, locks, semaphores, elections, parties, barriers, scheduled jobs
 queueing/      Queue, QueueGroup, Worker

@@ -58,6 +58,22 @@ class Structures(
 
     Use `dict`, `lock` and the other methods that return handles. Methods such as `dict_set` are the commands that the
     log contains.
+
+    Differences from Python's classes: Iteration continues while other callers change a structure. Operators, slices and
+    copy() return plain dicts, sets and lists. repr shows only the name. `dict(d)` and `{**d}` read each key separately,
+    while d.copy() reads the items in pages. `with lock as held` yields the lock. List.sort raises WrongKind for items
+    without an order, such as NaN or sets. Of equal members of a sorted set, such as 7 and 7.0, the one written last
+    stays. A semaphore has at least one permit, and only a holder can release it. Queue has no shutdown(), as a queue
+    outlives its processes: put a message that ends the workers.
+
+    Limits and costs: A dict, cache, set or sorted set holds at most 100 different keys with the same hash(); strings,
+    bytes, dates and 64-bit integers never reach this limit. The commands of one entry may search, sort or move 500
+    million list items together. Inserting into a list moves the items behind it; the time of other operations on single
+    items does not depend on the size of the structure.
+
+    Timing: A waiting caller checks again at most 50 times a second. A process renews its leases together, each three
+    times within its duration. An expired item may stay readable for one heartbeat. A pause of the leader's process of
+    about 2 s or more does not count as log time.
     """
 
     @staticmethod

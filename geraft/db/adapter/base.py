@@ -1,4 +1,6 @@
-"""The part of a connection that cursors use: opening, transaction control, and the methods for a subclass."""
+"""BaseConnection: the part of a connection that cursors use. It has opening, transaction control, and hooks for
+subclasses.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +32,7 @@ _LARGEST_INT = 2**31 - 1
 
 
 class BaseConnection:
-    """A connection to a file of the default VFS or of the named one.
+    """A connection to a database file, through the default VFS or a named one.
 
     A subclass overrides `_run`, `_fetch`, `_is_in_transaction` and `_close`. With `autocommit=False`, `__init__`
     already calls `_run`.
@@ -106,7 +108,7 @@ class BaseConnection:
     def _drain_cursors(self) -> None:
         """Buffer the remaining rows of the open statements and close them.
 
-        A statement whose user function is the caller stays open.
+        A statement stays open if this call comes from one of its user functions.
         """
         for cursor in self._prune_open_cursors():
             cursor._drain()
@@ -119,12 +121,14 @@ class BaseConnection:
     # Open statements
 
     def _add_open_cursor(self, cursor: object, raw: apsw.Cursor) -> None:
-        """Hold the statement, because the garbage collector may free the cursor on any thread and at any moment."""
+        """Keep a reference to the cursor's open statement, because the garbage collector may free the cursor on any
+        thread and at any moment.
+        """
         turns, close = self._turns, partial(close_statement, self._open_cursors, raw)
         self._open_cursors[raw] = weakref.ref(cursor, lambda _: call_if_idle(turns, close))
 
     def _prune_open_cursors(self) -> list[Any]:
-        """Close the open statements that have no cursor. Return the cursors of the others."""
+        """Close the open statements whose cursors were deleted. Return the remaining cursors."""
         cursors = []
         for raw, reference in self._open_cursors.copy().items():
             if (cursor := reference()) is None:

@@ -183,7 +183,9 @@ class SqliteConnection(BaseConnection):
         name: str = "main",
         sleep: float = 0.25,
     ) -> None:
-        """Copy the database to the target through a temporary file. Only a `sqlite3` target is written in steps."""
+        """Copy the database to the target through a temporary file. The copy is made in steps only if the target is a
+        connection of `sqlite3`.
+        """
         self._check_usable()
         if not isinstance(target, SqliteConnection | sqlite3.Connection):
             raise TypeError(f"backup() argument 'target' must be a connection, not {type(target).__name__}")

@@ -95,7 +95,9 @@ class Cursor:
 
     @in_turn
     def execute(self, sql: str, parameters: Any = (), /) -> Self:
-        """Run one statement. A statement that writes has ended on return, also with RETURNING."""
+        """Run one statement. A statement that writes is complete when this method returns, even if it has a RETURNING
+        clause.
+        """
         connection = self._check_usable()
         self._clear()
         try:
@@ -356,7 +358,7 @@ class Cursor:
                 self._close_statement()
 
     def _read_ahead(self, raw: apsw.Cursor, rows: deque[RawRow] | list[RawRow], wanted: int = 0) -> bool:
-        """Append the `wanted` rows and one batch. Return whether the statement is still open."""
+        """Buffer the `wanted` number of rows and one further batch. Return whether the statement is still open."""
         try:
             if wanted:
                 rows.extend(islice(raw, wanted))
@@ -412,7 +414,9 @@ class Cursor:
         self._rows.clear()
 
     def _close_statement(self, is_safe: bool = True) -> None:
-        """Close the open statement. If this may be a signal handler during a step, leave that to the connection."""
+        """Close the open statement. If a step is running, as when a signal handler calls this, the connection closes
+        the statement later.
+        """
         raw = self._open_statement
         if raw is not None:
             connection = self._connection

@@ -1,4 +1,4 @@
-"""Splitting and classification of SQL text. APSW runs stacked statements, so it must get one at a time."""
+"""Splitting and classification of SQL text. APSW would run all statements of a text, so it must get one at a time."""
 
 from __future__ import annotations
 

@@ -27,7 +27,8 @@ _POLL_SECONDS = 0.0002
 
 
 def in_turn(method: Method) -> Method:
-    """Run the method when the calling greenlet is the first in `self._turns`. Calls may be nested.
+    """Decorate a method so that it waits until the calling greenlet is first in the dict `self._turns`. Calls may be
+    nested.
 
     Unlike a reentrant lock that is written in Python, the dict stays valid when a signal handler raises an exception.
     """
@@ -50,7 +51,7 @@ def in_turn(method: Method) -> Method:
 
 
 def call_if_idle(turns: Turns, function: Callable[[], object]) -> None:
-    """Call the function in a turn, unless the connection is in use. Never wait."""
+    """Call the function with exclusive use of the connection, unless the connection is in use. Never waits."""
     if turns:
         return
     caller = getcurrent()

@@ -99,7 +99,7 @@ class Columns:
     type_names: frozenset[str]
 
     def find_converters(self) -> Converters:
-        """Return the index and the converter of each column that has one now."""
+        """Return the index and the converter of each column for which a converter is currently registered."""
         if self.type_names.isdisjoint(converters):
             return []
         registered: dict[Any, Any] = converters

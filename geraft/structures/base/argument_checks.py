@@ -29,8 +29,9 @@ COUNT_PARAMETERS = frozenset({"limit", "size_max", "attempts_max"})
 def check_arguments(structures: Mapping[str, Any], method: Method[..., Any], arguments: Sequence[Any]) -> bool:
     """Raise Refused for arguments that the command can't process, or that would make its structure slow.
 
-    structures: the structures of the state by name. Returns whether the result holds for all plain arguments of the
-    same types, and may be cached. It must not depend on earlier calls, as every node has to come to the same result.
+    structures: the structures of the state by name. Returns True if all plain arguments of the same types would pass
+    too, so that the caller may skip the check for them. The outcome must not depend on earlier calls, as it has to be
+    the same on every node.
     """
     judges = _type_checks.get(method)
     if judges is None:
@@ -72,7 +73,7 @@ def _check_room(held: Any, name: str, keys: Iterable[Any]) -> None:
 
 
 def has_room(items: Mapping[Any, Any], key: Any) -> bool:
-    """Return whether at most EQUAL_HASHES_MAX keys of the dict have the hash of this one."""
+    """Return whether at most EQUAL_HASHES_MAX keys of the dict have the same hash as `key`."""
     kind = type(key)
     if (kind in PLAIN and kind is not int) or (kind is int and key in PLAIN_INTEGERS) or len(items) < EQUAL_HASHES_MAX:
         return True  # few of these types have equal hashes, and checks of calls with only these are cached
@@ -92,7 +93,7 @@ def _type_checks_of(method: Method[..., Any]) -> list[tuple[str, TypeCheck]]:
 
 
 def make_type_check(declared: Any) -> TypeCheck:
-    """Return a check whether a value decoded from the log has the declared type."""
+    """Return a function that checks whether a value decoded from the log has the declared type."""
     parts = get_args(declared)
     kind = get_origin(declared) or declared
     if kind is Any:

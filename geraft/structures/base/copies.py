@@ -1,4 +1,6 @@
-"""Copies of values. A copy is what a snapshot would restore, and shares nothing mutable with its original."""
+"""Deep copies of values. A copy equals the value as a snapshot would restore it, and shares nothing mutable with its
+original.
+"""
 
 from __future__ import annotations
 
@@ -11,12 +13,18 @@ from geraft.errors import ArgumentRefused
 from geraft.objects.values import Malformed, Unserializable, pack, unpack
 
 STRICT_LEVEL = 3
-"""From this feature level on, a command of a subclass stores only what a snapshot can hold, copies the keys that it
-stores, and adds the members of every Python set in sorted order; and a transaction with an invalid name is refused
-before its first change.
+"""The feature level that introduced stricter rules for values.
+
+From this level on, a command of a subclass may store only values that a snapshot can hold. Its keys are copied, and the
+members of a Python set are added in sorted order. A transaction with an invalid name is refused before its first
+change.
 """
 IMMUTABLE = frozenset({type(None), bool, int, str, bytes, date, timedelta, UUID})
-"""Types whose values need no copy. A datetime would keep its zone, and a NaN is the same key only as itself."""
+"""Types whose values need no copy.
+
+datetime is not listed because a snapshot drops its zone. float is not listed because a NaN, as a key, matches only the
+same object.
+"""
 
 
 def needs_copy(value: Any) -> bool:
@@ -28,7 +36,9 @@ def needs_copy(value: Any) -> bool:
 
 
 def copy_value(value: Any) -> Any:
-    """Return a copy; the value itself if it can't be serialised, which earlier feature levels let a command store."""
+    """Return a copy of the value. A value that can't be serialised is returned unchanged, as commands may store such
+    values below STRICT_LEVEL.
+    """
     if type(value) is list and IMMUTABLE.issuperset(map(type, value)):
         return value.copy()
     try:

@@ -18,9 +18,10 @@ Store = TypeVar("Store", bound=StructureState)
 
 
 class StructureHandle(Generic[Store]):
-    """A structure of a store, by name. It has no state of its own and costs nothing to create.
+    """The base class of handles: a reference to one named structure of a store.
 
-    Store: the class with the commands of this kind.
+    A handle has no state of its own and costs nothing to create. The type parameter Store is the class that has the
+    commands for this kind of structure.
     """
 
     kind = "structure"
@@ -57,8 +58,9 @@ def checked_key(key: T) -> T:
 
 
 def checked_ttl(ttl_seconds: float | None) -> float:
-    """Return the time to live in the form that commands take: 0 for no limit, also for more than 31 years. Raises
-    ValueError for zero, negative and invalid times.
+    """Convert a time to live to the argument of a command, in which 0 means no limit.
+
+    None and times of more than 31 years become 0. Raises ValueError for zero, negative and invalid times.
     """
     for_ever = ttl_seconds is None or SECONDS_MAX < ttl_seconds < math.inf
     return 0 if ttl_seconds is None or for_ever else checked_seconds(ttl_seconds, "ttl_seconds")
@@ -72,7 +74,7 @@ def checked_seconds(seconds: float, argument: str) -> float:
 
 
 def slice_parts(part: slice) -> tuple[int | None, int | None, int | None]:
-    """Return start, stop and step of a slice for a command. Raises the errors of a list, before anything is sent."""
+    """Return start, stop and step of a slice for a command. An invalid slice raises the same error as with a list."""
     part.indices(0)
     start, stop, step = (one if one is None else one.__index__() for one in (part.start, part.stop, part.step))
     return start, stop, step

@@ -1,4 +1,4 @@
-"""The share of a structure in the hash of the state, by which nodes detect that their states differ."""
+"""Hashes of single structures. Their sum is the state hash, by which nodes detect that their states differ."""
 
 from __future__ import annotations
 
@@ -17,20 +17,22 @@ from geraft.replicated.state_hash import GradualHash, encode_hash, mix_checksum
 
 MISSING = object()
 EXACT_BELOW = 2**128
-"""Whole numbers of this size or more are hashed as floats, as a Decimal may stand for millions of digits."""
+"""Integers of this magnitude or more are hashed as floats, because a Decimal may have millions of digits."""
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 HASHED_ITEMS_MAX = 1000
-"""Maximum number of hashed items of a list or of waiting claims. Of longer ones, the first and the last half of this
-number are hashed.
+"""Maximum number of items that are hashed in a list or in a queue of waiting claims.
+
+If there are more, half of this number is taken from the beginning and half from the end.
 """
 
 
 def make_item_hash(
     items: Mapping[Any, Any], pack: Callable[[Any], bytes], part: Callable[[Any], Any] | None = None
 ) -> Callable[[Any], int]:
-    """Return a function that hashes the item of a key, 0 if there is none. It is called twice for each write.
+    """Return a function that takes a key and returns the hash of its item, or 0 if the key is missing.
 
-    pack: from new_packer. part: selects the hashed part of a value.
+    That function is called twice for each write. pack: a function from new_packer. part: selects the hashed part of a
+    value.
     """
 
     def hash_of(key: Any) -> int:
@@ -46,17 +48,17 @@ def make_item_hash(
 
 
 def hash_structure(kind: str, name: str, parts: dict[str, Any], items: int) -> int:
-    """Return the hash of a structure. parts: from hashed_parts. items: the sum of the hashes of its items."""
+    """Return the hash of a structure. parts: the result of hashed_parts. items: the sum of the hashes of its items."""
     return mix_checksum(crc32(pack([kind, name, items % 2**64, parts])))
 
 
 def hashed_parts(attributes: Mapping[str, Any]) -> dict[str, Any]:
-    """Return what is hashed of the attributes that are hashed as a whole."""
+    """Return the hash input for those attributes of a structure that are not hashed item by item."""
     return {key: _hashed_part(value) for key, value in attributes.items()}
 
 
 class LargeStructure(NamedTuple):
-    """A structure as it was when a hash of the state began. items: computes the sum of the hashes of its items."""
+    """A large structure as it was when a state hash began. items: a function that sums the hashes of its items."""
 
     kind: str
     name: str
@@ -65,13 +67,13 @@ class LargeStructure(NamedTuple):
 
 
 class GradualStructuresHash(NamedTuple):
-    """The hash of all structures at one moment. others: the sum of the hashes of those that are not large."""
+    """A pending hash of all structures at one moment. others: the sum of the hashes of the small structures."""
 
     others: int
     large: list[LargeStructure]
 
     def complete(self, guard: AbstractContextManager[Any], pause: Callable[[], None]) -> bytes:
-        """Compute the hash beside commands, as GradualHash.complete."""
+        """Compute the hash while further commands are applied; see GradualHash.complete."""
         hash = self.others
         for one in self.large:
             hash += hash_structure(one.kind, one.name, one.parts, one.items.complete(guard, pause))
@@ -81,7 +83,7 @@ class GradualStructuresHash(NamedTuple):
 def _as_key(key: Any) -> Any:
     """Return the same value for keys that a dict considers equal, such as 1, 1.0 and True.
 
-    A command may name another one of them than the dict holds.
+    A command may use the key 1.0 for an item that the dict stores under 1.
     """
     if type(key) is int and -EXACT_BELOW < key < EXACT_BELOW:
         return key

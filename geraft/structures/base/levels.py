@@ -3,8 +3,8 @@
 A caller writes only what the level of its cluster allows, so that the release of that level can apply the whole log.
 Nodes apply a command at any level. Queries are not in the log, and need no level.
 
-Add a new command or parameter to the newest level; a parameter follows the earlier ones, and has a default. A value
-that an earlier release would misread needs a parameter of its own. The tables of released levels never change.
+Add a new command or parameter to the newest level. A new parameter must come last and have a default. A value that an
+earlier release would misread needs a parameter of its own. The tables of released levels never change.
 """
 
 from __future__ import annotations
@@ -85,7 +85,7 @@ INTRODUCED: dict[int, dict[str, str]] = {
         "queues_exchange": "finished guards changes puts wanted wait_seconds",
     },
 }
-"""For each level, the parameters that it adds to each command. A new command stands with all its parameters."""
+"""For each level, the parameters that it adds to each command. A new command is listed with all its parameters."""
 
 _LEVELS = {
     (command, parameter): level

@@ -1,9 +1,11 @@
 """Loans: how a command of a subclass exchanges values with the structures.
 
 The command shares the values that it reads or stores, so a change in place takes effect without an assignment, as in
-`self.dict("d").setdefault(key, []).append(1)`. Programs and logs of earlier releases depend on that. The sharing ends
-with the command: a stored value is replaced by a copy before the command gets it, as a snapshot may be reading it, and
-again at the end, as the command may have kept a reference to it.
+`self.dict("d").setdefault(key, []).append(1)`. Programs and logs of earlier releases depend on that.
+
+The sharing ends with the command, so a stored value is replaced by a copy twice. The first copy is made before the
+command gets the value, because a snapshot may be reading the original. The second is made at the end, because the
+command may have kept a reference.
 """
 
 from __future__ import annotations
@@ -24,7 +26,9 @@ BY_KEY = frozenset(
 TRANSACTIONS = frozenset({"dicts_change", "change_and_put"})
 REORDERING = frozenset({"list_reverse", "list_sort", "list_replace"})
 FOLLOWED_POSITIONS_MAX = 64
-"""If the items of a list move, and more positions than these may hold shared ones, the whole list is searched."""
+"""Maximum number of positions of shared items that are tracked when the items of a list move. With more positions, the
+whole list is searched at the end of the command.
+"""
 
 
 class Loans:
@@ -43,10 +47,12 @@ class Loans:
         self._items: dict[int, Any] = {}
         """The shared items of lists, by their ids."""
         self._positions: dict[str, set[int] | None] = {}
-        """Where they may be, by the name of the list; None for anywhere."""
+        """The possible positions of the shared items, by the name of the list; None means any position."""
 
     def call(self, method: Method[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
-        """Run a command or query of the structures for the command."""
+        """Run a built-in command or query on behalf of the subclass's command, and record the values that they now
+        share.
+        """
         state, name = self._state, method.name
         given = dict(zip(method.parameters, args, strict=False), **kwargs)
         is_checked = self._is_strict and method.noun == "command"
@@ -83,7 +89,7 @@ class Loans:
                     items[position] = copy(items[position])
 
     def _held(self, name: str, *kinds: str) -> Any:
-        """Return the structure for a change; None if there is none of these kinds."""
+        """Return the named structure, prepared for a change; None if it is missing or of none of the given kinds."""
         held = self._state._held.get(name)
         self._state._touch(name)
         return held if held is not None and held.kind in kinds else None
@@ -142,7 +148,9 @@ class Loans:
                     known.add(position)
 
     def _follow_items(self, method: str, given: Mapping[str, Any], length: int) -> None:
-        """Record where shared items may be after a command has changed a list. length: that before the change."""
+        """Update the possible positions of shared items after a change of a list. length: its length before
+        the change.
+        """
         name, values, place = given["name"], given.get("values", ()), given.get("place", given.get("index"))
         stored = {id(value): value for value in values if needs_copy(value)}
         self._items.update(stored)

@@ -44,7 +44,10 @@ def add_boundary(kind: Any) -> None:
 
 
 def _inherited(kind: Any, name: str, of_mixin: Callable[..., Any]) -> Callable[..., Any]:
-    """Return a method that calls the one of a mixin; in a subclass of `kind`, another mixin may precede that."""
+    """Return a method that calls the mixin's method of this name.
+
+    For an instance of a subclass of `kind` it uses super(), because another mixin may come first there.
+    """
 
     @wraps(of_mixin)
     def call(state: Any, /, *args: Any, **kwargs: Any) -> Any:
@@ -72,9 +75,9 @@ def _with_copies(method: Method[..., Any]) -> Callable[..., Any]:
 
 
 def _as_own_command(run: Callable[..., Any], *, is_entry: bool = True) -> Callable[..., Any]:
-    """Return the function with the beginning and the end of a user's command around it.
+    """Wrap a method of a user's subclass, so that its sharing of values (loans.py) begins and ends with each call.
 
-    is_entry: it applies an entry of the log; else it creates or restores the object.
+    is_entry: True if the method applies an entry of the log; False if it creates or restores the object.
     """
     if hasattr(run, IS_WRAPPED):
         return run

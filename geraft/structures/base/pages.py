@@ -1,7 +1,7 @@
 """Reading of large structures page by page: each page is one query, and writes may come between two of them.
 
-A page has at most PAGE_ITEMS items, and ends with the item that reaches PAGE_BYTES. A page with less is the last one;
-members of all releases keep to that.
+A page has at most PAGE_ITEMS items, and ends with the item that reaches PAGE_BYTES. A page that reaches neither limit
+is the last one. All releases follow this rule.
 """
 
 from __future__ import annotations
@@ -15,24 +15,29 @@ from geraft.objects.values import pack, unpack
 PAGE_ITEMS = 1000
 PAGE_BYTES = 256 * 1024
 WINDOW_KEYS = 100_000
-"""The keys that a node copies at once, as finding a position in a dict takes time in proportion to it."""
+"""Number of keys that a node copies into one KeyWindow. It is large because seeking a position in a dict takes linear
+time.
+"""
 WINDOWS_MAX = 16
-"""Windows of one structure that a node keeps, for readers at different positions."""
+"""Maximum number of KeyWindows that a node keeps for one structure, for readers at different positions."""
 
 StructurePage = tuple[int, int, list[bytes]]
-"""A part of a structure: the position of the next page, the number of removed items when it was valid, and the packed
-items.
+"""One page of a structure: the position of the next page, the structure's count of removed items to which that position
+refers, and the packed items.
 """
 
 
 class Removing(Protocol):
-    """A structure that counts the items ever removed."""
+    """A structure that counts all items that were ever removed from it."""
 
     removed: int
 
 
 class KeyWindow(NamedTuple):
-    """Consecutive keys of a structure. begin: position of the first one when `removed` items had been removed."""
+    """A copy of consecutive keys of a structure.
+
+    begin: the position of the first key. removed: the structure's count of removed items when the copy was made.
+    """
 
     begin: int
     removed: int
@@ -47,10 +52,11 @@ def make_page(
     position: int,
     removed_before: int,
 ) -> StructurePage:
-    """Return the items from a position on that was valid when removed_before items had been removed.
+    """Return the page of items that begins at `position`.
 
-    Each item removed since may have moved the rest by one place towards the beginning, so the page begins that much
-    earlier. While `windows` has one of that time, the page begins exactly at the position.
+    removed_before: the structure's count of removed items when the reader got the position. Each later removal may have
+    moved the remaining items forward by one place, so the page begins that many places earlier. If `windows` still has
+    a window with the old count, the page begins exactly at the position.
     """
     packed: list[bytes] = []
     size_bytes = 0
@@ -88,7 +94,10 @@ def _find_window(windows: list[KeyWindow], position: int, removed: int) -> KeyWi
 
 
 def _add_window(held: Removing, windows: list[KeyWindow], items: dict[Any, Any], position: int) -> KeyWindow:
-    """Copy the keys from a position on: at the beginning only those of one page, as many readers want no more."""
+    """Add a window with the keys from `position` on.
+
+    A window at position 0 has only the keys of one page, as many readers read no further.
+    """
     count = len(items)
     end = min(position + (WINDOW_KEYS if position else PAGE_ITEMS), count)
     if position < count - end:
@@ -121,12 +130,16 @@ def pack_page(items: Iterable[Any]) -> list[bytes]:
 
 
 def is_last(packed: list[bytes]) -> bool:
-    """Return whether nothing followed this page when it was made."""
+    """Return whether this page was the last one when it was read."""
     return len(packed) < PAGE_ITEMS and sum(map(len, packed)) < PAGE_BYTES
 
 
 def read_pages(read: Callable[[int, int], StructurePage], key_of: Callable[[Any], Any]) -> Iterator[Any]:
-    """Iterate over all items in order. Items that exist throughout come once; added and removed ones may come."""
+    """Iterate over all items in order.
+
+    An item that exists throughout the iteration is returned exactly once. Items that are added or removed meanwhile may
+    or may not be returned.
+    """
     position = removed = 0
     seen: set[Any] = set()
     while True:

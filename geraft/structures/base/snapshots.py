@@ -1,8 +1,8 @@
 """StructuresSnapshot: encodes all structures as they are after one entry, while later commands change them.
 
-Nothing large is copied for it. Before a command uses a structure for the first time, the snapshot keeps the attributes:
-small ones as copies, a large dict or list as it is. The commands then change a layer above the dict
-(geraft.replicated.layered_dict). The other structures are kept by the thread that encodes, some at a time.
+The snapshot copies no large container. Before a command first uses a structure, the snapshot captures its attributes:
+it copies the small ones, and freezes a large dict or list. Commands then write to a layer above the frozen dict
+(geraft.replicated.layered_dict). The encoding thread captures the remaining structures, a few at a time.
 
 The values in a dict or list must never be changed in place, only replaced. Code of users gets copies of them.
 """
@@ -38,7 +38,7 @@ DICTS = (dict, SeededDict)
 
 
 class Structure(Protocol):
-    """What a snapshot uses of geraft.structures.base.state.Structure."""
+    """The interface of geraft.structures.base.state.Structure that a snapshot uses."""
 
     kind: ClassVar[str]
     items_attribute: ClassVar[str]
@@ -47,7 +47,7 @@ class Structure(Protocol):
 
 
 class State(Protocol):
-    """What a snapshot uses of geraft.structures.base.state.StructureState."""
+    """The interface of geraft.structures.base.state.StructureState that a snapshot uses."""
 
     _last_number: int
     _pack: Callable[[Any], bytes]
@@ -60,16 +60,17 @@ class State(Protocol):
 
 
 class FrozenAttributes:
-    """The dicts and lists that a snapshot reads while commands change what replaces them."""
+    """The large dicts and lists that a snapshot is reading. Meanwhile commands write to layers or copies of them."""
 
     def __init__(self, pack: Callable[[Any], bytes]) -> None:
         self._pack = pack  # of the commands
         self._frozen: list[tuple[Any, str]] = []
 
     def freeze(self, owner: Any, attribute: str) -> Any:
-        """Return the content of an attribute. It stays as it is, except that items may be appended to a large list.
+        """Return the content of an attribute in a form that later commands do not change, except by appending to a
+        large list.
 
-        Only owners with the attribute `_is_frozen` respect that for their lists; other lists are copied.
+        A large list is frozen only if its owner has the attribute `_is_frozen`; other lists are copied.
         """
         content = getattr(owner, attribute)
         kind = type(content)
@@ -85,7 +86,9 @@ class FrozenAttributes:
         return content
 
     def merge(self, changes_max: int) -> bool:
-        """Merge changes into a dict that nothing reads any more; return whether no frozen attribute is left."""
+        """Merge up to changes_max changes back into a frozen dict, after the snapshot has been read. Return whether no
+        frozen attribute is left.
+        """
         if self._frozen:
             owner, attribute = self._frozen[-1]
             content = getattr(owner, attribute)
@@ -99,7 +102,9 @@ class FrozenAttributes:
         return not self._frozen
 
     def give_away(self) -> None:
-        """Copy all attributes for the commands, while the snapshot goes on reading. Takes time for each item."""
+        """Replace all frozen attributes by copies for the commands; the snapshot keeps the originals. Takes linear
+        time.
+        """
         for owner, attribute in self._frozen:
             content = getattr(owner, attribute)
             if isinstance(content, LayeredDict):
@@ -115,7 +120,10 @@ class FrozenAttributes:
 
 
 class KeptStructure(NamedTuple):
-    """A structure as it was. hash_of_items: computes the sum of the hashes of its items, as the commands update it."""
+    """A structure as it was when the snapshot began.
+
+    hash_of_items: a function that returns the sum of the hashes of its items, as the commands have maintained it.
+    """
 
     name: str
     kind: type[Structure]
@@ -126,10 +134,10 @@ class KeptStructure(NamedTuple):
 
 
 class StructuresSnapshot:
-    """Created between two commands, by the thread that applies them.
+    """A snapshot of all structures. The thread that applies commands creates it between two of them.
 
-    attributes: of the state itself, for a subclass with its own. check_hashes: compare the hash that commands update
-    with that of the whole state, which detects changes outside of commands: the next state hash then shows them.
+    attributes: the additional attributes of a subclass. check_hashes: compare the incrementally updated hash with a
+    hash of the whole state. This detects changes outside of commands, which the next state hash then includes.
     """
 
     def __init__(self, state: State, attributes: Mapping[str, Any], *, check_hashes: bool) -> None:
@@ -139,10 +147,12 @@ class StructuresSnapshot:
         self.frozen = FrozenAttributes(state._pack)
         self._structures: Mapping[str, Structure] = self.frozen.freeze(state, "_held")
         self._kept: dict[str, KeptStructure | None] = {}
-        """The structures that commands have used since then; None for those that are encoded."""
+        """The captured structures that commands have used since the snapshot began; None for a structure that is
+        already encoded.
+        """
 
     def keep(self, name: str) -> None:
-        """Keep the state of a structure before a command changes it."""
+        """Capture the state of a structure before a command changes it."""
         structure = None if name in self._kept else self._structures.get(name)
         if structure is None:
             return
@@ -156,7 +166,7 @@ class StructuresSnapshot:
         self._kept[name] = KeptStructure(name, type(structure), attributes, sizes, hash)
 
     def give_away(self) -> None:
-        """Keep all structures now, so that the commands can go on without this snapshot."""
+        """Capture all structures now, so that later commands need not take this snapshot into account."""
         for name in self._structures:
             self.keep(name)
         self.frozen.give_away()
@@ -164,7 +174,8 @@ class StructuresSnapshot:
     def pieces(self, guard: AbstractContextManager[Any]) -> Iterator[bytes]:
         """Encode the snapshot in pieces that take about a millisecond each.
 
-        guard: the lock that commands run under. It is held while structures are kept, and not while they are encoded.
+        guard: the lock that commands run under. It is held while structures are captured, and not while they are
+        encoded.
         """
         yield self._head
         names = iter(self._structures)
@@ -182,15 +193,15 @@ class StructuresSnapshot:
             yield b"".join(small)
 
     def end(self) -> None:
-        """Nothing reads the snapshot any more: what it has frozen can be merged."""
+        """Mark the snapshot as completely read, so that changes can be merged into the frozen attributes."""
         self._state._end_snapshot(self)
 
     def merge(self, changes_max: int) -> bool:
-        """Merge changes into what was frozen, at most this many; return whether all is merged."""
+        """Merge at most changes_max changes into the frozen attributes; return whether all changes are merged."""
         return self.frozen.merge(changes_max)
 
     def _keep_next(self, names: Iterator[str], guard: AbstractContextManager[Any]) -> list[KeptStructure]:
-        """Keep the next structures for about a millisecond, and return them."""
+        """Capture further structures for about a millisecond, and return them."""
         found = []
         with guard:
             until = time.perf_counter() + STEP_SECONDS

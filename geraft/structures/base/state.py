@@ -1,4 +1,4 @@
-"""StructureState: what all structures share on the nodes: names, kinds, deadlines, tokens and snapshots."""
+"""StructureState: the state that is common to all structures: names, kinds, deadlines, tokens and snapshots."""
 
 from __future__ import annotations
 
@@ -41,51 +41,54 @@ NAMES_PER_ANSWER = 1000
 SECONDS_MAX = 1e9
 """The longest time to live: about 31 years."""
 STALE_DEADLINES_MIN = 64
-"""The heap of deadlines is cleaned when it has this many outdated ones, or as many as valid ones if that is more."""
+"""The heap of deadlines is cleaned when its outdated entries reach both this number and the number of valid entries."""
 HASH_METHOD = 1 << 31
-"""Set in state_hash_version, also in that of a subclass, as releases before 0.3.0 hashed equal states differently."""
+"""A bit that is set in state_hash_version, also for subclasses, because releases before 0.3.0 computed other hashes for
+the same state.
+"""
 DELETED = "_geraft_deleted"
-"""The attribute of a snapshot that names the attributes and structures of __init__ that no longer exist."""
+"""Name of the snapshot attribute that lists the attributes and structures which __init__ created and a command has
+deleted.
+"""
 
 
 class Structure:
     """One named structure on a node. Its attributes are its state, except those that begin with an underscore.
 
-    Commands replace the values in its dicts, and never change them in place, as a snapshot may be reading them.
-    It exists only while it contains something; then its name is free for another kind.
+    Commands replace the values in its dicts, and never change them in place, as a snapshot may be reading them. An
+    empty structure is deleted, and its name can then be used for another kind.
     """
 
     kind: ClassVar[str]
-    """Its name in error messages and snapshots."""
+    """The name of this kind of structure in error messages and snapshots."""
     items_attribute: ClassVar[str] = ""
-    """The attribute whose items are hashed one by one, as it may be large: item_changes is called before each change of
-    an item. Other attributes are hashed as a whole.
+    """Name of the attribute that may be large, and is therefore hashed item by item.
+
+    Call item_changes before each change of an item. Other attributes are hashed as a whole.
     """
     hashed_part: ClassVar[itemgetter[Any] | None] = None
-    """Selects the hashed part of each item; None: all of it."""
+    """Selects the hashed part of each item; None if the whole item is hashed."""
     chosen_keys: ClassVar[frozenset[str]] = frozenset()
-    """Dicts whose keys are chosen by clients: seed is called before one is added that is no text."""
+    """Names of the dicts whose keys clients choose. Call `seed` before adding a key that is not text."""
     unhashed: ClassVar[frozenset[str]] = frozenset({"deadlines", "expiring", "removed"})
-    """Attributes that are not hashed; their effects are."""
+    """Attributes that are left out of the hash. A difference in them shows through its effects on other attributes."""
 
     def __init__(self) -> None:
         self.deadlines: dict[bytes, float] = {}
         """Deadlines in log time, by a key that the structure chooses. Only StructureState changes it."""
         self._hash: IncrementalStateHash | None = None
         self._name = ""
-        """Its name, for the topics that it notifies. Set by StructureState."""
+        """The name of the structure, used in the topics that it notifies. Set by StructureState."""
 
     def is_empty(self) -> bool:
         raise NotImplementedError
 
     def deadline_passed(self, state: StructureState, name: str, what: bytes) -> None:
-        """Handle a deadline, which has been removed already. what: its key."""
+        """Handle an expired deadline, which has already been removed. what: the key of the deadline."""
         raise NotImplementedError
 
     def clock_set_back(self, now: float) -> bool:
-        """Handle that date and time went back to `now`, in Unix time, as a wrong clock was corrected; return whether
-        the state changed.
-        """
+        """Adapt the state after a wrong clock was set back to `now`, in Unix time. Return whether the state changed."""
         return False
 
     def item_changes(self, key: Any) -> None:
@@ -94,12 +97,12 @@ class Structure:
             self._hash.changes(key)
 
     def structure_hash(self, name: str, pack: Callable[[Any], bytes], *, anew: bool) -> int:
-        """Return the hash of the structure under this name. pack: from new_packer, always the same one."""
+        """Return the hash of the structure under this name. pack: a function from new_packer, the same in each call."""
         counted = self._hash_of_items(pack).value(anew=anew) if self.items_attribute else 0
         return hash_structure(self.kind, name, self._hashed_parts(), counted)
 
     def begin_hash(self, name: str, pack: Callable[[Any], bytes], *, anew: bool) -> LargeStructure | None:
-        """Begin to hash the structure beside commands; None if structure_hash takes little time."""
+        """Begin a hash of the structure that is completed while commands run; None if structure_hash is fast enough."""
         if not self.items_attribute:
             return None
         items = self._hash_of_items(pack).begin(len(getattr(self, self.items_attribute)), anew=anew)
@@ -126,7 +129,9 @@ class Structure:
         return hashed_parts(whole)
 
     def seed(self, attribute: str, key: Any) -> None:
-        """Prepare a dict for a key that could make it slow if it is large."""
+        """Prepare the dict in `attribute` for a new key: switch to randomised hashes if such keys could make a large
+        dict slow.
+        """
         items = getattr(self, attribute)
         ready = seeded(items, key)
         if ready is not items:
@@ -135,10 +140,10 @@ class Structure:
                 self._hash = None  # it reads the earlier dict
 
     def restored(self) -> None:
-        """Rebuild the attributes that are derived from the state, and not in snapshots."""
+        """Rebuild the derived attributes, which snapshots do not contain, after a restore."""
 
     def record_changes_in(self, changes: KeyChanges | None) -> None:
-        """Record changed keys for the watches of this name from now on; None: stop."""
+        """Record changed keys in `changes` from now on, for watches. None stops the recording."""
 
 
 class Collection(Structure):
@@ -184,9 +189,11 @@ class StructureState(ReplicatedObject):
     _geraft_loans: Loans | None = None
     """The values that a running command of a subclass shares with the structures; None while none runs."""
     _geraft_windows: dict[Structure, list[KeyWindow]] | None = None
-    """The windows of a running command of a subclass, by structure; None while no such command runs."""
+    """The KeyWindows of the running command of a subclass, by structure; None while no such command runs."""
     _geraft_initial_attributes: frozenset[str] | None = None
-    """The attributes that __init__ has set; None until a command of a subclass or a snapshot could delete one."""
+    """Names of the attributes that __init__ has set. None until they are first needed, by a command of a subclass or by
+    a snapshot.
+    """
     state_hash_version = 1 | HASH_METHOD
 
     def __init_subclass__(cls, **others: Any) -> None:
@@ -210,17 +217,19 @@ class StructureState(ReplicatedObject):
         """The hash of each structure when the state was last hashed; _sum is their sum."""
         self._pack = new_packer()
         self._touched: set[str] | None = None
-        """Structures that may have changed since then; None until a hash is requested."""
+        """Names of the structures that may have changed since the last hash; None until a hash is requested."""
         self._snapshot: ref[StructuresSnapshot] | None = None
         """The snapshot that is being encoded; it ends when nothing refers to it."""
         self._frozen: FrozenAttributes | None = None
-        """What the last snapshot has frozen, until all of it is merged."""
+        """The attributes that the last snapshot has frozen; None once all changes are merged into them."""
         self._geraft_initial_names: set[str] = set()
-        """The structures that were added before the object followed a log: by __init__."""
+        """Names of the structures that __init__ has created, before the first log entry."""
 
     @query
     def names(self, prefix: str = "", after: str = "") -> dict[str, str]:
-        """Return the kinds of the structures by name, sorted: at most a thousand, those that follow `after`."""
+        """Return the kind of each structure by name, for the first 1,000 names with the prefix that sort
+        after `after`.
+        """
         found = sorted(name for name in self._held if name.startswith(prefix) and name > after)
         return {name: self._held[name].kind for name in found[:NAMES_PER_ANSWER]}
 
@@ -269,13 +278,15 @@ class StructureState(ReplicatedObject):
         return not is_built_in(method.function) or check_arguments(self._held, method, arguments)
 
     def _geraft_listener(self) -> TopicListener | None:
-        """Return what wakes the waiting callers of this process; None if the leader runs in this process."""
+        """Return the listener that wakes the waiting callers of this process; None if the leader runs in
+        this process.
+        """
         return listener_of(self)
 
     # For the commands of subclasses
 
     def _find(self, kind: type[S], name: str) -> S | None:
-        """Return the structure, None if it is empty. Raises WrongKind."""
+        """Return the named structure, or None if it does not exist. Raises WrongKind."""
         found = self._held.get(name)
         if self._touched is not None or self._snapshot is not None:
             self._touch(name)
@@ -316,14 +327,18 @@ class StructureState(ReplicatedObject):
         return len(found)
 
     def _windows_of(self, held: Structure) -> list[KeyWindow]:
-        """Return the windows for make_page. A command has its own, as those of readers differ between nodes."""
+        """Return the KeyWindows for make_page. A command gets separate ones, because the windows of queries differ
+        between nodes.
+        """
         if self._geraft_windows is not None:
             return self._geraft_windows.setdefault(held, [])
         windows: list[KeyWindow] = vars(held).setdefault("_windows", [])
         return windows
 
     def _next_number(self) -> int:
-        """Return a number higher than all before it. Numbers recur only after the cluster was restored or recovered."""
+        """Return a number that is higher than all earlier ones. Numbers recur only after the cluster was restored or
+        recovered.
+        """
         self._last_number = max(self._last_number + 1, self.context.index)
         return self._last_number
 
@@ -340,7 +355,11 @@ class StructureState(ReplicatedObject):
                 self._touched = None
 
     def state_hash(self, anew: bool) -> bytes:
-        """Return the hash of all structures, updated incrementally. Attributes of a subclass are not hashed."""
+        """Return the hash of all structures, updated incrementally. Attributes of a subclass are not hashed.
+
+        The hash covers all items, but a memory error is found only when the value is next written, or when the node
+        starts from its snapshot.
+        """
         return encode_hash(self._update_hash(anew, ()))
 
     def _geraft_begin_hash(self, anew: bool) -> GradualStructuresHash | None:
@@ -357,7 +376,7 @@ class StructureState(ReplicatedObject):
         return begun
 
     def _update_hash(self, anew: bool, left_out: Container[str]) -> int:
-        """Return the sum of the hashes of all structures except those of these names."""
+        """Update and return the sum of the hashes of all structures, except for the structures named in left_out."""
         if anew or self._touched is None:
             self._counted, self._sum = {}, 0
             self._touched = set(self._held)
@@ -372,14 +391,16 @@ class StructureState(ReplicatedObject):
         return self._sum
 
     def _check_hash(self, name: str) -> None:
-        """Have the next hash include this structure again if it has changed without a command. Ignores its items."""
+        """Mark the structure for the next state hash if it has changed outside of a command. Its items are
+        not checked.
+        """
         if self._touched is not None and name not in self._touched and name in self._held:
             counts = self._held[name].structure_hash(name, self._pack, anew=False)
             if counts != self._counted.get(name, 0):
                 self._touched.add(name)
 
     def _hash_anew(self, name: str) -> None:
-        """Have the next hash include all items of this structure again."""
+        """Make the next state hash recompute the hashes of all items of this structure."""
         found = self._held.get(name)
         if found is not None and found._hash is not None:
             found._hash.forget()
@@ -389,9 +410,10 @@ class StructureState(ReplicatedObject):
     # Deadlines
 
     def _set_deadline(self, name: str, what: bytes, seconds: float) -> None:
-        """Have deadline_passed called after this much log time, in place of an earlier deadline of the same key.
+        """Schedule a call of deadline_passed after `seconds` of log time. This replaces an earlier deadline with the
+        same key.
 
-        seconds: as check_seconds requires.
+        `seconds` must have passed check_seconds.
         """
         deadline = self.context.elapsed_seconds + seconds
         self._held[name].deadlines[what] = deadline
@@ -462,7 +484,7 @@ class StructureState(ReplicatedObject):
         return snapshot
 
     def _end_snapshot(self, snapshot: StructuresSnapshot) -> None:
-        """Nothing reads the snapshot any more: what it has frozen can be merged."""
+        """Mark the snapshot as completely read, so that changes can be merged into the frozen attributes."""
         if self._snapshot is not None and self._snapshot() is snapshot:
             self._snapshot = None
 
@@ -528,5 +550,7 @@ def check_seconds(seconds: float) -> None:
 
 
 def describe_argument(value: Any) -> str:
-    """Return an invalid argument for an error message. The repr of a container may differ between nodes."""
+    """Describe an invalid argument for an error message. Avoids the repr of containers, which may differ
+    between nodes.
+    """
     return repr(value) if type(value) in PLAIN else f"a value of the type {type(value).__name__}"

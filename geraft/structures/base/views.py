@@ -11,7 +11,7 @@ V = TypeVar("V")
 
 
 class PagedView:
-    """What the views of Python's dict have in addition to those of any mapping."""
+    """The methods that the views of Python's dict have beyond those of collections.abc.MappingView."""
 
     _mapping: Any
     """A Dict or SortedSet; its `_pairs` reads all items with few queries."""

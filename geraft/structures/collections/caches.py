@@ -19,14 +19,16 @@ V = TypeVar("V")
 PAGE_KEYS = 10_000
 """Maximum number of keys in an answer of cache_keys. It is high because each answer takes a pass over the cache."""
 MOVES_LEVEL = 3
-"""From this feature level on, an item that is written again counts as removed for cache_page: it moves to the end, and
-the items behind it move forward. Nodes must count alike, as a reader may continue at another node.
+"""The feature level from which cache_page counts an overwritten item as removed.
+
+Such an item moves to the end, so the items after it move forward. All nodes must count in the same way, as a reader may
+continue at another node.
 """
 
 
 @register_structure
 class CacheState(DictState):
-    """The items are ordered by the time of their last write."""
+    """The state of one cache. Its items are ordered by the time of their last write."""
 
     kind = "cache"
 
@@ -36,7 +38,10 @@ class CacheState(DictState):
         super().put(key, value)
 
     def make_room(self, maxsize: int, cull_frequency: int) -> None:
-        """If there are maxsize items, drop one in cull_frequency of them, at least one; all if that is 0."""
+        """Drop the oldest items if the cache has maxsize items.
+
+        Drops the fraction 1 / cull_frequency, and at least one item. A cull_frequency of 0 drops all items.
+        """
         count = len(self.items)
         if 0 < maxsize <= count:
             dropped = max(count // cull_frequency, 1) if cull_frequency else count
@@ -84,7 +89,9 @@ class CacheCommands(StructureState):
 
     @command
     def cache_increase(self, name: str, key: Any, amount: Any) -> list[Any]:
-        """Add to the number of a key; return [sum], or [] if it is missing. The time to live stays as it is."""
+        """Add to the number stored under a key; return [sum], or [] if the key is missing. The time to live is
+        unchanged.
+        """
         held = self._find(CacheState, name)
         if held is None or key not in held.items:
             return []
@@ -121,7 +128,9 @@ class CacheCommands(StructureState):
 
     @query
     def cache_page(self, name: str, position: int, removed_before: int) -> StructurePage:
-        """Return keys with their values, as dict_page does. Below MOVES_LEVEL, a write may hide other items."""
+        """Return a page of keys with their values, like dict_page. Below MOVES_LEVEL, a concurrent write may make the
+        reader miss items.
+        """
         held = self._find(CacheState, name)
         if held is None:
             return 0, 0, []
@@ -132,7 +141,7 @@ class CacheCommands(StructureState):
 
     @query
     def cache_keys(self, name: str, prefix: str, after: str | None) -> tuple[list[str], bool]:
-        """Return the first text keys with the prefix that sort behind `after`, and whether more of them follow.
+        """Return the first text keys with the prefix that sort after `after`, and whether more of them follow.
 
         Unlike a position, `after` stays valid while writes reorder the items, and on every node.
         """
@@ -166,9 +175,9 @@ class Cache(StructureHandle[CacheCommands], Generic[V]):
         pages = store.cache("pages", maxsize=10_000)
         pages.set("/", "<h1>...", ttl_seconds=60)
 
-    When a new key is added to a cache of maxsize items, one in cull_frequency items is dropped, those written first; 0
-    drops all. maxsize 0 means no limit. Each write applies the limits of its own caller, so give the same everywhere.
-    Reading an item does not extend its life.
+    When a new key is added to a cache of maxsize items, the oldest 1 / cull_frequency of the items are dropped; a
+    cull_frequency of 0 drops all. maxsize 0 means no limit. Each write applies the limits of its own caller, so pass
+    the same limits everywhere. Reading an item does not extend its life.
     """
 
     kind = "cache"
@@ -194,10 +203,11 @@ class Cache(StructureHandle[CacheCommands], Generic[V]):
         return call_store(self.store.cache_length, self.name)
 
     def iter_keys(self, prefix: str = "") -> Iterator[str]:
-        """Iterate over the text keys that begin with the prefix, in sorted order, with one query for some thousand.
+        """Iterate over the text keys that begin with the prefix, in sorted order, with one query for each page of keys.
 
-        Keys that exist throughout come once; added and removed ones may come. Each query passes over the whole cache.
-        Raises FeatureLevelTooLow if a member of a release before 0.3.0 answers.
+        A key that exists throughout the iteration is returned once; keys that are added or removed meanwhile may be
+        missed. Each query passes over the whole cache. Raises FeatureLevelTooLow if a member of a release before 0.3.0
+        answers.
         """
         if type(prefix) is not str:
             raise TypeError(f"the prefix must be text, not {describe_argument(prefix)}")
@@ -227,7 +237,7 @@ class Cache(StructureHandle[CacheCommands], Generic[V]):
         return call_store(self.store.cache_add, self.name, checked_key(key), value, checked_ttl(ttl_seconds), *limits)
 
     def incr(self, key: Any, amount: Any = 1) -> V:
-        """Add to the number of the key, and return the sum. The time to live stays as it is. Raises KeyError.
+        """Add to the number stored under the key, and return the sum. The time to live is unchanged. Raises KeyError.
 
         Numbers are int, float or Decimal. Raises WrongKind, a TypeError, for anything else.
         """
@@ -243,8 +253,8 @@ class Cache(StructureHandle[CacheCommands], Generic[V]):
             raise KeyError(key)
 
     def ttl_seconds(self, key: Any) -> float | None:
-        """Return the seconds from the cluster's last write until the key expires; None if it never does, or if it does
-        not exist.
+        """Return the seconds until the key expires, counted from the cluster's last write; None if the key never
+        expires or does not exist.
         """
         return call_store(self.store.cache_seconds_left, self.name, checked_key(key))
 

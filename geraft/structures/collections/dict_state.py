@@ -31,9 +31,12 @@ _decimals = Context(prec=100)
 """The context for sums of Decimals, independent of the settings of the node's process."""
 
 DictGuard = tuple[str, Any, Sequence[Any]]
-"""Name, key, and [value] or []: the condition that the key has this value, or is missing."""
+"""A condition of a transaction: the name of a dict, a key, and the expected [value], or [] if the key must be missing.
+"""
 DictChange = tuple[str, Any, Sequence[Any], float]
-"""Name, key, [value] to set it or [] to delete it, and the time to live in seconds, 0 for no limit."""
+"""One change of a dict: its name, the key, [value] to set the key or [] to delete it, and the time to live in seconds
+(0 for no limit).
+"""
 
 
 @register_structure
@@ -46,7 +49,9 @@ class DictState(Collection):
         super().__init__()
         self.items: dict[Any, Any] = {}
         self.expiring: dict[Any, bytes] = {}
-        """The key of each expiring item among the deadlines. 1 and True are the same key, but have different bytes."""
+        """The deadline key of each expiring item. It is stored because equal keys, such as 1 and True, may be packed to
+        different bytes.
+        """
         self.removed = 0
         """The number of keys ever deleted, for reading page by page."""
         self._changes: KeyChanges | None = None
@@ -97,7 +102,9 @@ class DictState(Collection):
         return value
 
     def note(self, key: Any) -> None:
-        """Report a changed key to watches. They may read from another node than the one that wakes them."""
+        """Record a changed key for watches, and wake them. A watch may read the change from a different node than the
+        one that wakes it.
+        """
         if self._changes is not None:
             self._changes.note(key)
         self._noted += 1
@@ -106,7 +113,7 @@ class DictState(Collection):
         notify(change_topic(self._name), key if type(key) is str or type(key) is bytes else "")
 
     def get_many(self, keys: list[Any]) -> dict[Any, Any]:
-        """Return the values of the keys that exist. Raises TooCostly if a plain dict of them would be slow."""
+        """Return the values of the keys that exist. Raises TooCostly if these keys would make a plain dict slow."""
         found = [key for key in keys if key in self.items]
         if len(found) > EQUAL_HASHES_MAX:
             check_keys(found)
@@ -209,7 +216,9 @@ class DictCommands(StructureState):
 
     @command
     def dicts_change(self, guards: list[DictGuard], changes: list[DictChange]) -> bool:
-        """Apply all changes, of any number of dicts, if all guards hold, else none; return whether they did."""
+        """Apply the changes atomically if all guards hold; return whether they were applied. They may concern several
+        dicts.
+        """
         for name, key, expected in guards:
             held = self._find(DictState, name)
             if held is None or key not in held.items:
@@ -233,9 +242,7 @@ class DictCommands(StructureState):
         return True
 
     def _are_alike(self, one: Any, other: Any) -> bool:
-        """Return whether a value equals the expected one. NaN counts as equal to NaN, or such a change would never
-        succeed.
-        """
+        """Return whether a value equals the expected one. NaN equals NaN here, or a guard on a NaN could never hold."""
         if one == other:
             return True
         packed = pack(one)
@@ -257,9 +264,10 @@ class DictCommands(StructureState):
     def dict_changed(
         self, name: str, place: Sequence[int] | None, prefix: Any = None
     ) -> tuple[Sequence[int], list[Any] | None]:
-        """Return the present position of the dict, and [key, value] or [key] for each change since `place`.
+        """Return the present watch position of the dict, and its changes since the position `place`.
 
-        The changes are None if the node no longer has them. Without a place, the node starts to record changes.
+        A change is [key, value], or [key] for a deletion. The changes are None if the node no longer has them. If
+        `place` is None, the node only starts to record changes.
         """
         held = self._find(DictState, name)
         changes = self._watched.get(name)

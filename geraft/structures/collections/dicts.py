@@ -1,4 +1,4 @@
-"""Dict: a replicated dict with the methods of Python's."""
+"""Dict: a replicated dict with the methods of Python's dict."""
 
 from __future__ import annotations
 
@@ -141,7 +141,7 @@ class Dict(StructureHandle[DictCommands], MutableMapping[K, V]):
         return call_store(self.store.dict_get_many, self.name, [checked_key(key) for key in keys])
 
     def set(self, key: K, value: V, *, ttl_seconds: float | None = None) -> None:
-        """Set the key. It expires after ttl_seconds, unless it is set again before."""
+        """Set the key. It expires after ttl_seconds, unless it is set again earlier."""
         call_store(self.store.dict_set, self.name, checked_key(key), value, checked_ttl(ttl_seconds))
 
     def expire(self, key: K, ttl_seconds: float | None) -> None:
@@ -154,7 +154,7 @@ class Dict(StructureHandle[DictCommands], MutableMapping[K, V]):
         return call_store(self.store.dict_seconds_left, self.name, checked_key(key))
 
     def incr(self, key: K, amount: Any = 1, *, start: Any = 0) -> V:
-        """Add to the number of the key, and return the sum. start: the value of a missing key.
+        """Add to the number stored under the key, and return the sum. start: the value of a missing key.
 
         Numbers are int, float or Decimal. Raises WrongKind, a TypeError, for anything else.
         """
@@ -185,7 +185,7 @@ class Dict(StructureHandle[DictCommands], MutableMapping[K, V]):
 
         prefix: only keys that start with it. initial: start with the present items. timeout_seconds: end after this
         time without a change; None: never. The iterator returns the newest value of each changed key; intermediate
-        values may be skipped. It costs a query from time to time, and memory for a copy of the watched items.
+        values may be skipped. A watch costs an occasional query, and memory for a copy of the watched items.
 
         after: continue where another watch stopped, given its `index`. The last changes may be repeated, and none is
         missed: if too much has changed since, the first item is a FellBehind. Such a watch keeps no copy of the items.

@@ -11,7 +11,7 @@ from geraft.watches.notifications import notify, wait_for
 
 @register_structure
 class EventState(Structure):
-    """Exists while the event is set."""
+    """The state of an event. It exists only while the event is set."""
 
     kind = "event"
 

@@ -20,7 +20,9 @@ REFRESH_SECONDS = 1.0
 @register_type(name="geraft.Flag")
 @dataclass(frozen=True)
 class Flag:
-    """A feature flag: on for a share of all subjects, from 0 to 1, and in any case for those in `subjects`."""
+    """A feature flag. It is on for the listed `subjects`, and for the fraction `share` (0 to 1) of all
+    other subjects.
+    """
 
     share: float = 1.0
     subjects: frozenset[Any] = frozenset()
@@ -57,10 +59,10 @@ class Flags:
         return f"<geraft flags {self._dict.name!r}>"
 
     def is_on(self, flag: str, subject: Any = None, default: bool = False) -> bool:
-        """Return whether the flag is on: for this subject, if it is on for some of them only. default: for a flag never
-        set.
+        """Return whether the flag is on for the subject.
 
-        If no node can be reached, the cached flags are used; without any, this raises a NothingHappened error.
+        The subject matters only if the flag is on for some subjects. default: the result for a flag that was never set.
+        If no node can be reached, the cached flags are used; if none are cached, this raises a NothingHappened error.
         """
         if monotonic() - self._read_at > self._refresh_seconds:
             try:
@@ -73,7 +75,9 @@ class Flags:
         return default if found is None else found.is_on(flag, subject)
 
     def set(self, flag: str, on: bool = True, *, share: float | None = None, subjects: Iterable[Any] = ()) -> None:
-        """Switch the flag on or off for all; or on for a share of all subjects, from 0 to 1, and for the given ones."""
+        """Switch the flag on or off for all subjects, or switch it on for the fraction `share` (0 to 1) and for the
+        listed `subjects`.
+        """
         if share is not None and not 0 <= share <= 1:
             raise ValueError(f"share must be from 0 to 1, not {share!r}")
         if isinstance(subjects, str | bytes):

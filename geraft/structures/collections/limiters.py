@@ -37,7 +37,7 @@ class LimiterCommands(StructureState):
     def limiter_take(
         self, name: str, key: Any, amount: float, limit: float, seconds: float, wait_seconds: float = 0
     ) -> float:
-        """Take an amount of the allowance of `limit` per `seconds`; return how many seconds the caller has to wait.
+        """Take `amount` from an allowance of `limit` per `seconds`; return how many seconds the caller has to wait.
 
         If the wait would exceed wait_seconds, nothing is taken, and the result is that wait as a negative number.
         """
@@ -76,8 +76,8 @@ class RateLimiter(StructureHandle[LimiterCommands]):
         mails.acquire()              # blocks until it is allowed
         if mails.acquire(blocking=False, key=customer): ...
 
-    Token bucket, implemented as the generic cell rate algorithm: after a pause, `limit` calls may come at once, then
-    one each seconds / limit. key: each key has its own limit.
+    Token bucket, implemented as the generic cell rate algorithm: after a pause, `limit` calls are allowed at once, and
+    then one call every seconds / limit. key: each key has its own limit.
     """
 
     kind = "rate limiter"

@@ -1,4 +1,4 @@
-"""List: a replicated list with the methods of Python's; and its state on the nodes."""
+"""List: a replicated list with the methods of Python's list; and its state on the nodes."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from geraft.structures.base.wrong_kind import wrong_kind
 T = TypeVar("T")
 
 MOVES_PER_COMPARISON = 16
-"""How many items are moved in memory in the time of one comparison."""
+"""Number of items that can be moved in memory in the time that one comparison takes."""
 COMPARISONS_PER_SORTED_ITEM = 20
 """Approximate number of comparisons per item when a list is sorted."""
 
@@ -32,19 +32,21 @@ ListPosition = int | tuple[int | None, int | None, int | None]
 class ListState(Structure):
     kind = "list"
     _is_frozen = False
-    """Whether a snapshot reads `items`: then commands may only append to them, and replace them for other changes."""
+    """Whether a snapshot is reading `items`. Commands may then append to the list, but must copy it before any other
+    change.
+    """
 
     def __init__(self) -> None:
         super().__init__()
         self.items: list[Any] = []
         self.changes = 0
-        """A number that differs after each change, for list_replace."""
+        """A version number that changes with each write. list_replace compares it."""
 
     def is_empty(self) -> bool:
         return not self.items
 
     def thaw(self) -> None:
-        """Prepare for a change other than an append: leave the items to a snapshot that reads them."""
+        """Copy the items if a snapshot is reading them. Call it before any change other than an append."""
         if self._is_frozen:
             self.items, self._is_frozen = self.items.copy(), False
 
@@ -53,7 +55,9 @@ class ListCommands(StructureState):
     """Commands and queries of lists."""
 
     def _changed(self, name: str, *, appends: bool = False) -> list[Any]:
-        """Return the items to a command that is about to change them. appends: it only adds items at the end."""
+        """Return the items of the list for a command that is about to change them. appends: the command
+        only appends.
+        """
         held = self._find_or_add(ListState, name)
         held.changes = self._next_number()
         if held._is_frozen and not appends:
@@ -71,7 +75,9 @@ class ListCommands(StructureState):
 
     @command
     def list_set(self, name: str, place: ListPosition, values: list[Any]) -> bool:
-        """Replace an item or a slice; False if the index does not exist. Refused if a slice has another length."""
+        """Replace an item or a slice; return False if the index does not exist. Raises Refused if an extended slice has
+        another length.
+        """
         held = self._find(ListState, name)
         items = [] if held is None else held.items
         if isinstance(place, int):
@@ -143,7 +149,7 @@ class ListCommands(StructureState):
 
     @command
     def list_replace(self, name: str, changes: int, values: list[Any]) -> bool:
-        """Replace all items, if the list has not changed since `changes`; return whether it was replaced."""
+        """Replace all items if the list's version still equals `changes`; return whether they were replaced."""
         held = self._find(ListState, name)
         if (0 if held is None else held.changes) != changes:
             return False
@@ -162,7 +168,7 @@ class ListCommands(StructureState):
 
     @query
     def list_length(self, name: str) -> tuple[int, int]:
-        """Return the length, and the number of the last change."""
+        """Return the length of the list and its version."""
         held = self._find(ListState, name)
         return (0, 0) if held is None else (len(held.items), held.changes)
 
@@ -324,7 +330,9 @@ class List(StructureHandle[ListCommands], MutableSequence[T]):
         call_store(self.store.list_reverse, self.name)
 
     def sort(self, *, key: Callable[[T], Any] | None = None, reverse: bool = False) -> None:
-        """Sort like list.sort. With a key, the list is read, sorted here and written; again if it has changed
+        """Sort like list.sort.
+
+        With a key function, this process reads, sorts and writes the list, and repeats that if the list has changed
         meanwhile.
         """
         if key is None:
@@ -334,7 +342,7 @@ class List(StructureHandle[ListCommands], MutableSequence[T]):
             self._remake(lambda items: sorted(items, key=key, reverse=reverse))
 
     def _remake(self, make: Callable[[list[T]], list[T]]) -> None:
-        """Replace the items by make(items); again if the list has changed meanwhile."""
+        """Replace the items by make(items). Repeats that if another caller has changed the list meanwhile."""
         while True:
             _, changes = call_store(self.store.list_length, self.name)
             if call_store(self.store.list_replace, self.name, changes, make(self.copy())):
@@ -357,7 +365,9 @@ def _list_position(index: int | slice) -> Any:
 
 
 def _lacks_order(ordered: list[Any]) -> bool:
-    """Return whether NaN or sets leave sorted items without an order. Then it depends on the version of Python."""
+    """Return whether the sorted items lack a total order, as with NaN or sets. The result of a sort then depends on the
+    version of Python.
+    """
     try:
         if all(map(le, ordered, ordered[1:])):
             return False

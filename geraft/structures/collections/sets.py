@@ -1,4 +1,4 @@
-"""Set: a replicated set with the methods of Python's; and its state on the nodes."""
+"""Set: a replicated set with the methods of Python's set; and its state on the nodes."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class SetState(Collection):
     def __init__(self) -> None:
         super().__init__()
         self.values: dict[Any, None] = {}
-        """In insertion order, which is the same on all nodes; the order of a Python set is not."""
+        """The values in insertion order, which is the same on all nodes, unlike the order of a Python set."""
         self.removed = 0
 
     def is_empty(self) -> bool:
@@ -85,7 +85,7 @@ class SetCommands(StructureState):
 
     @command
     def set_swap(self, name: str, values: list[Any]) -> None:
-        """Remove the values that exist, and add the others."""
+        """Remove each given value that is in the set, and add the other given values."""
         if values:
             held = self._find_or_add(SetState, name)
             for value in dict.fromkeys(values):
@@ -127,7 +127,8 @@ class SetCommands(StructureState):
 
 
 def _set_operators(operation: Callable[[Any, Any], Any]) -> tuple[Callable[[Any, Any], Any], Callable[[Any, Any], Any]]:
-    """Return an operator of Python's sets as methods of Set: with the Set as left operand, and as right operand.
+    """Return the two methods that implement a set operator: one for a Set as left operand, one for a Set as right
+    operand.
 
     For an operand that is not a set they return NotImplemented, which Python turns into a TypeError.
     """
@@ -158,7 +159,9 @@ class Set(StructureHandle[SetCommands], MutableSet[T]):
         return call_store(self.store.set_length, self.name)
 
     def __iter__(self) -> Iterator[T]:
-        """Iterate over the values, page by page. A value that exists throughout the iteration comes exactly once."""
+        """Iterate over the values, page by page. A value that exists throughout the iteration is returned
+        exactly once.
+        """
         return read_pages(lambda *place: call_store(self.store.set_page, self.name, *place), lambda value: value)
 
     def add(self, value: T) -> None:
@@ -206,7 +209,9 @@ class Set(StructureHandle[SetCommands], MutableSet[T]):
         call_store(self.store.set_swap, self.name, _values_of([self._ordered(other)]))
 
     def _ordered(self, values: Iterable[T]) -> Iterable[T]:
-        """Sort a Python set within a command, as its order differs between the nodes, and decides that of this set."""
+        """Sort a Python set that a command passes. Its iteration order differs between nodes, and would decide the
+        order of the replicated set.
+        """
         if not isinstance(values, set | frozenset) or self.store._geraft_link_or_none() is not None:
             return values
         if self.store.context.feature_level < STRICT_LEVEL and all(map(_has_fixed_hash, values)):

@@ -126,7 +126,7 @@ class SortedSetCommands(StructureState):
 
     @query
     def sorted_rank(self, name: str, member: Any) -> tuple[int, int]:
-        """Return the rank of the member from 0 on, -1 if it is missing, and the number of members."""
+        """Return the zero-based rank of the member (-1 if it is missing), and the number of members."""
         held = self._find(SortedSetState, name)
         if held is None:
             return -1, 0
@@ -141,7 +141,9 @@ class SortedSetCommands(StructureState):
 
     @query
     def sorted_page(self, name: str, after: list[Any]) -> list[bytes]:
-        """Return the packed members and scores that follow [member, score], or the first ones for []."""
+        """Return the packed members and scores that follow `after`, which is [member, score], or [] for the
+        first page.
+        """
         held = self._find(SortedSetState, name)
         if held is None:
             return []
@@ -198,8 +200,8 @@ class SortedSet(StructureHandle[SortedSetCommands], MutableMapping[T, Any]):
         return call_store(self.store.sorted_rank, self.name, None)[1]
 
     def __iter__(self) -> Iterator[T]:
-        """Iterate over the members in the order of their scores, page by page. A member whose score stays the same
-        comes exactly once.
+        """Iterate over the members in the order of their scores, page by page. A member whose score stays the same is
+        returned exactly once.
         """
         return (member for member, _ in self._pairs())
 
@@ -264,7 +266,9 @@ class SortedSet(StructureHandle[SortedSetCommands], MutableMapping[T, Any]):
         return call_store(self.store.sorted_increase, self.name, checked_key(member), amount)
 
     def rank(self, member: T, *, reverse: bool = False) -> int:
-        """Return the rank of the member, 0 for the lowest score, or with reverse for the highest. Raises KeyError."""
+        """Return the rank of the member: 0 for the lowest score, or for the highest score if `reverse` is set. Raises
+        KeyError.
+        """
         rank, count = call_store(self.store.sorted_rank, self.name, checked_key(member))
         if rank < 0:
             raise KeyError(member)

@@ -21,7 +21,7 @@ R = TypeVar("R")
 
 PAUSE_SECONDS_MAX = 0.1
 TRANSACTION_SECONDS = 30.0
-"""Default time limit for the attempts of a transaction with conflicts."""
+"""Default time limit for retrying a transaction after conflicts."""
 
 Put = tuple[str, list[Any], float, float]
 """Name of a queue, values, priority, and delay in seconds."""
@@ -32,7 +32,8 @@ class TransactionCommands(DictCommands, QueueCommands):
 
     @command
     def change_and_put(self, guards: list[DictGuard], changes: list[DictChange], puts: list[Put]) -> bool:
-        """Apply all changes of dicts and add all messages if all guards hold, else nothing; return whether they did.
+        """Apply the changes of dicts and add the messages atomically, if all guards hold. Return whether the guards
+        held.
 
         The maxsize of the queues is not applied.
         """
@@ -62,7 +63,7 @@ class Transaction:
         self._puts: list[Put] = []
 
     def dict(self, name: str) -> TransactionDict:
-        """Return the dict of this name; it supports single keys only."""
+        """Return the dict of this name. It supports access by key, but neither iteration nor len()."""
         return self._dicts.setdefault(name, TransactionDict(self._store, name))
 
     def put(self, queue: str, value: Any, *, priority: float = 0, delay_seconds: float = 0) -> None:
@@ -88,7 +89,9 @@ class Transaction:
         return call_store(self._store.dicts_change, guards, changes)
 
     def commit_in_steps(self) -> bool:
-        """Commit at any feature level, with an entry for each message. After an error, a new call does the rest."""
+        """Commit with a separate entry for each message, which works at any feature level. After an error, call it
+        again to write the remaining messages.
+        """
         guards, changes, puts = self.parts()
         if (guards or changes) and not call_store(self._store.dicts_change, guards, changes):
             return False
@@ -100,7 +103,8 @@ class Transaction:
 
 
 class TransactionDict(MutableMapping[Any, Any]):
-    """A dict inside a transaction. It has keys, but neither length nor order, as these could not be guarded.
+    """A dict inside a transaction. It supports access by key, but neither iteration nor len(), as no guard could detect
+    their conflicts.
 
     Returned values belong to the transaction, as with Python's dict: accounts["ann"].append(5) is a change.
     """
@@ -111,7 +115,7 @@ class TransactionDict(MutableMapping[Any, Any]):
         self._read: dict[Any, bytes] = {}
         """The values read, packed, so that the function can't change them."""
         self._given: dict[Any, list[Any]] = {}
-        """The same values as objects, which the function may have changed."""
+        """The values of `_read` as the objects that the function got, and may have changed in place."""
         self._written: dict[Any, list[Any]] = {}
         self._lasting: dict[Any, float] = {}
         """The time to live of written keys, in seconds, where there is one."""

@@ -20,7 +20,7 @@ class Barrier(ClaimHandle):
     A barrier is reusable. If a caller gives up or dies while others wait, the barrier is broken: all callers get
     BrokenBarrierError until `reset` is called.
 
-    action: called by one of the callers once all have arrived, before any of them continues. Give it in all processes
+    action: called by one of the callers once all have arrived, before any of them continues. Pass it in all processes
     or in none. If it raises, or its process dies, the barrier is broken.
     """
 
@@ -80,8 +80,8 @@ class Barrier(ClaimHandle):
         return lease.token.number % self.parties
 
     def _wait_for_action(self, actor: int, deadline: float | None) -> None:
-        """Block until the caller with this token number has released its claim, which it holds while it runs the
-        action.
+        """Block until the action has ended. The caller with this token number runs the action, and then releases its
+        claim.
         """
 
         def look() -> bool | None:
@@ -130,7 +130,9 @@ class DoubleBarrier(ClaimHandle):
         self.limit = parties
 
     def acquire(self, timeout_seconds: float | None = None) -> bool:
-        """Block until all have arrived; return whether they did in time. If not, this caller is withdrawn as well."""
+        """Block until all parties have arrived; return whether they did in time. After a timeout, this caller no longer
+        counts as arrived.
+        """
         return self._take(deadline_after(timeout_seconds))
 
     def release(self, timeout_seconds: float | None = None) -> None:

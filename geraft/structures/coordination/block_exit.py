@@ -64,13 +64,17 @@ def _leave(
 
 
 pending = local()
-"""`end`: a reference to the BlockExitCall of the block that this thread or greenlet is about to enter, None once it has
-entered. Code sets it directly, as a signal handler could raise at the start of a function.
+"""Thread-local state. Its attribute `end` refers to the BlockExitCall of the block that this thread or greenlet is
+about to enter, and is None once it has entered.
+
+Code assigns the attribute directly, as a signal handler could raise at the start of a function.
 """
 
 
 def pending_exit(of: ExitableBlock) -> BlockExitCall | None:
-    """Return the BlockExitCall of the `with` block that the caller is entering with this object, or None."""
+    """Return the BlockExitCall of the `with` block that the caller is entering on this object; None if it enters no
+    block.
+    """
     found: ref[BlockExitCall] | None = getattr(pending, "end", None)
     end = None if found is None else found()
     return end if end is not None and end.of is of else None

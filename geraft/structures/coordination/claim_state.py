@@ -27,17 +27,23 @@ it.
 """
 
 ClaimHolder = tuple[Any, int, int, float]
-"""The caller's description of itself, generation and number of its token, and the Unix time at which it got the
-claim."""
+"""A holder of a claim: its description (`about`), the generation and number of its token, and the Unix time at which it
+got the claim.
+"""
 
 
 def claim_topic(name: str, claim: bytes) -> Hashable:
-    """Return the topic that is notified when the claim stops waiting. (kind, name) is notified when a holder leaves."""
+    """Return the topic that is notified when this claim stops waiting. A different topic, (kind, name), is notified
+    when a holder leaves.
+    """
     return "claim", name, claim
 
 
 class ClaimState(Leased):
-    """Claims of one name: one exclusive claim is held alone, shared ones together, up to `limit` (0: no limit)."""
+    """The held and waiting claims of one structure.
+
+    An exclusive claim is held alone. Up to `limit` shared claims can be held together; 0 means no limit.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -56,12 +62,12 @@ class ClaimState(Leased):
         return WAITING if claim in self.waiting else GONE
 
     def add(self, state: StructureState, claim: bytes, exclusive: bool, about: Any) -> None:
-        """Add a claim: it is held at once, or waits."""
+        """Add a claim. It is granted at once if possible, and waits otherwise."""
         self.waiting[claim] = [exclusive, about]
         self.admit(state)
 
     def remove(self, state: StructureState, name: str, claim: bytes) -> None:
-        """Remove a claim, held or waiting; claims behind it may then be held."""
+        """Remove a held or waiting claim. Claims that wait behind it may then be granted."""
         self.deadlines.pop(claim, None)
         if self.held.pop(claim, None) is not None:
             notify((self.kind, name))
@@ -70,7 +76,7 @@ class ClaimState(Leased):
         self.admit(state)
 
     def admit(self, state: StructureState) -> None:
-        """Let waiting claims be held, as far as possible. None overtakes an earlier one, so none starves."""
+        """Grant as many waiting claims as possible. They are granted in FIFO order, so no claim starves."""
         while self.waiting and self.fits(next(iter(self.waiting.values()))[0]):
             self.hold_next(state)
 
@@ -115,7 +121,7 @@ class PartyState(ClaimState):
 
 @register_structure
 class BarrierState(ClaimState):
-    """All callers wait until there are as many as the limit, and are released together."""
+    """The state of a barrier: claims wait until `limit` of them have arrived, and are then granted together."""
 
     kind = "barrier"
 
@@ -131,7 +137,9 @@ class BarrierState(ClaimState):
         return super().standing(claim) or (BROKEN if self.broken else GONE)
 
     def deadline_passed(self, state: StructureState, name: str, what: bytes) -> None:
-        """Break the barrier if the dead process was running the action, as its progress is unknown."""
+        """Remove an expired claim. If its process was running the action, break the barrier, as the action may be
+        incomplete.
+        """
         _, number, _, about, _ = self.held.get(what, (0, 1, False, None, 0.0))
         if about == HAS_ACTION and number % self.limit == 0:
             self.mark_broken()
@@ -159,8 +167,9 @@ class BarrierState(ClaimState):
 
 @register_structure
 class DoubleBarrierState(ClaimState):
-    """Callers wait until there are as many as the limit; later ones are admitted at once while any of these are
-    present.
+    """The state of a double barrier: claims wait until `limit` of them have arrived.
+
+    Later claims are granted at once while any claim is held.
     """
 
     kind = "double barrier"
@@ -191,7 +200,9 @@ class ClaimCommands(LeaseCommands):
         wait: bool = True,
         about: Any = None,
     ) -> ClaimStatus:
-        """Hold a claim, or with `wait` queue for it, under a lease of `seconds`. Renews an existing claim."""
+        """Request a claim under a lease of `seconds`, or renew it if it exists. wait: queue the claim if it can't be
+        granted now.
+        """
         if kind not in _classes:
             raise wrong_kind(f"{describe_argument(kind)} is nothing that can be claimed")
         check_claim(claim)
@@ -235,7 +246,7 @@ class ClaimCommands(LeaseCommands):
 
     @query
     def claim_holders(self, kind: str, name: str) -> list[ClaimHolder]:
-        """Return the holders, the first one first."""
+        """Return the holders in the order in which their claims were granted."""
         held = self._find(_classes[kind], name) if kind in _classes else None
         if held is None:
             return []

@@ -29,25 +29,26 @@ LEASE_SECONDS = 15.0
 CALL_SECONDS = 5.0
 """Default time limit of a call."""
 LOOK_SECONDS = 1.0
-"""Time limit of each query of a waiting caller, so that its own limit also holds without a leader."""
+"""Time limit of each query of a waiting caller. It is short so that the caller's timeout also holds without a leader.
+"""
 RELEASE_SECONDS = 5.0
 """How long release waits for the cluster; after that, a background thread continues."""
 
 
 class ClaimHandle(StructureHandle[ClaimCommands]):
-    """Something that a caller can hold, under a lease that a thread of this process renews.
+    """The base class of structures that a caller holds under a lease. A thread of this process renews the lease.
 
-    All objects of one name in a process that came from the same store share their leases.
+    Within a process, all handles with the same name and store share their leases.
     """
 
     exclusive: ClassVar[bool] = True
     """Whether only one holder is allowed at a time."""
     thread_bound: ClassVar[bool] = False
-    """Whether only the thread that acquired it may release it."""
+    """Whether only the thread that acquired a claim may release it."""
     retakes_lost_place: ClassVar[bool] = True
     """Whether a caller whose lease ended while it waited queues again."""
     not_held: ClassVar[str] = ""
-    """The error message of release when nothing is held, where threading defines one."""
+    """The message for a release without a held claim, if the class in `threading` defines one."""
     limit = 0
     """The maximum number of holders, as sent to the nodes."""
 
@@ -65,27 +66,27 @@ class ClaimHandle(StructureHandle[ClaimCommands]):
 
     @property
     def lost(self) -> bool:
-        """Whether the caller acquired it, has not released it, and can no longer rely on it."""
+        """Whether the caller has acquired a claim and not released it, but its lease may have ended."""
         lease = self._own()
         return lease is not None and not lease.holds
 
     def check(self) -> None:
         """Raises LeaseLost if the lease may have ended, and RuntimeError if the caller holds nothing. Does not block.
 
-        In work of many steps, call it before each step that must not run beside another holder.
+        In long work, call it before each step that must not run concurrently with another holder.
         """
         self._lease().check()
 
     def acquire(self) -> bool:
-        """Block until it is held."""
+        """Block until the claim is granted."""
         return self._take(None)
 
     def release(self) -> None:
-        """Release what this thread acquired last.
+        """Release the claim that this thread acquired last.
 
-        If it acquired nothing, this releases what another thread of the process acquired, except for an RLock. Raises
-        RuntimeError if nothing is held, and LeaseLost if the lease had ended before. If a signal handler raises
-        meanwhile, such as a time limit, it is released nevertheless.
+        If this thread holds none, a claim of another thread of the process is released, except for an RLock. Raises
+        RuntimeError if no claim is held, and LeaseLost if the lease had already ended. The claim is released even if a
+        signal handler raises during the call, for example at a time limit.
         """
         lease: Lease | None = None
         depth: int | None = None
@@ -116,7 +117,9 @@ class ClaimHandle(StructureHandle[ClaimCommands]):
     def _leave(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        """Release. Raises LeaseLost if the lease had ended, unless the block itself raised."""
+        """Release the claim at the end of a with block. Raises LeaseLost if the lease had ended, unless the block
+        itself raised.
+        """
         try:
             self.release()
         except RuntimeError:  # includes LeaseLost; in a forked child nothing is held
@@ -130,7 +133,7 @@ class ClaimHandle(StructureHandle[ClaimCommands]):
         return renewer_of(self.store)
 
     def _leases(self) -> list[Lease]:
-        """Return the leases that this process holds of it, the latest first."""
+        """Return the leases that this process holds on this structure, the latest first."""
         return self._renewer.of(self.kind, self.name, self.exclusive)
 
     def _releasable_leases(self) -> list[Lease]:
@@ -150,9 +153,10 @@ class ClaimHandle(StructureHandle[ClaimCommands]):
         return next(iter(self._releasable_leases()), None)
 
     def _keep_past_blocks(self) -> None:
-        """Renew what this thread holds until release(), unless the caller enters a block.
+        """Detach this thread's leases from their with blocks, so that they are renewed until release().
 
-        The end of a block releases what was acquired last, so what the block acquired may remain.
+        Does nothing if the caller is entering a block. The end of a block releases the latest lease, so the lease that
+        the block itself acquired may have to outlive it.
         """
         if pending_exit(self) is None:
             for lease in self._leases():
@@ -166,7 +170,7 @@ class ClaimHandle(StructureHandle[ClaimCommands]):
         return lease
 
     def _take(self, deadline: float | None, about: Any = None) -> bool:
-        """Acquire it; return whether it is held before the deadline.
+        """Acquire a claim; return whether it was granted before the deadline.
 
         deadline: None for no limit; 0 to not wait for other holders.
         """
@@ -190,7 +194,9 @@ class ClaimHandle(StructureHandle[ClaimCommands]):
                 raise
 
     def _claim(self, lease: Lease, deadline: float | None, about: Any, block: BlockExitCall | None) -> bool | None:
-        """Make one attempt. Returns None if the lease ended during the wait, and the claim has to be repeated."""
+        """Make one attempt to acquire a claim. Returns None if its lease ended during the wait, so that the caller has
+        to try again.
+        """
         wait = deadline is None or deadline > monotonic()
 
         def claim() -> None:
@@ -230,7 +236,11 @@ class ClaimHandle(StructureHandle[ClaimCommands]):
         return True if lease.holds else None
 
     def _give_back(self, lease: Lease) -> None:
-        """Raises LeaseLost if the lease had ended before. After any exception the caller has to end the lease."""
+        """Stop renewing the lease, and end its claim.
+
+        Raises LeaseLost if the lease had already ended. After any exception the caller has to end the lease in the
+        background.
+        """
         self._renewer.forget(lease)
         lease.check()
         self._end_claim(lease)
@@ -267,8 +277,8 @@ def retry_idempotent(attempt: Callable[[], R], deadline: float) -> R:
 def answer_deadline(store: StructureState, deadline: float | None) -> float:
     """Return the deadline for the cluster's answers to a caller that waits for other holders until `deadline`.
 
-    A caller that does not wait for a lock still waits for the cluster, as long as any call may take: a new leader
-    answers within a second or two.
+    Even a non-blocking caller waits for the cluster for the usual time limit of a call, as the election of a new leader
+    takes a second or two.
     """
     return math.inf if deadline is None else max(deadline, monotonic() + call_seconds(store))
 
@@ -286,7 +296,9 @@ def with_deadline(store: Commands, deadline: float | None) -> Commands:
 
 
 def deadline_after(timeout_seconds: float | None) -> float | None:
-    """Return the deadline. None (no limit) stays None; 0 (do not wait for other holders) stays 0, as the cluster may
-    still take its time to answer.
+    """Convert a timeout in seconds to a deadline.
+
+    None (no limit) and 0 (do not wait for other holders) are returned unchanged. With 0, the caller still waits for the
+    cluster's answer.
     """
     return monotonic() + timeout_seconds if timeout_seconds else timeout_seconds

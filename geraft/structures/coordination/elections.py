@@ -37,7 +37,7 @@ class _Named(ClaimHandle):
         self.member = f"{socket.gethostname()}:{os.getpid()}" if member is None else member
 
     def _leases(self) -> list[Lease]:
-        """Return the leases of this member, as other threads may hold some for other members."""
+        """Return only the leases of this member. Other threads may hold leases for other members."""
         return [one for one in super()._leases() if not self._is_named or _member_of(one) == self.member]
 
 
@@ -47,7 +47,7 @@ def _member_of(lease: Lease) -> Any:
 
 
 class Election(_Named):
-    """Leader election: one candidate leads until it resigns or dies; then the next one does, in FIFO order.
+    """Leader election: one candidate leads until it resigns or dies; then the next candidate leads, in FIFO order.
 
         election = store.election("main", "host-1")
         election.run(lead)  # blocks until elected, calls lead(), and resigns when it returns
@@ -65,8 +65,8 @@ class Election(_Named):
         return self._take(deadline_after(timeout_seconds), self.member)
 
     def resign(self) -> None:
-        """Let the next candidate lead. Raises RuntimeError if this process does not lead, LeaseLost if it was replaced
-        before.
+        """Let the next candidate lead. Raises RuntimeError if this process does not lead, and LeaseLost if another
+        candidate has already replaced it.
         """
         self.release()
 
@@ -103,7 +103,7 @@ class Party(_Named):
     exclusive = False
 
     def acquire(self) -> bool:
-        """Join; blocks until the others see this member. Joining again changes nothing."""
+        """Join the party; blocks until other processes can see this member. Joining again changes nothing."""
         return self._own() is not None or self._take(None, self.member)
 
     def join(self) -> None:

@@ -26,7 +26,9 @@ log = Logger(__name__)
 CLOCK_DRIFT_MAX = 0.1
 """Maximum relative difference in speed between the clocks of two machines, as in Config."""
 SAFE_FRACTION = (1 - CLOCK_DRIFT_MAX) / (1 + CLOCK_DRIFT_MAX)
-"""The part of a lease during which its holder can rely on it, if its clock is slow and the cluster's is fast."""
+"""The fraction of a lease's duration during which its holder can rely on it, even if the holder's clock is slow and the
+cluster's is fast.
+"""
 RENEWALS_PER_LEASE = 3
 """How often a lease is renewed within its duration."""
 CLAIM_BYTES = 12
@@ -37,13 +39,13 @@ ATTEMPT_SECONDS = 2.0
 END_AGAIN_SECONDS = 0.5
 """Pause after a failed attempt to end leases of messages."""
 INTERRUPTED_WAIT_SECONDS = 1.0
-"""How long an exception of a signal handler is delayed until the cluster has ended what the interrupted call may have
-taken.
+"""Longest delay of an exception from a signal handler. Meanwhile the cluster ends the claims that the interrupted call
+may have acquired.
 """
 
 
 class Token(NamedTuple):
-    """A fencing token: each later holder of the same thing has a higher one.
+    """A fencing token: each later holder of the same lock or message gets a higher token.
 
     A storage system that refuses tokens lower than the highest it has seen is safe from a holder that does not know yet
     that its lease has ended.
@@ -56,7 +58,7 @@ class Token(NamedTuple):
 class Lease:
     """A claim in a cluster, and the time for which its holder can rely on it.
 
-    asked_at: the start of the request that the cluster acknowledged. Time is counted from there, on a clock that
+    asked_at: the time at which the acknowledged request was sent. The lease is counted from that time, on a clock that
     continues while the machine sleeps.
     """
 
@@ -71,28 +73,31 @@ class Lease:
         self.owner = gevent.getcurrent()
         """The thread or greenlet that acquired it."""
         self.depth = 1
-        """How often its owner has acquired it, if it is reentrant."""
+        """How many times the owner has acquired a reentrant lock."""
         self.sender = sender
         self.holder: ref[Any] | None = None
-        """A reference to an object that exists while the lease is wanted; None if there is no such object."""
+        """A weak reference to the object whose deletion ends the lease; None if there is no such object."""
         self.token: Token | None = None
         self.gone = False
         self.outlasts_outages = False
-        """Whether it is renewed after its time has run out here, until the cluster answers that it has ended.
+        """Whether the lease is still renewed after it has expired on the local clock, until the cluster reports its
+        end.
 
-        Log time stands still without a leader, so the cluster may still have it. Only for a holder that is sure to end
-        the lease: others may rely on its expiry after they got LeaseLost.
+        Log time stands still without a leader, so the lease may still be valid. Set this only if the holder is certain
+        to end the lease itself: other holders may rely on its expiry after they got LeaseLost.
         """
         self.is_reported = False
-        """Whether the signal lease_lost was sent since it last held."""
+        """Whether the signal lease_lost was sent since the lease was last valid."""
         self.ending: tuple[Any, ...] = ("claim_end",)
-        """The command that ends it in the background, and its arguments after name and claim."""
+        """The command that ends the lease in the background, followed by its arguments other than name and claim."""
         self.renew_at = 0.0
         self._safe_until = 0.0
         self._forks = fork_generation()
 
     def renewed(self, asked_at: float, standing: ClaimStatus, seconds: float = 0.0) -> None:
-        """Record the cluster's answer to a request that began at asked_at. seconds: of this lease, if it is shorter."""
+        """Record the cluster's answer to a request that was sent at asked_at. seconds: the granted duration, if it is
+        shorter than usual.
+        """
         if standing in (GONE, BROKEN):
             self.gone = True
             return
@@ -103,17 +108,17 @@ class Lease:
             self.token = Token(*standing)
 
     def granted(self, standing: ClaimStatus, seconds: float) -> None:
-        """Record that the claim, which waited, is held. seconds: the duration of its lease from the next renewal on."""
+        """Record that the waiting claim was granted. seconds: the duration of its lease from the next renewal on."""
         self.token, self.seconds = Token(*standing), seconds
 
     @property
     def is_abandoned(self) -> bool:
-        """Whether its holder no longer exists: an exception prevented the release."""
+        """Whether the `holder` object was deleted without a release, which an exception has prevented."""
         return self.holder is not None and self.holder() is None
 
     @property
     def holds(self) -> bool:
-        """Whether no other process can hold it now. False in a forked child: the lease belongs to the parent."""
+        """Whether the lease is certainly still valid. False in a forked child: the lease belongs to the parent."""
         return not self.gone and monotonic() < self._safe_until and self._forks == fork_generation()
 
     @property
@@ -121,25 +126,25 @@ class Lease:
         return self._safe_until - monotonic()
 
     def check(self) -> None:
-        """Raises LeaseLost unless the lease holds."""
+        """Raise LeaseLost if the lease may have ended."""
         if not self.holds:
             raise LeaseLost(f"the {self.kind} {self.name!r} may be held by another process: its lease has ended")
 
 
 class LeasedItem:
-    """Something that a caller holds while this process renews its lease."""
+    """An item, such as a message or a slot, that a caller holds while this process renews its lease."""
 
     def __init__(self, lease: Lease) -> None:
         self._lease = lease
 
     @property
     def token(self) -> Token:
-        """The fencing token: each later holder of the same thing has a higher one."""
+        """The fencing token. Each later holder of the same item gets a higher token."""
         assert self._lease.token is not None
         return self._lease.token
 
     def check(self) -> None:
-        """Raises LeaseLost if another process may hold it now. Does not block."""
+        """Raise LeaseLost if another process may hold the item now. Does not block."""
         self._lease.check()
 
 
@@ -155,7 +160,9 @@ class LeaseRenewer:
         self._lock = native_lock()
         self._leases: dict[bytes, Lease] = {}
         self._news: SimpleQueue[Any] = SimpleQueue()
-        """Leases to end, and waiters to finish after that. Any other item lets the thread check all leases again."""
+        """Input of the thread: leases to end, and waiters to wake afterwards. Any other item makes the thread check all
+        leases again.
+        """
         self._ending: list[Lease] = []
         """Leases that the thread has yet to end."""
         self._wakes_at = inf
@@ -192,7 +199,8 @@ class LeaseRenewer:
         """End the leases that a failed call may have acquired.
 
         If the error did not come from the cluster, a signal handler interrupted the caller, whose command may still be
-        applied. Then this blocks until the leases have been ended after it, so that others can acquire them.
+        applied. In that case this method blocks until the leases have been ended, so that other callers can acquire
+        them.
         """
         ended = None if isinstance(error, GeraftError) else Waiter()
         for lease in leases:
@@ -251,7 +259,7 @@ class LeaseRenewer:
                         return
 
     def _wait_for_news(self) -> list[Any]:
-        """Return all items of _news; waits for the first one until the thread has other work."""
+        """Remove and return all items of _news. If it is empty, wait for an item until the thread has other work."""
         news = []
         try:
             news.append(self._news.get(timeout=self._pause_seconds()))
@@ -261,9 +269,10 @@ class LeaseRenewer:
             return news
 
     def _due(self) -> list[Lease]:
-        """Return the leases to renew: once one is due, all that are due within half of their interval.
+        """Return the leases to renew now.
 
-        So leases that were acquired at different times soon share one command.
+        Once one lease is due, this includes all leases that are due within half of their interval. So leases that were
+        acquired at different times soon share one command.
         """
         now = monotonic()
         renewable = [one for one in [*self._leases.values()] if not one.gone]
@@ -280,7 +289,7 @@ class LeaseRenewer:
         return max(self._wakes_at - now, 0.0)
 
     def _end_pending(self) -> None:
-        """End the leases in _ending. Those of messages stay there until the cluster has answered."""
+        """End the leases in _ending. Leases of messages stay in that list until the cluster has answered."""
         ending, self._ending = self._ending, []
         for command in dict.fromkeys(one.ending[0] for one in ending):
             leases = [one for one in ending if one.ending[0] == command]

@@ -1,7 +1,7 @@
 """Leases on the nodes: claims that end after a time unless their callers renew them.
 
-A claim is a random id that its caller draws, so the call can be repeated. A claim that is not renewed is removed,
-whether it is held or waits. So dead callers leave nothing behind.
+A claim is identified by a random id that its caller chooses, so the call can be repeated safely. A claim that is not
+renewed is removed, whether it is held or waits. So dead callers leave nothing behind.
 """
 
 from __future__ import annotations
@@ -11,19 +11,23 @@ from geraft.objects.methods import command, query
 from geraft.structures.base.state import Structure, StructureState, check_seconds
 
 ClaimStatus = list[int]
-"""The status of a claim: [generation, number], the fencing token of one that is held; or one of the constants below."""
+"""The status of a claim: the fencing token [generation, number] if the claim is held, or else one of the constants
+below.
+"""
 WAITING: ClaimStatus = [0]
 GONE: ClaimStatus = []
 BROKEN: ClaimStatus = [-1]
 """The claim will never be held."""
 EXTENDING_LEVEL = 3
-"""From this feature level on, a renewal never shortens a lease. A late renewal of a claim that waited for a message may
-follow the write that has granted the longer lease of the message.
+"""The feature level from which a renewal never shortens a lease.
+
+A claim that waits for a message has a short lease. Its renewal may arrive after the write that granted the message with
+a longer lease.
 """
 
 
 class Leased(Structure):
-    """A structure that callers hold claims of. The key of a claim's deadline is the claim itself."""
+    """A structure on which callers hold claims. The deadline of a claim has the claim's id as its key."""
 
     def standing(self, claim: bytes) -> ClaimStatus:
         raise NotImplementedError

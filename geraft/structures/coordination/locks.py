@@ -1,4 +1,4 @@
-"""Lock, RLock, RWLock and Semaphore: those of threading, for all processes that use a cluster."""
+"""Lock, RLock, RWLock and Semaphore: locks with the interfaces of `threading`, for all processes that use a cluster."""
 
 from __future__ import annotations
 
@@ -28,9 +28,9 @@ class Lock(ClaimHandle):
     def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
         """Block until the lock is held, for at most `timeout` seconds, -1 for no limit; return whether it is held.
 
-        The timeout limits the wait for other holders. The cluster has its own time to answer, that of any call (5 s by
-        default), also with blocking=False, as a leader may have to be elected first. If it does not answer, this raises
-        the errors of a command, such as NoLeader; the lock is not held then.
+        The timeout limits the wait for other holders. The wait for the cluster has the usual time limit of a call (5 s
+        by default), also with blocking=False, as a leader may have to be elected first. If the cluster does not answer,
+        this raises the errors of a command, such as NoLeader; the lock is not held then.
         """
         if not blocking and timeout != -1:
             raise ValueError("can't specify a timeout for a non-blocking call")
@@ -66,7 +66,7 @@ class RLock(Lock):
 class Semaphore(ClaimHandle):
     """A lock for up to `value` holders at a time, with the interface of threading.BoundedSemaphore.
 
-    All callers must give the same value.
+    All callers must pass the same value.
     """
 
     kind = "semaphore"
@@ -81,14 +81,16 @@ class Semaphore(ClaimHandle):
         self.limit = value
 
     def acquire(self, blocking: bool = True, timeout: float | None = None) -> bool:
-        """Block until a place is acquired, for at most `timeout` seconds; return whether it was."""
+        """Block until a permit is acquired, for at most `timeout` seconds; return whether it was acquired."""
         if not blocking and timeout is not None:
             raise ValueError("can't specify timeout for non-blocking acquire")
         self._keep_past_blocks()
         return self._take(deadline_after(timeout) if blocking else 0.0)
 
     def release(self, n: int = 1) -> None:
-        """Release n places of this process. Raises ValueError if it holds fewer, and LeaseLost if one was lost."""
+        """Release n permits of this process. Raises ValueError if it holds fewer, and LeaseLost if a permit
+        was lost.
+        """
         if n < 1:
             raise ValueError("n must be one or more")
         taken: list[Lease] | None = None

@@ -29,17 +29,20 @@ log = Logger(__name__)
 LATE_SECONDS = 60.0
 """Default age up to which a missed slot still runs."""
 UNFINISHED_MAX = 100
-"""How many slots are remembered whose process died."""
+"""Maximum number of unfinished slots that a job remembers. A slot is unfinished if its process died."""
 CLOCK_CHECK_SECONDS = 10.0
-"""Longest sleep of a waiting process, as the clock of its machine may be set."""
+"""Longest sleep of a waiting process. It then reads the clock again, which may have been adjusted."""
 CLOCK_STEP_SECONDS = 60.0
-"""Date and time have been stepped if they advanced by this much more than log time. An hour without a leader counts,
-too.
+"""The wall clock counts as adjusted if its offset from log time changes by more than this.
+
+A long time without a leader has the same effect, as log time then stands still.
 """
 SPANS_MAX = 20
-"""How many spans are kept; beyond that, the two earliest are merged."""
+"""Maximum length of OnceState.spans. Beyond it, the two earliest spans are merged."""
 JITTER_SECONDS = 0.05
-"""Processes ask for a slot at random moments within this time, so that most find it taken and write nothing."""
+"""Processes request a slot at random moments within this time. Most of them then find the slot taken, and write
+nothing.
+"""
 
 
 @register_structure
@@ -52,11 +55,12 @@ class OnceState(Leased):
 
     kind = "once"
     spans: list[list[float]] | None = None
-    """[first, last] of the slots taken while date and time advanced evenly, ascending. None until an entry of feature
-    level 2 changes the job, as older members do not know the attribute.
+    """The first and the last slot of each period in which the wall clock was not adjusted, in ascending order.
+
+    None until an entry of feature level 2 changes the job, as older members lack this attribute.
     """
     ahead_seconds = -math.inf
-    """Date and time minus log time when the last slot was taken, from feature level 2 on."""
+    """The offset of the wall clock from log time when the last slot was taken. Set from feature level 2 on."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -78,7 +82,9 @@ class OnceState(Leased):
         self.unfinished = sorted([*self.unfinished, self.running.pop(claim)[2]])[-UNFINISHED_MAX:]
 
     def latest(self, now: float) -> float:
-        """Return the latest slot taken, without those taken too early. now: date and time, in Unix time."""
+        """Return the latest slot taken, ignoring slots that were taken too early because of a wrong clock. now: in Unix
+        time.
+        """
         if self.spans is None:
             return self.last
         return max((last for first, last in self.spans if first <= now), default=0.0)
@@ -127,9 +133,9 @@ class OnceCommands(LeaseCommands):
 
     @command
     def once_take(self, name: str, slot: float, claim: bytes, seconds: float) -> ClaimStatus:
-        """Take a slot: one later than all taken so far, or one left unfinished.
+        """Take a slot, which must be later than all slots taken so far, or unfinished.
 
-        Returns GONE if it was taken before, WAITING if it is in the future.
+        Returns GONE if the slot was already taken, and WAITING if it is in the future.
         """
         check_claim(claim)
         check_seconds(seconds)
@@ -153,7 +159,10 @@ class OnceCommands(LeaseCommands):
     def once_take_later(
         self, name: str, slot: float, claim: bytes, seconds: float, apart_seconds: float, running_max: int
     ) -> ClaimStatus:
-        """Take a slot at least apart_seconds after the last one, if fewer than running_max are running; 0: no limit."""
+        """Take a slot if it is at least apart_seconds after the last one, and fewer than running_max slots are running.
+
+        A running_max of 0 means no limit.
+        """
         check_slot(slot)
         check_seconds(apart_seconds)
         if type(running_max) is not int:
@@ -191,7 +200,9 @@ def check_slot(slot: float) -> None:
 
 
 def is_taken(last: float, slot: float, apart_seconds: float) -> bool:
-    """Return whether the slot is not later than the last one taken, or less than apart_seconds after it."""
+    """Return whether the slot counts as taken: it is not later than the last slot taken, or follows it by less than
+    apart_seconds.
+    """
     return slot <= last or slot < last + apart_seconds
 
 
@@ -221,14 +232,14 @@ class Once(StructureHandle[OnceCommands]):
         nightly.run(make_report)  # blocks; calls make_report(slot) for each slot assigned to this process
 
     schedule: a cron expression (needs the extra `cron`), or an interval in seconds or as a timedelta: the slots are
-    then its multiples since 1970. missed: which slots run that no process could take in time: "skip" runs the last one
-    if it is at most late_seconds old, "latest" runs the last one however old, "all" runs each.
+    then its multiples since 1970. missed: what happens to slots that no process could take in time. "skip" runs the
+    last one if it is at most late_seconds old, "latest" runs the last one however old, "all" runs each.
 
     Each slot is taken once. If its process dies, the job has run in part or not at all: with again=True another process
     repeats it, otherwise it is listed in slots().unfinished. If the job raises, SystemExit included, the error is
     logged, and the slot counts as finished.
 
-    Without a schedule, the times come from a scheduler of yours: see `at`.
+    Without a schedule, an external scheduler supplies the times: see `at`.
     """
 
     kind = "once"
@@ -256,7 +267,7 @@ class Once(StructureHandle[OnceCommands]):
         self._passed = 0.0
         """The latest slot that is known to belong to another process."""
         self._pause_seconds = JITTER_SECONDS
-        """Pause before the next request for a slot that is in the future by the clock of the cluster."""
+        """Pause before this process requests a slot again that is still in the future by the cluster's clock."""
         self._sleeper: Waiter | None = None
         self._stopped = False
 
@@ -310,16 +321,16 @@ class Once(StructureHandle[OnceCommands]):
     def at(
         self, moment: datetime, *, apart_seconds: float = 0.0, running_max: int = 0, timeout_seconds: float = 30.0
     ) -> Iterator[Slot | None]:
-        """Assign the slot of an external scheduler: the context manager returns it in one process, and None in the
-        others.
+        """Assign a time from an external scheduler to one process. The context manager returns the slot in that
+        process, and None in all others.
 
             with store.once("report").at(moment) as slot:
                 if slot is not None:
                     make_report()
 
         The first process that asks gets the slot. apart_seconds: the minimum distance from the last slot, for
-        schedulers whose times differ slightly between processes. running_max: nobody gets the slot while this many are
-        running; 0: no limit.
+        schedulers whose times differ slightly between processes. running_max: no process gets the slot while this many
+        slots are running; 0: no limit.
 
         Blocks until the moment has come and the cluster has answered, for at most timeout_seconds; then it raises the
         errors of a command. If the block raises, the slot is unfinished.

@@ -95,7 +95,7 @@ class Cron:
 
 
 class Unscheduled:
-    """No slots of its own: an external scheduler supplies them to Once.at."""
+    """The schedule of a job whose slots an external scheduler passes to Once.at."""
 
     def __init__(self, zone: tzinfo) -> None:
         self._zone = zone

@@ -9,14 +9,14 @@ from contextlib import contextmanager
 from geraft.threads.native import monotonic
 
 SPACING_FACTOR = 10
-"""Postponed messages come back at intervals of this many times the duration of a release."""
+"""Postponed messages are delivered again at intervals of this factor times the duration of one release call."""
 SPACING_SECONDS_MAX = 0.5
 REMINDER_SECONDS = 3600.0
 """Interval between two log lines about the same cause."""
 
 
 class Postponer:
-    """The postponed messages of one worker. For any thread."""
+    """Computes the delays of the messages that one worker postpones. Safe in any thread."""
 
     def __init__(self) -> None:
         self._logged_at: dict[str, float] = {}
@@ -32,7 +32,7 @@ class Postponer:
 
     @contextmanager
     def delay(self, seconds_min: float) -> Iterator[float]:
-        """Return the delay for the message that the block releases.
+        """Yield the delay for a message. The caller releases the message inside the with block.
 
         A released message keeps its place at the head of the queue. So the delays are spaced out: a large backlog would
         otherwise come back faster than it is released, and starve all other messages.

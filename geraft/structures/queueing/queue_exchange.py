@@ -1,4 +1,4 @@
-"""The command with which a worker ends one piece of work and gets the next one, in one log entry."""
+"""The command with which a worker acknowledges its messages and takes the next ones, in one log entry."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from geraft.structures.queueing.queue_state import QueueState
 ANSWER_BYTES_MAX = 4 * 1024 * 1024
 """Limit for the values in one answer. The first value is returned whatever its size."""
 NOWHERE = -1
-"""The position of the queue in an answer without messages."""
+"""The queue position that queues_exchange returns if it found no messages."""
 
 Claim = tuple[str, bytes]
 """Name of a queue, and a claim in it."""
@@ -39,7 +39,7 @@ class ExchangeCommands(TransactionCommands):
         wanted: list[Wanted],
         wait_seconds: float,
     ) -> Exchanged:
-        """Acknowledge the finished messages, apply a transaction, and take messages of the first queue that has some.
+        """Acknowledge the finished messages, apply a transaction, and take messages from the first non-empty queue.
 
         The transaction is applied only if all finished messages are still held, so the call may be repeated. Returns:
 
@@ -70,9 +70,9 @@ class ExchangeCommands(TransactionCommands):
 
     @query
     def queues_assigned(self, claims: list[Claim]) -> tuple[bool, list[Any]]:
-        """Return whether any of the queues has a ready message, and for each claim what queue_assigned returns.
+        """Return whether any of the queues has a ready message, and the result of queue_assigned for each claim.
 
-        Only the first assigned message is returned; None stands for further ones.
+        Only the first assigned message is returned; None stands for each further one.
         """
         answers: list[Any] = [type(self).queue_assigned.run(self, name, claim) for name, claim in claims]
         for place in [place for place, answer in enumerate(answers) if len(answer) > 1][1:]:
@@ -82,7 +82,7 @@ class ExchangeCommands(TransactionCommands):
     def _check_exchange(
         self, finished: list[Claim], changes: list[DictChange], wanted: list[Wanted], wait_seconds: float
     ) -> None:
-        """Raise Refused for what would fail after the first change."""
+        """Raise Refused for arguments that would make queues_exchange fail after its first change."""
         check_seconds(wait_seconds)
         changed = {name for name, *_ in changes}
         for name in [one[0] for one in finished] + [one[0] for one in wanted]:
@@ -109,7 +109,8 @@ class ExchangeCommands(TransactionCommands):
 
 
 def within_limit(answers: list[Any]) -> list[Any]:
-    """Return the answers of queue_take, with None from the first one on that exceeds ANSWER_BYTES_MAX.
+    """Return the answers of queue_take. Once their total size exceeds ANSWER_BYTES_MAX, the remaining answers are
+    replaced by None.
 
     Only the answer depends on the size, never the state: a value's encoding may differ between versions of its class.
     """

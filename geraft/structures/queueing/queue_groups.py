@@ -1,4 +1,4 @@
-"""QueueGroup: takes messages from several queues as from one."""
+"""QueueGroup: takes messages from several queues as if they were one queue."""
 
 from __future__ import annotations
 
@@ -20,16 +20,19 @@ log = Logger(__name__)
 T = TypeVar("T")
 
 LINE_SECONDS = 0.9
-"""Calls that wait longer than this stand in line. That costs two writes, but none between a message and its work."""
+"""A call with a longer timeout than this registers as a waiter in the queues.
+
+That costs two writes, but the next message is then assigned to the caller without a further write.
+"""
 
 
 class QueueGroup(Generic[T]):
-    """Several queues from which messages are taken as from one.
+    """Several queues that are consumed as if they were one queue.
 
         group = QueueGroup([store.queue("urgent"), store.queue("other")])
         for message in group.take_many(10): ...
 
-    Earlier queues take precedence. take_turns: each call begins with the queue after that of the last messages instead.
+    Earlier queues take precedence. take_turns: serve the queues round-robin instead.
     """
 
     def __init__(self, queues: Iterable[Queue[T]], *, take_turns: bool = False) -> None:
@@ -50,8 +53,8 @@ class QueueGroup(Generic[T]):
         Of the callers that wait for a second or longer, the one that has waited longest gets the next message. Keeps
         waiting while the cluster can't be reached. Raises queue.Empty, also after stop().
 
-        acknowledge: processed messages of one cluster, which are acknowledged in the entry of the first take, as by
-        Queue.acknowledge_many. Those that will be delivered again are logged.
+        acknowledge: processed messages, all of one cluster. The log entry of the first take also acknowledges them,
+        like Queue.acknowledge_many. Messages whose leases had ended, and that will be delivered again, are logged.
         """
         deadline = deadline_after(timeout) if block else 0
         take = self._new_take(count, deadline)
@@ -76,7 +79,7 @@ class QueueGroup(Generic[T]):
         return Take(self.queues[first:] + self.queues[:first], count, stands_in_line=waits_long)
 
     def _complete(self, take: Take, deadline: float | None) -> list[Message[T]]:
-        """Return the messages of the take; waits for them until the deadline. Raises queue.Empty."""
+        """Return the messages that the take finds, and wait for them until the deadline. Raises queue.Empty."""
 
         def look() -> list[Taken] | None:
             return [] if self.is_stopped else take.look()

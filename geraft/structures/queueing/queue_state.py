@@ -23,14 +23,17 @@ READY, DELAYED, TAKEN = range(3)
 PRIORITY, VALUE, ATTEMPTS, STATE = range(4)
 """The fields of a message."""
 RECEIVED_DEADLINE = b"got"
-"""The key of the deadline for messages received with `get`, until task_done is called."""
+"""The key of the deadline after which messages received with `get` count as processed without a call of task_done."""
 WORK_SECONDS = 3600.0
 """How long after the last `get` task_done can still be called."""
 ASSIGNED_SECONDS = 10.0
-"""The longest first lease of a message that was assigned to a waiting claim, whose caller may have died."""
+"""Maximum duration of the first lease of a message that is assigned to a waiting claim. It is short because the caller
+may have died.
+"""
 FAIR_LEVEL = 3
-"""From this feature level on, the claim that has waited longest gets the next message, and a claim that its caller ends
-counts as no attempt.
+"""The feature level from which waiting claims get messages in FIFO order.
+
+From this level on, a claim that its caller ends also does not count as a delivery attempt.
 """
 
 
@@ -45,14 +48,20 @@ class Sizes(NamedTuple):
 
 @register_structure
 class QueueState(Leased):
-    """Messages are ordered by priority, the lowest first, then by the order of `put`, even if they were given back."""
+    """The state of one queue. Messages are ordered by priority, the lowest first, and then in the order of `put`.
+
+    A message that is given back keeps its place.
+    """
 
     kind = "queue"
     items_attribute = "messages"
     hashed_part = itemgetter(slice(VALUE + 1))  # attempts and state follow from the claims, which are hashed
     waiting: Mapping[bytes, list[Any]] = MappingProxyType({})
-    """[duration of the lease, attempts allowed] by claim that waits for a message, the latest one last. An attribute of
-    the object only after the first one, so that members of feature level 1 have the same hash."""
+    """The claims that wait for a message, in order of arrival, each with [duration of the lease, attempts allowed].
+
+    This becomes an instance attribute only when the first claim waits, so that members of feature level 1 compute the
+    same hash.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -99,10 +108,11 @@ class QueueState(Leased):
             self.give_back(state, name, claim, 0, "", counts=state.context.feature_level < FAIR_LEVEL)
 
     def make_ready(self, state: StructureState, name: str, number: int) -> None:
-        """Make the message available, or assign it to the claim that has waited longest; below FAIR_LEVEL, the latest.
+        """Assign the message to the claim that has waited longest, or mark it as ready if no claim waits.
 
-        A message that was taken before is assigned to none, as it may have been assigned to a dead caller. All claims
-        stop waiting instead, and living callers ask again.
+        Below FAIR_LEVEL, the latest claim gets the message. A message that was taken before is never assigned, as it
+        may already have gone to a dead caller. All claims stop waiting instead, and the callers that are alive ask
+        again.
         """
         priority, value, attempts, _ = self.messages[number]
         self.messages[number] = [priority, value, attempts, READY]
@@ -125,7 +135,9 @@ class QueueState(Leased):
             notify(("queue", name))
 
     def wait(self, claim: bytes, seconds: float, attempts_max: int) -> None:
-        """Let the claim wait for the next message, again if it does. seconds: the duration of its lease then."""
+        """Put the claim at the end of the waiting claims, also if it is already waiting. seconds: the duration of its
+        lease once it gets a message.
+        """
         self.stop_waiting(claim)
         self.waiting = {**self.waiting, claim: [seconds, attempts_max]}
 
@@ -153,7 +165,7 @@ class QueueState(Leased):
         self.taken[claim] = [state.context.generation, state._next_number(), number, attempts_max]
 
     def message_of(self, claim: bytes) -> list[Any]:
-        """[token, value, how often it was taken] of the message that the claim holds."""
+        """Return [token, value, number of attempts] for the message that the claim holds."""
         _, value, attempts, _ = self.messages[self.taken[claim][2]]
         return [self.standing(claim), value, attempts]
 
@@ -171,7 +183,11 @@ class QueueState(Leased):
     def give_back(
         self, state: StructureState, name: str, claim: bytes, delay_seconds: float, why: str, counts: bool = True
     ) -> None:
-        """Make the message available again. counts: as an attempt; after attempts_max it becomes a dead letter."""
+        """Make the message available again.
+
+        counts: whether this delivery counts as an attempt. After attempts_max attempts the message becomes a dead
+        letter.
+        """
         self.deadlines.pop(claim, None)
         *_, number, attempts_max = self.taken.pop(claim)
         priority, value, attempts, _ = self.messages[number]
@@ -196,7 +212,7 @@ class QueueCommands(LeaseCommands):
     def queue_put(
         self, name: str, values: list[Any], priority: float = 0, delay_seconds: float = 0, size_max: int = 0
     ) -> bool:
-        """Add all values; return False, and add none, if there would be more than size_max messages. 0: no limit."""
+        """Add all values as messages. If the queue would exceed size_max (0: no limit), add none and return False."""
         check_seconds(delay_seconds)
         check_priority(priority)
         held = self._find(QueueState, name)
@@ -215,9 +231,11 @@ class QueueCommands(LeaseCommands):
     ) -> list[Any]:
         """Take the next message: [token, value, how often it was taken], or []. Idempotent for the same claim.
 
-        attempts_max: after this many attempts it becomes a dead letter when it is given back, or its lease ends; 0:
-        never. wait_seconds: if there is no message, return WAITING; the next one within this time is assigned to the
-        claim, which queue_assigned reports. Ignored before feature level 2.
+        attempts_max: after this many attempts, the message becomes a dead letter when it is given back or its lease
+        ends; 0 means never.
+
+        wait_seconds: if the queue is empty, return WAITING and let the claim wait this long. The next message is then
+        assigned to the claim, and queue_assigned returns it. Ignored before feature level 2.
         """
         check_claim(claim)
         check_seconds(seconds)
@@ -241,8 +259,8 @@ class QueueCommands(LeaseCommands):
 
     @command
     def queue_acknowledge(self, name: str, claim: bytes, got: bool = False) -> bool:
-        """Delete the message of a claim; return whether the claim still held it. got: task_done will report it as
-        processed.
+        """Delete the message of a claim; return whether the claim still held it. got: the message was received with
+        `get`, so a call of task_done follows.
         """
         held = self._find(QueueState, name)
         if held is None or claim not in held.taken:
@@ -303,7 +321,7 @@ class QueueCommands(LeaseCommands):
 
     @command
     def queue_revive(self, name: str, numbers: list[int] | None = None) -> int:
-        """Return dead letters to the queue, all or those of these numbers; return how many."""
+        """Move the dead letters with these numbers, or all of them, back to the queue; return how many were moved."""
         held = self._find(QueueState, name)
         self.context.work += 0 if held is None or numbers else len(held.dead)
         found = [] if held is None else [one for one in numbers or list(held.dead) if one in held.dead]
@@ -318,7 +336,7 @@ class QueueCommands(LeaseCommands):
 
     @command
     def queue_bury(self, name: str, numbers: list[int] | None = None) -> int:
-        """Delete dead letters, all or those of these numbers; return how many."""
+        """Delete the dead letters with these numbers, or all of them; return how many were deleted."""
         held = self._find(QueueState, name)
         if held is None:
             return 0
@@ -331,8 +349,9 @@ class QueueCommands(LeaseCommands):
 
     @query
     def queue_assigned(self, name: str, claim: bytes) -> list[Any]:
-        """Return what queue_take would for a claim that waited: [token, value, how often it was taken], or WAITING. []
-        if it neither waits nor holds a message.
+        """Return the message that was assigned to a waiting claim, as [token, value, number of attempts].
+
+        Returns WAITING if the claim still waits, and [] if it neither waits nor holds a message.
         """
         held = self._find(QueueState, name)
         if held is None:
@@ -366,6 +385,6 @@ class QueueCommands(LeaseCommands):
 
 
 def check_priority(priority: float) -> None:
-    """Raises Refused unless the priority has an order. Call it before any change."""
+    """Raise Refused unless the priority is a comparable number. Call it before any change."""
     if type(priority) not in (int, float) or math.isnan(priority):
         raise Refused(f"a priority must be a number, not {describe_argument(priority)}")

@@ -52,7 +52,7 @@ class Message(LeasedItem, Generic[T]):
         self._value = value
         self._carrier: Carrier | None = None
         self.attempt = attempt
-        """The number of this delivery, from 1 on; without deliveries that were released."""
+        """The number of this delivery attempt, starting at 1. Deliveries that were released are not counted."""
         self.queue = queue
         self._ends_with_object = False
         self.is_settled = False
@@ -77,7 +77,7 @@ class Message(LeasedItem, Generic[T]):
     def ends_with_object(self) -> bool:
         """Whether the message is released when this object is deleted, also after its value was read.
 
-        Such a message, like one in a `with` block, stays with this process through an outage of any length.
+        This process keeps such a message through an outage of any length, as it keeps a message in a `with` block.
         """
         return self._ends_with_object
 
@@ -93,8 +93,8 @@ class Message(LeasedItem, Generic[T]):
         Worker that entry also takes the next message, so make this call last.
 
         If the cluster does not answer for as long as a lease lasts, this raises OutcomeUnknown. When the cluster is
-        back, this process acknowledges the message; with `change` it gives the message back. A Worker waits instead.
-        If an answer is lost and the lease ends before the next attempt, this returns, and the message comes again.
+        back, this process acknowledges the message; with `change` it gives the message back. A Worker waits instead. If
+        an answer is lost and the lease ends before the next attempt, this returns, and the message is delivered again.
         """
         take = self._carrier.next_take() if self._carrier is not None and change is not None else None
         self._acknowledge(change, take)
@@ -143,13 +143,17 @@ class Message(LeasedItem, Generic[T]):
         return self.queue.name, self._lease.claim
 
     def give_back(self, *, delay_seconds: float = 0, why: str = "") -> None:
-        """Return the message after a failed attempt, for delivery after delay_seconds. why: for its dead letter."""
+        """Return the message to the queue after a failed attempt. It is delivered again after delay_seconds.
+
+        why: the error text that is stored if the message becomes a dead letter.
+        """
         check_seconds(delay_seconds)
         self._lease.ending = "queue_give_back", delay_seconds, why if type(why) is str else ""
         return_all([self], lambda store: call_store(store.queue_give_back, *self._claim, delay_seconds, why))
 
     def release(self, *, delay_seconds: float = 0) -> None:
-        """Return the message unprocessed, for delivery after delay_seconds. This delivery counts as no attempt.
+        """Return the unprocessed message to the queue, for delivery after delay_seconds. This delivery does not count
+        as an attempt.
 
         If the cluster can't be reached, this raises, and this process releases the message when the cluster is back.
         """
@@ -191,8 +195,8 @@ class Queue(StructureHandle[ExchangeCommands], Generic[T]):
     idempotent, or store the fencing token of the message with its results.
 
     maxsize: as in queue.Queue. attempts_max: a message that was taken this often without being acknowledged becomes a
-    dead letter; 0: it is delivered again without limit. Each call applies the limits of its own Queue object, so give
-    the same ones everywhere.
+    dead letter; 0: it is delivered again without limit. Each call applies the limits of its own Queue object, so pass
+    the same limits everywhere.
     """
 
     kind = "queue"
@@ -224,8 +228,9 @@ class Queue(StructureHandle[ExchangeCommands], Generic[T]):
     ) -> None:
         """Add a message; if the queue is full, wait for at most `timeout` seconds. Raises queue.Full.
 
-        priority: the lowest is delivered first. delay_seconds: not delivered before. After OutcomeUnknown, the message
-        may or may not have been added; queues of store.with_options(exactly_once=True) repeat the call safely.
+        priority: the lowest is delivered first. delay_seconds: the message is not delivered before this time has
+        passed. After OutcomeUnknown, the message may or may not have been added; queues of
+        store.with_options(exactly_once=True) repeat the call safely.
         """
         self.put_many([item], block, timeout, priority=priority, delay_seconds=delay_seconds)
 
@@ -319,7 +324,7 @@ class Queue(StructureHandle[ExchangeCommands], Generic[T]):
         return self._take(_deadline(block, timeout), count)
 
     def acknowledge_many(self, messages: Iterable[Message[T]]) -> list[Message[T]]:
-        """Acknowledge messages of this queue in one log entry. Returns those whose leases had ended before.
+        """Acknowledge messages of this queue in one log entry. Returns the messages whose leases had already ended.
 
         If the cluster does not answer for as long as a lease lasts, this raises OutcomeUnknown, and this process
         acknowledges the messages when the cluster is back.
@@ -360,16 +365,18 @@ class Queue(StructureHandle[ExchangeCommands], Generic[T]):
         return (DeadLetter(*one) for one in read)
 
     def retry_dead(self, *numbers: int) -> int:
-        """Return dead letters to the queue, the given ones or all; return how many."""
+        """Move the given dead letters, or all of them, back to the queue; return how many were moved."""
         return call_store(self.store.queue_revive, self.name, [*map(index, numbers)] or None)
 
     def bury_dead(self, *numbers: int) -> int:
-        """Delete dead letters, the given ones or all; return how many."""
+        """Delete the given dead letters, or all of them; return how many were deleted."""
         return call_store(self.store.queue_bury, self.name, [*map(index, numbers)] or None)
 
 
 def messages_of(take: Take) -> list[Message[Any]]:
-    """Return the messages that the take has found. Each is released if its object is deleted unread."""
+    """Return a Message for each message that the take has found. A Message that is deleted before its value is read is
+    released.
+    """
     messages = [Message(*one) for one in take.found]
     for message in messages:
         message._lease.outlasts_outages = False

@@ -1,4 +1,4 @@
-"""The writes that end the leases of taken messages, and what becomes of the messages if the cluster does not answer."""
+"""The writes that acknowledge or return taken messages, and their handling of an outage of the cluster."""
 
 from __future__ import annotations
 
@@ -30,14 +30,16 @@ class Carrier(Protocol):
     """The worker that processes a message."""
 
     def next_take(self) -> Take | None:
-        """Return the take that shares the entry of the acknowledgement; None if no further message is wanted."""
+        """Return the Take to run in the same log entry as the acknowledgement; None if the worker wants no further
+        message.
+        """
 
     def waits_for_cluster(self) -> bool:
-        """Return whether an acknowledgement is repeated although the cluster does not answer."""
+        """Return whether the worker keeps retrying an acknowledgement while the cluster does not answer."""
 
 
 class Held(Protocol):
-    """A Message, as far as its settling needs it."""
+    """The attributes of a Message that this module uses."""
 
     is_settled: bool
     _lease: Lease
@@ -136,7 +138,9 @@ def release_all(messages: Sequence[Held], delay_seconds: float) -> None:
 
 
 def return_all(messages: Sequence[Held], write: Callable[[ExchangeCommands], object]) -> None:
-    """Stop renewing the leases, and write. If that fails, the leases are ended in the background."""
+    """Stop renewing the leases, and send the write that returns the messages. If it fails, the leases are ended in the
+    background.
+    """
     store = messages[0].queue.store
     try:
         for message in messages:

@@ -1,7 +1,7 @@
 """Take: the writes and reads with which one caller gets messages from some queues.
 
-A caller that waits lets a claim stand in line in each queue, and the write that stores the next message assigns it to
-the first claim of the line. So no further write comes between a message and its work.
+A caller that waits registers a waiting claim in each queue. The write that stores the next message also assigns it to
+the first waiting claim, so the caller can begin its work without a further write.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ from geraft.structures.queueing.queue_state import ASSIGNED_SECONDS, QueueState
 from geraft.threads.native import monotonic
 
 UNREADABLE_SECONDS = 5.0
-"""The shortest delay of messages that this process can't decode, so that they do not block those behind them."""
+"""Minimum delay for messages that this process can't decode, so that they do not block the messages behind them."""
 
 
 class Source(Protocol):
-    """A queue, as far as a take needs it."""
+    """The attributes of a Queue that a Take uses."""
 
     store: ExchangeCommands
     name: str
@@ -44,10 +44,11 @@ class Taken(NamedTuple):
 
 
 class Take:
-    """One request for up to `count` messages, of the first of the queues that has some.
+    """One request for up to `count` messages from the first non-empty queue.
 
-    Each step may be repeated after an error, as all use the same claims. The messages are in `found`; the caller ends a
-    take without messages by end() or fail(). stands_in_line: whether the caller is going to wait.
+    Each step may be repeated after an error, as all steps use the same claims. The messages are stored in `found`. If
+    none are found, the caller must call end() or fail(). stands_in_line: whether the caller is going to wait for a
+    message.
     """
 
     def __init__(self, queues: Sequence[Source], count: int, *, stands_in_line: bool = False) -> None:
@@ -55,10 +56,12 @@ class Take:
             raise ValueError(f"count must be a whole number from 1 on, not {count!r}")
         self.found: list[Taken] = []
         self.postponer: Postponer | None = None
-        """Spaces out the messages that the takes of one worker can't decode."""
+        """Computes the delays for messages that the worker can't decode."""
         self._store = queues[0].store
         self._shares_entries = all(queue.store._geraft_kept() is self._store._geraft_kept() for queue in queues)
-        """Whether one entry can reach all queues: they are in one cluster, which has feature level 3."""
+        """Whether one log entry can take from all queues. This requires that they are in one cluster with feature level
+        3.
+        """
         unique: dict[tuple[int, str], Source] = {}
         for queue in queues:
             unique.setdefault((id(queue.store._geraft_kept()), queue.name), queue)
@@ -66,18 +69,20 @@ class Take:
         self._claims = [[os.urandom(CLAIM_BYTES) for _ in range(count)] for _ in self._queues]
         self._stands_in_line = stands_in_line
         self._waiting: dict[int, Lease] = {}
-        """The claims that stand in line, by the position of their queue."""
+        """The waiting claims, by the position of their queue."""
         self._is_unsure = False
-        """Whether a write without an answer may have taken messages."""
+        """Whether a write with an unknown outcome may have taken messages."""
         self._may_be_overtaken = False
-        """Whether a write without an answer may yet be applied, and choose another queue than a read has."""
+        """Whether a write with an unknown outcome may still be applied, and then take from another queue than a later
+        read has selected.
+        """
         self._has_written = False
         self._resumes_at = 0
-        """The position of the queue that _take_from_each asks first: its answer is missing."""
+        """The position of the queue at which _take_from_each resumes, because the answer for that queue is missing."""
 
     @property
     def topics(self) -> frozenset[Hashable]:
-        """The topics that announce a reason to call look()."""
+        """The topics after whose notification the caller should call look()."""
         claims = self._first_claims()
         return frozenset([("queue", name) for name, _ in claims] + [("assigned", *claim) for claim in claims])
 
@@ -86,7 +91,7 @@ class Take:
         return self._shares_entries and store._geraft_kept() is self._store._geraft_kept() and not self.found
 
     def write(self) -> None:
-        """Take messages if there are any, else stand in line."""
+        """Take messages if there are any; otherwise register waiting claims."""
         if self._shares_entries:
             try:
                 self.exchange([], None)
@@ -133,7 +138,7 @@ class Take:
         return is_held
 
     def look(self) -> list[Taken] | None:
-        """Return the messages if there are any by now. Writes only if a read shows a reason to."""
+        """Return the messages, or None if there are none yet. Sends a write only if a read shows that it is needed."""
         try:
             if not self.found and self._has_to_write():
                 self.write()
@@ -142,7 +147,7 @@ class Take:
         return self.found or None
 
     def doubt(self) -> None:
-        """Let the next step ask for the messages again if their leases have run out since they were found."""
+        """Drop the found messages if one of their leases has expired, so that the next step requests them again."""
         if not all(one.lease.holds for one in self.found):
             for one in self.found:
                 renewer_of(one.queue.store).forget(one.lease)
@@ -177,7 +182,9 @@ class Take:
         return [(store, some) for store, some in by_store if some]
 
     def _has_to_write(self) -> bool:
-        """Return whether a write may find messages, or has to renew a place in line. Keeps an assigned message."""
+        """Return whether a write is needed, to take messages or to renew a waiting claim. A message that is already
+        assigned is added to `found`.
+        """
         if self._is_unsure or (self._stands_in_line and self._shares_entries and not self._has_written):
             return True
         if not self._waiting:
@@ -199,7 +206,7 @@ class Take:
         return has_ready or any(answers[place] != WAITING or lease.gone for place, lease in self._waiting.items())
 
     def _take_from_each(self) -> None:
-        """Take with one entry for each queue, until one has messages."""
+        """Try the queues one after the other, with one log entry each, until a queue has messages."""
         for place in [*range(self._resumes_at, len(self._queues)), *range(self._resumes_at)]:
             queue, self._resumes_at = self._queues[place], place
             calls = [(queue.name, claim, queue.lease_seconds, queue.attempts_max) for claim in self._claims[place]]
@@ -212,7 +219,9 @@ class Take:
         self._is_unsure, self._resumes_at = False, 0
 
     def _keep(self, place: int, answers: list[Any], asked_at: float) -> None:
-        """Renew the leases of the messages from now on, and return those that did not fit into the answer."""
+        """Start to renew the leases of the taken messages. Messages that did not fit into the answer go back to their
+        queue.
+        """
         queue, surplus = self._queues[place], []
         for claim, answer in zip(self._claims[place], answers, strict=False):
             lease = self._lease(place, claim, queue.lease_seconds)
@@ -227,7 +236,7 @@ class Take:
             end_now(queue.store, surplus)
 
     def _leave_line(self) -> list[Lease]:
-        """Stop renewing the claims that stand in line, and return them."""
+        """Stop renewing the waiting claims, and return them."""
         leases = list(self._waiting.values())
         for lease in leases:
             renewer_of(self._store).forget(lease)
@@ -245,7 +254,9 @@ class Take:
 
 
 def release_claims(store: ExchangeCommands, claims: list[Claim], delay_seconds: float) -> None:
-    """Return the messages of the claims in one entry. Only below feature level 3 this counts as an attempt."""
+    """Put the messages of the claims back into their queues, in one entry. This counts as an attempt only below feature
+    level 3.
+    """
     try:
         call_store(store.queue_give_back.many, [(*claim, delay_seconds, "", False) for claim in claims])
     except FeatureLevelTooLow:

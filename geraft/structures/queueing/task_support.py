@@ -1,4 +1,4 @@
-"""What the workers of geraft-jobs and geraft-django share: unknown tasks, dead letters, and stored tracebacks."""
+"""Common code of the workers of geraft-jobs and geraft-django: unknown tasks, dead letters, and stored tracebacks."""
 
 from __future__ import annotations
 
@@ -19,13 +19,17 @@ TRACEBACK_CHARACTERS = 50_000
 UNKNOWN_SECONDS = 5.0
 """The shortest delay before an unknown task is delivered again."""
 SPARE_ATTEMPTS = 7
-"""Further deliveries in which workers try to store that a task has failed. Then its message is a dead letter."""
+"""Number of additional deliveries in which workers try to store that a task has failed. After them, the message becomes
+a dead letter.
+"""
 NO_TASK = "the message is no task"
-"""Stored as the `why` of a dead letter. `geraft tasks` recognizes by it that the queue is one of tasks."""
+"""A marker that is stored as the `why` of a dead letter. `geraft tasks` identifies queues of tasks by it, so it must
+not change.
+"""
 
 
 class UnknownTasks:
-    """Leaves the tasks that a worker can't run to other workers, as during a deployment. For any thread."""
+    """Leaves the tasks that a worker can't run to other workers, as during a deployment. Safe in any thread."""
 
     def __init__(self) -> None:
         self._postponer = Postponer()
@@ -43,7 +47,7 @@ class UnknownTasks:
 
 
 def refuse(message: Message[Any]) -> None:
-    """Use up an attempt of a message that is no task, so that it soon is a dead letter."""
+    """Give back a message that is not a task. This counts as an attempt, so the message soon becomes a dead letter."""
     if message.attempt == 1:
         log.error("a message of %r is no task, and becomes a dead letter", message.queue)
     message.give_back(why=NO_TASK)
@@ -58,7 +62,9 @@ def release(message: Message[Any], delay_seconds: float = 0) -> None:
 
 
 def result_lock(store: Structures, results: str, id: str) -> Lock:
-    """Return the lock under which a failed task of django.tasks is requeued or forgotten. results: its cache."""
+    """Return the lock under which a failed task of django.tasks is requeued or forgotten. results: the cache that holds
+    the task's result.
+    """
     return store.lock(f"{results} {id}")
 
 

@@ -30,7 +30,7 @@ T = TypeVar("T")
 RETRY_SECONDS_MAX = 3600.0
 """The longest delay before a failed message is delivered again."""
 FAREWELL_SECONDS = 300.0
-"""How long a worker that was stopped waits for the cluster, to acknowledge the messages that it has processed."""
+"""How long a stopped worker waits for the cluster in order to acknowledge its processed messages."""
 
 
 class Worker(Generic[T]):
@@ -39,14 +39,16 @@ class Worker(Generic[T]):
         worker = Worker([store.queue("mails", attempts_max=3)], lambda message: send(message.value))
         worker.run()  # returns after SIGTERM or SIGINT, once the current message is processed
 
-    carry_out: called with each message. When it returns, the message is acknowledged, unless it is settled; the same
-    log entry takes the next message. When it raises anything, SystemExit included, the error is logged, and the worker
-    continues; the message is delivered again after one second, then after two, four and so on, up to an hour.
+    carry_out: called with each message. When it returns, the message is acknowledged, unless the function has
+    acknowledged or returned it; the same log entry takes the next message. When it raises anything, SystemExit
+    included, the error is logged, and the worker continues; the message is delivered again after one second, then after
+    two, four and so on, up to an hour.
 
-    queues: earlier ones take precedence, unless they take_turns. threads: how many messages are processed at a time;
+    queues: earlier ones take precedence, unless take_turns is set. threads: how many messages are processed at a time;
     with one, run() uses the calling thread.
 
-    While the cluster can't be reached, the worker keeps its messages and waits, after stop() for about five minutes.
+    While the cluster can't be reached, the worker keeps its messages and waits. After stop(), it waits for about five
+    minutes at most.
     """
 
     def __init__(
@@ -72,7 +74,9 @@ class Worker(Generic[T]):
         return self._group.is_stopped
 
     def waits_for_cluster(self) -> bool:
-        """Return whether the outcome of a processed message is still worth another attempt to write it."""
+        """Return whether the worker still retries writing the outcome of a processed message. It gives up
+        FAREWELL_SECONDS after stop().
+        """
         return monotonic() < self._gives_up_at
 
     def run(self, *, until_empty: bool = False) -> None:
@@ -126,8 +130,8 @@ class Worker(Generic[T]):
         """Return whether an exception from carry_out is meant to end the process, and is not an error of the called
         code.
 
-        That holds for exceptions of signal handlers, for Ctrl-C and for the end of a greenlet. It never holds for what
-        the code raises itself, SystemExit and KeyboardInterrupt included.
+        That is true for exceptions of signal handlers, for Ctrl-C and for the end of a greenlet. It is false for every
+        exception that the code raises itself, SystemExit and KeyboardInterrupt included.
         """
         return ends_process(error)
 
@@ -203,7 +207,9 @@ class Worker(Generic[T]):
 
 
 class _Carrier:
-    """What a message needs of its worker. take: for the message that follows; None if there is only this one."""
+    """The Carrier that links a message to its worker. take: requests the next message; None if the worker processes
+    only this one.
+    """
 
     def __init__(self, worker: Worker[Any], take: Take | None) -> None:
         self._worker = worker
@@ -217,7 +223,9 @@ class _Carrier:
 
 
 def retry_delay_seconds(attempt: int) -> float:
-    """Return the delay before the next delivery of a message that failed at this attempt, from 1 on."""
+    """Return the delay before a failed message is delivered again. attempt: the number of the failed attempt, starting
+    at 1.
+    """
     return float(min(2 ** min(attempt - 1, 20), RETRY_SECONDS_MAX))
 
 
@@ -225,8 +233,8 @@ def ends_process(error: BaseException) -> bool:
     """Return whether an exception from a user's function is meant to end the process, and is not an error of that
     function.
 
-    That holds for exceptions of signal handlers, for Ctrl-C and for the end of a greenlet. It never holds for what the
-    function raises itself, SystemExit and KeyboardInterrupt included.
+    That is true for exceptions of signal handlers, for Ctrl-C and for the end of a greenlet. It is false for every
+    exception that the function raises itself, SystemExit and KeyboardInterrupt included.
     """
     if isinstance(error, Exception):
         return False

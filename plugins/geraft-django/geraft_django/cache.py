@@ -32,13 +32,13 @@ log = Logger(__name__)
 T = TypeVar("T")
 
 MAX_ENTRIES = 10_000
-"""Default of the option."""
+"""Default of the option MAX_ENTRIES."""
 NUMBERS = (int, float, Decimal)
 """Types that are stored as numbers, so that nodes can add to them. All other values are stored as bytes."""
 SALT = "geraft_django.cache"
 DELETE_KEYS_MAX = 1000
 DELETE_CHARACTERS_MAX = 32 * 1024
-"""A write of delete_pattern ends with the key that reaches one of these limits."""
+"""delete_pattern starts a new write when its keys reach this number or this total length."""
 
 
 class _Items(NamedTuple):
@@ -124,7 +124,9 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
 
     @property
     def _latest(self) -> Cache[Any]:
-        """The cache for reads that decide about a write, which a lagging node must not answer."""
+        """The cache with linearizable reads. Use it for reads on which a write depends, as a lagging node must not
+        answer them.
+        """
         cache = self._cache
         return Cache(cache.store.with_options(consistency="linearizable"), cache.name)
 
@@ -141,13 +143,16 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
     def set(
         self, key: str, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None, *, nx: bool = False
     ) -> bool:
-        """Return whether the value was stored; for a timeout of 0, whether the key was deleted. nx: like add."""
+        """Store the value, and return whether it was stored. nx: only if the key is missing, like `add`.
+
+        A timeout of 0 deletes the key; the result is then whether it was deleted.
+        """
         if nx:
             return self.add(key, value, timeout, version)
         return self._write(self.make_and_validate_key(key, version), value, self._ttl_seconds(timeout))
 
     def _write(self, made_key: str, value: Any, ttl_seconds: float | None) -> bool:
-        """Return the result of set. If the value is too large to be stored, the older one is deleted."""
+        """Store the value like `set`. If it is too large to be stored, the older value is deleted."""
         items = self._items()
         data = items.stored_form(made_key, value)
         if ttl_seconds == 0:
@@ -273,14 +278,22 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
         return list(self.iter_keys(search, version=version))
 
     def iter_keys(self, search: str, itersize: int | None = None, *, version: int | None = None) -> Iterator[str]:
-        """Iterate over the matching keys. Those that exist throughout come once; added and removed ones may come."""
+        """Iterate over the matching keys.
+
+        A key that exists throughout the iteration is returned once; keys that are added or removed meanwhile may be
+        missed. A node scans the whole cache once for every 10,000 keys (or 256 KiB of keys) that begin with the text
+        before the first wildcard.
+        """
         for made_key in self._matching(self._cache, search, version, None):
             yield self._key_of(made_key, version)
 
     def delete_pattern(
         self, pattern: str, version: int | None = None, prefix: str | None = None, *, itersize: int | None = None
     ) -> int:
-        """Delete the matching keys, many with several writes; return their number. prefix: in place of KEY_PREFIX."""
+        """Delete the matching keys, and return their number. prefix: replaces KEY_PREFIX.
+
+        The keys are found as by iter_keys. Each write deletes up to 1,000 of them.
+        """
         cache, deleted = self._latest, 0
         batch, characters = [], 0
         for made_key in self._matching(cache, pattern, version, prefix):
@@ -292,7 +305,9 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
         return deleted + (cache.delete_many(batch) if batch else 0)
 
     def _matching(self, cache: Cache[Any], glob: str, version: int | None, prefix: str | None) -> Iterator[str]:
-        """Iterate over the made keys that match. The nodes only compare prefixes, so no pattern can slow them down."""
+        """Iterate over the matching keys, in the form that make_key returns. The nodes only compare prefixes, so no
+        pattern can slow them down.
+        """
         if not isinstance(glob, str):
             raise TypeError(f"a pattern must be text, not {type(glob).__name__}")
         parts = self.key_prefix if prefix is None else prefix, self.version if version is None else version
@@ -328,7 +343,9 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
     def set_many(
         self, data: Mapping[str, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> list[str]:
-        """Return the keys whose values are too large to be stored. Their older values are deleted."""
+        """Store the values, and return the keys whose values are too large to be stored. The older values of those keys
+        are deleted.
+        """
         ttl_seconds = self._ttl_seconds(timeout)
         by_key = {self.make_and_validate_key(key, version): key for key in data}
         if not by_key:
@@ -390,11 +407,11 @@ def _seconds_left(cache: Cache[Any], made_key: str) -> float | None:
 
 
 def encode(place: str, value: Any) -> Any:
-    """Encode the value as it is stored at its place. Raises the errors of pickle."""
+    """Encode a value for storage. Its signature binds it to `place`. Raises the errors of pickle."""
     return value if type(value) in NUMBERS else SignedPickles(SALT, [settings.SECRET_KEY]).dumps(place, value)
 
 
 def decode(place: str, data: Any) -> Any:
-    """Decode the value of that place. Raises BadSignature before anything is unpickled."""
+    """Decode the value stored at `place`. Raises BadSignature before anything is unpickled."""
     secret_keys = settings.SECRET_KEY, *settings.SECRET_KEY_FALLBACKS
     return data if type(data) in NUMBERS else SignedPickles(SALT, secret_keys).loads(place, data)

@@ -40,7 +40,7 @@ def check_settings(app_configs: Any, **_: Any) -> list[CheckMessage]:
 
 
 def _node(given: SiteSettings) -> Iterator[CheckMessage]:
-    """Create a node, which checks all its settings. It changes nothing before it is started."""
+    """Create a node without starting it, so that it checks its settings. This has no side effects."""
     from geraft import MemoryStorage, RaftNode, ReplicatedObject, to_raft_app
     from geraft.objects.app import ObjectApp
     from geraft.structures import Structures
@@ -92,7 +92,9 @@ def _directory(directory: Any) -> Iterator[CheckMessage]:
 
 
 def _this_machine(site: Site) -> Iterator[CheckMessage]:
-    """Report what the node would refuse at its start. A machine that runs no node, as for a build, gets a warning."""
+    """Report the settings that the node would refuse at its start. A machine that can't run a node, such as a build
+    server, gets only a warning.
+    """
     try:
         id = site.node_id()
         if (tls := site.credentials(id)) is not None:

@@ -29,8 +29,9 @@ class LockNotOwnedError(LockError, LeaseLost):
 
 
 class ViewLock(Lock):
-    """A lock that raises an error while the cluster can't be reached. Other locks wait, which would block all threads
-    of a site."""
+    """A lock that raises an error while the cluster can't be reached. An ordinary Lock would wait, and could block all
+    threads of a site.
+    """
 
     def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
         if blocking and timeout == -1 and super().acquire(blocking=False):
@@ -91,7 +92,7 @@ class CacheLock(ViewLock):
         return self
 
     def release(self) -> None:
-        """Raises LockError if the lock was not acquired, and LockNotOwnedError if it was lost since."""
+        """Release the lock. Raises LockError if it was not acquired, and LockNotOwnedError if it was lost since."""
         try:
             super().release()
         except LeaseLost as error:
@@ -117,10 +118,10 @@ class CacheLock(ViewLock):
 
 
 class TimedLock(CacheLock):
-    """A lock with a timeout: a lease of lease_seconds that is not renewed, whether its holder lives or not.
+    """A lock with a timeout: its lease lasts lease_seconds, and is not renewed even if the holder is alive.
 
     Only the object that has acquired it can release it, as the next holder may be in the same process. Waiters do not
-    queue: a queued claim needs renewals, and a late one would change the timeout after the claim was granted.
+    queue: a queued claim needs renewals, and a late renewal would change the timeout after the claim was granted.
     """
 
     def __init__(
@@ -142,8 +143,9 @@ class TimedLock(CacheLock):
             thread_local=thread_local,
         )
         self._held = local() if thread_local else SimpleNamespace()
-        """`lease`: the one that was acquired last. `ends_at`: its end on the monotonic clock. `forks`: the
-        fork_generation of the process that acquired it."""
+        """The state of the last acquisition. `lease`: its lease. `ends_at`: the end of the lease on the monotonic
+        clock. `forks`: the fork_generation of the process that acquired it.
+        """
 
     def extend(self, additional_time: float, replace_ttl: bool = False) -> bool:
         """Add seconds to the time that is left, or replace it. Raises the errors of release."""
@@ -195,7 +197,9 @@ class TimedLock(CacheLock):
         return bool(standing)
 
     def _give_back(self, lease: Lease) -> None:
-        """Let the cluster decide whether the timeout has passed: the lease's own estimate ends earlier."""
+        """End the claim without checking the lease locally. The local estimate ends early, so only the cluster knows
+        whether the timeout has passed.
+        """
         if lease.gone:
             lease.check()
         self._end_claim(lease)

@@ -63,18 +63,19 @@ def store(kind: type[Any] = Structures) -> Any:
 
 
 class OpenedSite:
-    """The store of this process together with the secret keys of the site, and what depends on both."""
+    """The store of this process, the secret keys of the site, and the objects that depend on both."""
 
     def __init__(self, held: Structures, secret_keys: tuple[str, ...]) -> None:
         self.store = held
         self.secret_keys = secret_keys
         self.names = SiteNames(held, secret_keys, conf.read_settings().site, _program())
         self.caches: dict[Any, Any] = {}
-        """For the cache backend, of which Django creates a new object in each thread, greenlet or request."""
+        """Objects that the cache backends share. Django creates a new backend in each thread, greenlet or request."""
 
 
 def opened_site() -> OpenedSite:
-    """Return the same object until the store or a secret key changes, as in a forked child or a test.
+    """Return the OpenedSite of this process. It is replaced when the store or a secret key changes, as in a forked
+    child or a test.
 
     Opens the store at the first use.
     """

@@ -19,7 +19,9 @@ class SessionCache(GeraftCache):
         super().__init__("sessions", {"OPTIONS": {"MAX_ENTRIES": 0}})
 
     def _own_name(self, site: OpenedSite) -> str:
-        """Return one name for all sites: signatures separate their sessions, and nothing empties this cache."""
+        """Return the same name for all sites. This is safe because signatures separate their sessions, and this cache
+        is never cleared.
+        """
         return self._name
 
     def _too_large(self, key: str, error: CommandTooLarge) -> None:

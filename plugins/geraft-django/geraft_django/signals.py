@@ -51,8 +51,9 @@ __all__ = [
 
 
 class BridgedSignal(Signal):  # type: ignore[misc]
-    """A Django signal that forwards one of geraft. It connects to that one only when it has a receiver itself, to save
-    the cost."""
+    """A Django signal that forwards a signal of geraft. To avoid needless work, it connects to geraft's signal only
+    while it has a receiver.
+    """
 
     def __init__(self, source: NamedSignal) -> None:
         super().__init__()

@@ -46,11 +46,11 @@ log = Logger(__name__)
 RESULT_SECONDS = 24 * 3600
 """How long results are kept by default."""
 ATTEMPTS_MAX = 3
-"""How many workers may die during a task, by default."""
+"""Default number of attempts of a task whose workers die."""
 FINAL = (TaskResultStatus.SUCCESSFUL, TaskResultStatus.FAILED)
 
 Keep = Callable[..., bool]
-"""GeraftTasks._keep_outcome, repeated during an outage."""
+"""The type of GeraftTasks._keep_outcome, wrapped so that it is repeated during an outage."""
 
 
 class GeraftTasks(BaseTaskBackend):  # type: ignore[misc]
@@ -61,6 +61,10 @@ class GeraftTasks(BaseTaskBackend):  # type: ignore[misc]
     OPTIONS: RESULT_SECONDS, ATTEMPTS_MAX.
 
     The command `geraft tasks` of geraft-jobs depends on the names of the structures and on the form of the results.
+
+    A worker that has lost its lease does not replace SUCCESSFUL by its own failure, unless the other worker succeeds
+    between its check and its write. A message that is not a task becomes a dead letter after ATTEMPTS_MAX and seven
+    more deliveries.
     """
 
     supports_defer = True
@@ -80,7 +84,7 @@ class GeraftTasks(BaseTaskBackend):  # type: ignore[misc]
         """Whether run_next runs a task, rather than waits for one."""
 
     def enqueue(self, task: Task, args: Any, kwargs: Any) -> TaskResult:
-        """Blocks until a majority has the task on disk."""
+        """Queue the task. Blocks until a majority of the nodes has it on disk."""
         self.validate_task(task)
         found = TaskResult(
             task=task,
@@ -125,7 +129,7 @@ class GeraftTasks(BaseTaskBackend):  # type: ignore[misc]
     def worker(self, queue_name: str, *other_names: str, take_turns: bool = False) -> Worker[str]:
         """Return a worker that runs the tasks of these queues in this process, one after the other.
 
-        A queue is served only while all earlier ones are empty, unless they take_turns.
+        A queue is served only while all earlier ones are empty, unless take_turns is set.
         """
         queues = [self._queue(name) for name in dict.fromkeys([queue_name, *other_names])]
         worker: Worker[str] = Worker(queues, lambda message: self._deal_with(message, worker), take_turns=take_turns)
@@ -248,7 +252,9 @@ class GeraftTasks(BaseTaskBackend):  # type: ignore[misc]
         return own_name(f"django tasks {self.alias} {name}", lasting=True)
 
     def _keep_outcome(self, found: TaskResult, **fields: Any) -> bool:
-        """Store the final result, unless it is a failure and another attempt has succeeded; return whether it was."""
+        """Store the final result, and return whether it was stored. A failure is not stored if another attempt has
+        succeeded.
+        """
         if found.status == TaskResultStatus.FAILED:
             held = self._results.get(found.id)
             if held is not None and held["status"] == TaskResultStatus.SUCCESSFUL:
@@ -258,7 +264,7 @@ class GeraftTasks(BaseTaskBackend):  # type: ignore[misc]
         return True
 
     def _keep(self, found: TaskResult, **fields: Any) -> None:
-        """Store the result, with these fields in place of its own."""
+        """Store the result, with the given fields replaced."""
         task = found.task
         held = {
             **{name: getattr(found, name) for name in PLAIN},

@@ -53,9 +53,10 @@ def answer_errors(app: Flask) -> None:
 
 
 def _unwrap_errors(app: Flask) -> None:
-    """Handle an error that SQLAlchemy has wrapped as the error itself, unless the site has a handler for the wrapper.
+    """Unwrap errors of geraft that SQLAlchemy has wrapped, unless the site has a handler for the wrapper.
 
-    A handler for SQLAlchemy's class would need its import, and would replace or hide the site's own.
+    Registering a handler for SQLAlchemy's class instead would require importing SQLAlchemy, and would hide the site's
+    own handler.
     """
     handle_user_exception: Callable[..., Any] = app.handle_user_exception
 

@@ -40,15 +40,21 @@ from geraft_flask.extension import object_of, own_name, secret_keys_of
 log = Logger(__name__)
 
 RESPONSE, ABORT, MARKUP = "flask response", "flask abort", "flask markup"
-"""First items of the tuples that stand for a response, for an exception of abort(), and for values that are or contain
-safe HTML, as flash(Markup(...)) puts into a session."""
+"""Tags of the tuples that encode a response, an exception of abort(), and a value that is or contains safe HTML.
+
+For example, flash(Markup(...)) puts safe HTML into a session.
+"""
 NAMED = "flask named tuple"
-"""First item of the tuple that stands for a named tuple, within a value marked by MARKUP."""
+"""Tag of the tuple that encodes a named tuple, inside a value tagged with MARKUP."""
 ENUM = "flask enum"
-"""First item of the tuple that stands for a member of an enum, within an exact value marked by MARKUP."""
+"""Tag of the tuple that encodes a member of an enum, inside a value tagged with MARKUP. Used only if exact types are
+kept.
+"""
 SIGNED = "signed"
-"""Last item of (MARKUP, copy, signed pickle, SIGNED), the signed form. Releases before 0.3.0 return the copy: None for
-a missing value, or the value from _marked."""
+"""The last item of the signed form, which is (MARKUP, copy, signed pickle, SIGNED).
+
+Releases before 0.3.0 read only the copy. It is the result of _marked, or None, which they treat as a missing value.
+"""
 SALT = "geraft_flask.cache"
 
 SCALARS = (type(None), bool, int, float, str, bytes)
@@ -77,19 +83,23 @@ class _Items(NamedTuple):
 class GeraftCache(BaseCache):
     """A cache in the cluster, which all processes share and which survives the loss of any of them.
 
-    name: of the cache; sites with other secret keys have another one under the same name. store: the Structures that
-    hold the cache, by default those of the current site; with a store of your own, all sites share the cache of a name.
-    maxsize: beyond this number the oldest items are removed; 0: no limit.
+    name: the name of the cache; sites with different secret keys get separate caches under the same name. store: the
+    Structures that hold the cache, by default the object of the current site; with a store of your own, all sites share
+    the cache of a name. maxsize: beyond this number the oldest items are removed; 0: no limit.
 
     Values other than numbers are pickled and signed, so that access to the cluster is not enough to run code here.
     secret_key: signs them; by default the SECRET_KEY of the site, and none with a store of your own. Without a key
-    nothing is pickled: values may be those of replicated objects, responses, and exceptions of abort().
-    signed_only: values without a valid signature count as missing, also those of releases before 0.3.0. Only then is
-    access to the cluster not enough to forge a value, such as a session. Calls raise ConfigError if there is no key.
+    nothing is pickled: values may be those of replicated objects, responses, and exceptions of abort(). signed_only:
+    values without a valid signature count as missing, also those of releases before 0.3.0. Without this option, anyone
+    with access to the cluster can forge a value, such as a session. Calls raise ConfigError if there is no key.
+
+    By default, sessions of plain types are written unsigned, and other sessions also have an unsigned copy if they can
+    be converted. Unsigned values are never unpickled. Numbers are stored unsigned, so that nodes can add to them. Sites
+    with different keys and the same GERAFT_SITE treat each other's signed values as missing.
     """
 
     _keeps_types = False
-    """Whether a value is left out if it would come back with another type."""
+    """Whether the cache skips values that would be read back as another type."""
 
     def __init__(
         self,
@@ -192,7 +202,7 @@ class GeraftCache(BaseCache):
         return forms
 
     def _stored_form(self, items: _Items, key: str, value: Any, is_session: bool) -> Any:
-        """Raises _TypeLost, and the errors of pickle."""
+        """Return the form in which the cluster stores the value. Raises _TypeLost, and the errors of pickle."""
         exact = self._keeps_types and not is_session
         if items.pickles is None or type(value) in NUMBERS:
             return _kept(value, exact)
@@ -210,7 +220,9 @@ class GeraftCache(BaseCache):
         return MARKUP, copy, signed, SIGNED
 
     def _holds_sessions(self) -> bool:
-        """Whether Flask-Session uses this cache. It saves each session at each request, to prolong it."""
+        """Whether Flask-Session uses this cache. Flask-Session saves each session at each request, to extend its
+        lifetime.
+        """
         return has_app_context() and getattr(current_app.session_interface, "cache", None) is self
 
     def _is_fresh(self, key: str, value: Any, timeout: Timeout) -> bool:
@@ -291,7 +303,7 @@ def _unpickled(items: _Items, key: str, signed: Any) -> Any:
 
 
 def _plain_copy(value: Any) -> Any:
-    """Return the value from _marked; None if the cluster can't hold that."""
+    """Return the value as _marked converts it; None if the cluster can't store the result."""
     try:
         copy = _marked(value, False)
         pack(copy)

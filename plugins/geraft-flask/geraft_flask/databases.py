@@ -1,4 +1,6 @@
-"""Support for geraft.db in a site: its node for geraft:// URLs, and the bounds of its requests."""
+"""Support for geraft.db in a site: provides the site's node for geraft:// URLs, and marks where each request begins and
+ends.
+"""
 
 from __future__ import annotations
 
@@ -70,7 +72,10 @@ def _mark_requests(app: Flask) -> None:
 
 
 def _find_node(directory: str) -> SiteNode | None:
-    """See NODE_FINDERS. The current site comes first. A thread without one uses the newest site that fits."""
+    """Find the node for a database URL; see NODE_FINDERS.
+
+    The current site is tried first. A thread without a current site uses the newest site that has the directory.
+    """
     if has_app_context():
         of_site: list[SharedNode] = current_app.extensions.get(SHARED, [])
         for shared in of_site:

@@ -165,4 +165,6 @@ def object_of(app: Flask) -> Any:
 
 
 current_geraft = cast(Structures, LocalProxy(lambda: object_of(current_app)))
-"""The object of the current site. Type checkers take it for Structures; Geraft.object has a class of your own."""
+"""The object of the current site. Type checkers treat it as Structures; use Geraft.object to get the type of your own
+class.
+"""

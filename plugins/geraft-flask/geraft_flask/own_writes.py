@@ -1,4 +1,4 @@
-"""A signed cookie with the index of a visitor's last write, so that the next node includes it in reads."""
+"""A signed cookie with the index of a visitor's last write, so that reads on any node include that write."""
 
 from __future__ import annotations
 

@@ -10,13 +10,15 @@ from geraft.web import readiness, status_of
 from geraft_flask.extension import current_geraft
 
 pages = Blueprint("geraft", __name__, url_prefix="/geraft")
-"""app.register_blueprint(pages). Do not publish these pages: status and metrics name your machines."""
+"""The blueprint for app.register_blueprint(pages). Do not publish these pages: status and metrics name your machines.
+"""
 
 
 @pages.get("/health")
 def health() -> dict[str, Any]:
-    """Respond if the process runs. This asks no node, so that no process is restarted because the cluster has a
-    problem."""
+    """Respond with 200 while the process runs. This calls no node, so that a problem of the cluster does not get the
+    process restarted.
+    """
     return {"healthy": True}
 
 

@@ -25,9 +25,11 @@ STORAGE_URI = "geraft://"
 
 
 class GeraftStorage(Storage, SlidingWindowCounterSupport, TimestampedSlidingWindow):
-    """Counts in the cluster, for the strategies fixed-window and sliding-window-counter.
+    """A storage of `limits` that keeps its counters in the cluster, for the strategies fixed-window and
+    sliding-window-counter.
 
-    store: the Structures that hold the counts, by default those of the current site. name: of the cache for them.
+    store: the Structures that hold the counters, by default the object of the current site. name: the name of the cache
+    that holds them.
     """
 
     STORAGE_SCHEME = ["geraft"]  # noqa: RUF012  as the base class has it
@@ -44,7 +46,7 @@ class GeraftStorage(Storage, SlidingWindowCounterSupport, TimestampedSlidingWind
         self._store = store
         self._name = name
         self.storage = f"the cache {name!r} of the cluster"
-        """Printed by `flask limiter config`; other storages have their client here."""
+        """The description that `flask limiter config` prints. Other storages keep their client in this attribute."""
 
     @property
     def base_exceptions(self) -> type[Exception]:

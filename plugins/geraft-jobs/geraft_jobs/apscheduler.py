@@ -1,4 +1,4 @@
-"""GeraftExecutor: jobs of APScheduler 3 that every process schedules, and one runs.
+"""GeraftExecutor: an executor for APScheduler 3. Every process schedules the jobs, but only one executes each run.
 
 scheduler = BackgroundScheduler(executors={"default": GeraftExecutor(store)})
 """
@@ -32,7 +32,7 @@ DATES_SECONDS = 3600.0
 """How long the cluster stores that a job with a single date has run. Schedulers of other processes ask much earlier."""
 DAY_SECONDS = 86400.0
 CLOCK_CHANGE_SECONDS = 2 * 3600.0
-"""By how much a day can be shorter than 24 hours, with a margin."""
+"""Upper bound for the time by which a day can be shorter than 24 hours."""
 
 
 class GeraftExecutor(ThreadPoolExecutor):  # type: ignore[misc]
@@ -141,7 +141,9 @@ class GeraftExecutor(ThreadPoolExecutor):  # type: ignore[misc]
 
 
 class InTime:
-    """A job that was started in time. APScheduler does not skip it if the cluster took long to assign the run."""
+    """A proxy for a job whose run began in time. It keeps APScheduler from skipping the run if the cluster was slow to
+    assign it.
+    """
 
     misfire_grace_time = None
 
@@ -166,7 +168,7 @@ def is_of_one_process(job: Any) -> bool:
 
 
 def name_of(job: Any) -> str:
-    """Return the name of the job that is equal in all processes. Raises ConfigError if there is none."""
+    """Return a name for the job that is the same in all processes. Raises ConfigError if there is no such name."""
     if has_an_id(job) or is_of_one_process(job):
         return str(job.id)
     try:
@@ -179,8 +181,8 @@ def name_of(job: Any) -> str:
 
 
 def apart_seconds(trigger: Any) -> float:
-    """Return the shortest time between two runs. A scheduled time closer to the last run is the same run in another
-    process.
+    """Return the shortest time between two runs. A time that follows the last run more closely counts as the same run,
+    scheduled by another process.
 
     The run times of processes differ: intervals begin at the start of each process, and jitter is random.
     """

@@ -1,4 +1,4 @@
-"""Attempt: one run of a task of Celery, as far as its writes to the cluster depend on it."""
+"""Attempt: the time limits and the outcome of one run of a Celery task, as needed for its writes to the cluster."""
 
 from __future__ import annotations
 
@@ -15,14 +15,19 @@ log = get_logger(__name__)
 MARGIN_SECONDS = 2.0
 """A task stops waiting this long before its time limit, or at half the limit if that is later."""
 LAST_MARGIN_SECONDS = 0.3
-"""Not even the shortest wait lasts into this time before a limit: Celery would interrupt it, and the write be lost."""
+"""Every wait ends at least this long before a time limit. Otherwise Celery would interrupt the wait, and the write
+would be lost.
+"""
 
 Limits = tuple[float | None, float | None]
 """A hard and a soft time limit in seconds."""
 
 
 class Attempt:
-    """The run of the task that begins now in this thread. default_limits: those of the worker. Any thread."""
+    """The run of the task that is starting in the calling thread. Safe in any thread.
+
+    default_limits: the worker's default time limits.
+    """
 
     def __init__(self, task: Any, default_limits: Limits) -> None:
         self._task, self._request, self._began_at = task, task.request, monotonic()
@@ -31,9 +36,11 @@ class Attempt:
         self._limits = [float(next(filter(None, one), inf)) for one in given]
         name = (task.request.properties or {}).get(late_acks.PROPERTY)
         self.marker = late_acks.Marker(str(name)) if name else None
-        """Holds the acknowledgement back; None without acks_late."""
+        """The marker that delays the acknowledgement until the task's writes are stored; None without acks_late."""
         self.has_failed = False
-        """Whether fail() was called. Further writes are dropped, as an exception would have prevented them."""
+        """Whether fail() was called. Further writes are then dropped, as the task would not have made them after an
+        exception.
+        """
 
     @property
     def is_current(self) -> bool:
@@ -41,13 +48,15 @@ class Attempt:
         return any(request is self._request for request in self._task.request_stack.stack)
 
     def wait_deadline(self, seconds_min: float = 0) -> float:
-        """Return the time until which the task may block. seconds_min: it may wait so long unless a limit is nearer."""
+        """Return the time until which the task may block. seconds_min: the shortest wait, which only a nearer time
+        limit reduces.
+        """
         now, limit = monotonic(), min(self._limits)
         ahead = [self._began_at + one - LAST_MARGIN_SECONDS for one in self._limits if self._began_at + one > now]
         return max(self._began_at + max(limit - MARGIN_SECONDS, limit / 2), min([now + seconds_min, *ahead]))
 
     def fail(self, error: BaseException) -> bool:
-        """End the task with the error of a write that it did not wait for. Returns whether the failure is stored."""
+        """Fail the task with the error of a write that ran in the background. Returns whether the failure is stored."""
         self.has_failed = True
         task, request = self._task, self._request
         is_ignored = task.ignore_result or getattr(request, "ignore_result", False)

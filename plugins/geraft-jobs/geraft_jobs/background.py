@@ -17,12 +17,14 @@ IDLE_SECONDS = 10.0
 
 
 class Background:
-    """Makes calls one after the other, in a thread that exists while there are some. Logs their errors. Any thread."""
+    """Runs calls one after the other in a thread, and logs their errors. The thread ends when it is idle. Safe in any
+    thread.
+    """
 
     def __init__(self, name: str) -> None:
         self._name = name
         self._calls: deque[Callable[[], object]] = deque()
-        """The first one is in progress."""
+        """The pending calls. The first one is in progress."""
         self._changed = threading.Condition()
         self._runs = False
 

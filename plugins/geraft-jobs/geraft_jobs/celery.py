@@ -1,6 +1,7 @@
 """Importing this module registers the transport, and lets Celery send tasks as sending.py describes.
 
-GeraftScheduler runs several beats of Celery, of which one is active. If it dies, another one takes over.
+GeraftScheduler lets several processes of Celery beat run, of which only one is active. If it dies, another one takes
+over.
 
     app.conf.geraft_store = "mysite.cluster:store"
 

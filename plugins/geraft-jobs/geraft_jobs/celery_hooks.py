@@ -1,4 +1,6 @@
-"""What the transport needs from a worker of Celery. Imports no part of Celery, as kombu is also used without it."""
+"""The hooks that the transport installs in a Celery worker. This module does not import Celery, as kombu is also used
+without it.
+"""
 
 from __future__ import annotations
 
@@ -30,11 +32,11 @@ def count_waiting_tasks() -> int:
 
 
 def keep_begun_tasks(sender: Any, **_: Any) -> None:
-    """Let the prefork pool follow each task that it has sent to a process, also through a shutdown.
+    """Make the prefork pool keep track of each task that it has sent to a process, even during a shutdown.
 
-    At a shutdown, its flush() drops the tasks whose start no process has reported yet. A task that is already in the
-    pipe to a process runs nevertheless. It would never be acknowledged, and run again on another worker. If the task is
-    only partly in the pipe, the process would wait for the rest for ever.
+    At a shutdown, the pool's flush() normally drops the tasks that no process has reported as started. A task that is
+    already in the pipe to a process runs nevertheless. It would never be acknowledged, and run again on another worker.
+    If the task is only partly in the pipe, the process would wait for the rest for ever.
     """
     flush, pool = sender.pool.flush, getattr(sender.pool, "_pool", None)
     if flush is None or pool is None or not hasattr(pool, "_active_writers"):
@@ -53,7 +55,9 @@ def keep_begun_tasks(sender: Any, **_: Any) -> None:
 
 
 def finish_sending(process: Any, writer: Iterator[None]) -> None:
-    """Block until the task is in the pipe to the process, or that has ended. writer: yields while the pipe is full."""
+    """Block until the whole task is in the pipe to the process, or the process has ended. writer: a generator that
+    yields while the pipe is full.
+    """
     with selectors.DefaultSelector() as selector, suppress(StopIteration, OSError):
         selector.register(process.inqW_fd, selectors.EVENT_WRITE)
         while process._is_alive():
@@ -62,16 +66,17 @@ def finish_sending(process: Any, writer: Iterator[None]) -> None:
 
 
 def name_marker(request: Any, **_: Any) -> None:
-    """Tell the channel, and the process that runs the task, the name of its marker: see late_acks.py."""
+    """Pass the name of the task's marker to the channel and to the process that runs the task; see late_acks.py."""
     message = request.message
     if request.task.acks_late and hasattr(message.channel, "late_acks"):
         message.marker = message.properties[PROPERTY] = message.delivery_tag
 
 
 def note_failure(request: Any, **_: Any) -> None:
-    """Set `failure` of the request's message if its task fails other than by Reject.
+    """Set the attribute `failure` of the request's message if the task fails for another reason than Reject.
 
-    Celery requeues a task whose process died, or that ran out of time, with the same call as a task that asks for it.
+    The transport needs this to count attempts: Celery uses the same call to requeue a task that raised Reject, a task
+    whose process died, and a task that ran out of time.
     """
     if not request.task.acks_late:
         return

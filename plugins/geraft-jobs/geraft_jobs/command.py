@@ -48,6 +48,12 @@ def worker(
     Start as many workers as you like, on any machine. GERAFT_DIRECTORY names the directory of the node on this machine,
     unless the modules call geraft_jobs.use. Django is set up if DJANGO_SETTINGS_MODULE is set.
 
+    Without --queue, the worker serves all queues of the modules' tasks in turns. Of several named queues, each is
+    served only while the earlier ones are empty. At SIGTERM the worker finishes its running tasks first.
+
+    Tasks run in the context of a Flask app: that of --app, else that of `flask geraft worker`, else the only app among
+    the globals of the modules.
+
     \b
     Example
       GERAFT_DIRECTORY=/srv/shop/n1 geraft worker shop.tasks
@@ -84,7 +90,7 @@ def _import(name: str) -> ModuleType:
 
 
 def _tasks_of(modules: Sequence[ModuleType]) -> Tasks:
-    """Return the only Tasks that has tasks. Raises ConfigError."""
+    """Return the only Tasks object on which tasks are defined. Raises ConfigError."""
     found = {one for module in modules for one in vars(module).values() if issubclass(type(one), Tasks)}
     used: list[Tasks] = [one for one in {tasks, *found} if one.known]
     if len(used) != 1:

@@ -1,4 +1,4 @@
-"""What tasks need of Flask and Django in a worker, as a request would have it. Neither framework is required."""
+"""Gives tasks in a worker the context of Flask or Django that a request would have. Neither framework is required."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def flask_app_in(modules: Iterable[ModuleType]) -> Any:
 
 
 def flask_app_of(given: Any) -> Any:
-    """Return the app of Flask, which is given or made by the given factory. Raises ConfigError."""
+    """Return the given Flask app, or call the given factory to create it. Raises ConfigError."""
     app = given if hasattr(given, "app_context") else given()
     if not hasattr(app, "app_context"):
         raise ConfigError(f"--app must name an app of Flask or its factory, which returned a {type(app).__name__}")

@@ -9,7 +9,7 @@ from geraft_jobs.running import Runnable, attempt, conclude
 
 
 class WatchedCluster(MemoryCluster[Structures]):
-    """A cluster in memory with the call that Run.get needs for its watch."""
+    """A cluster in memory that also has wait_until_applied, which Run.get needs for its watch."""
 
     def wait_until_applied(self, index: int, timeout_seconds: float = 0.0) -> int:
         return self.index

@@ -1,7 +1,10 @@
-"""Keeps the acknowledgement of a task with acks_late behind the writes that the task has left to a thread.
+"""Delays the acknowledgement of a task with acks_late until its background writes are stored.
 
-The task may run in a process of the pool, while the worker's main process acknowledges it. A temporary file connects
-the two. It exists only while such writes are unfinished, and holds the id of their process, or nothing if one failed.
+The task may run in a process of the pool, while the worker's main process acknowledges it. The two processes
+communicate through a temporary file, the marker. It exists only while such writes are unfinished. It holds the id of
+the writing process, or is empty if a write failed.
+
+If the file can't be written, the task is requeued. A killed worker leaves the file behind.
 """
 
 from __future__ import annotations
@@ -22,7 +25,7 @@ PROPERTY = "geraft_marker"
 """The property of a received message that names its marker. The name is random, so other users can't guess it."""
 LOOK_SECONDS = 0.05
 END_SECONDS = 10.0
-"""How long a channel that is closed waits for unfinished writes."""
+"""How long a closing channel waits for unfinished writes."""
 
 try:
     _DIRECTORY = Path(gettempdir())
@@ -40,7 +43,9 @@ def remove_marker(name: str) -> None:
 
 
 class Marker:
-    """Counts the unfinished writes of one run of a task. name: None if no other process needs to know. Any thread."""
+    """Counts the unfinished writes of one run of a task. name: the name of the marker file; None if no other process
+    needs one. Any thread.
+    """
 
     def __init__(self, name: str | None) -> None:
         self._name = name
@@ -49,7 +54,7 @@ class Marker:
         self.count = 0
 
     def add(self) -> None:
-        """Raises OSError if the file can't be written."""
+        """Count one more unfinished write. Raises OSError if the file can't be written."""
         with self._lock:
             if self._name is not None and not self.count and not self._has_failed:
                 with _path_of(self._name).open("x") as file:
@@ -68,11 +73,11 @@ class Marker:
 
 
 of_event_loop = Marker(None)
-"""For the writes of the worker's event loop, such as the failure of a task that was killed at its time limit."""
+"""The marker for writes of the worker's event loop, such as the failure of a task that was killed at its time limit."""
 
 
 def _are_stored(name: str) -> bool | None:
-    """Return whether the writes of the task are stored or lost; None while they are unfinished."""
+    """Return True if the writes of the task are stored, False if one was lost, and None while they are unfinished."""
     path = _path_of(name)
     try:
         pid = path.read_text()

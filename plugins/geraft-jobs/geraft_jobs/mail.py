@@ -25,7 +25,7 @@ log = get_logger(__name__)
 BINDING_SECONDS = 600.0
 """Time after the death of its consumer until the binding of a short-lived queue expires."""
 MAIL_SECONDS = 60.0
-"""Time until a broadcast is deleted, for processes that are slow or attached to a node that lags."""
+"""Time until a broadcast is deleted. It allows for processes that are slow or attached to a lagging node."""
 ARRIVED_MAX = 10_000
 """Limit for received broadcasts that wait for consumers of one connection; further ones are dropped."""
 LOOK_SECONDS = 60.0
@@ -41,8 +41,8 @@ Binding = list[Any]
 class Mailboxes:
     """Bindings of all exchanges, and received broadcasts for the queues of one connection. Any thread.
 
-    short_lived: queues declared on this connection that end with their consumer. own: those of them that receive
-    broadcasts. known: all queues of the cluster that receive broadcasts, as far as this process has read their
+    short_lived: queues declared on this connection that end with their consumer. own: the short-lived queues that
+    receive broadcasts. known: all queues of the cluster that receive broadcasts, as far as this process has read their
     bindings. queue_name: returns the name of a queue in the cluster. ring: called when broadcasts have arrived.
     """
 

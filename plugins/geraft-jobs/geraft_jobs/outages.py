@@ -1,9 +1,16 @@
 """How a worker of Celery waits out an outage of the cluster. Other processes get the error instead.
 
-A worker's write blocks its task until the cluster is back, so that the task is not acknowledged before. Where Celery
-would kill the task for that, or the worker's event loop would stand still, the caller goes on and a thread of the
-process completes the write; late_acks.py then holds the acknowledgement back. A worker that is asked to end gives up
-after END_SECONDS.
+A worker's write blocks its task until the cluster is back, so that the task is not acknowledged too early. If the wait
+would exceed the task's time limit or block the worker's event loop, the caller continues and a background thread
+completes the write; late_acks.py then holds the acknowledgement back. A worker that is asked to end gives up after
+END_SECONDS.
+
+The thread takes over a write two seconds before the task's time limit, or after one second of waiting if that is later,
+and at the latest 0.3 s before the limit. In the prefork pool this also holds for threads that the task starts. If that
+write raises an error, the task fails with it, and its further writes are dropped.
+
+Writes that are sent with retry=False do not wait for the cluster. A task waits for only one attempt to store its
+progress. A worker that is asked to end logs the writes that it could not store, and ends within about 30 s.
 """
 
 from __future__ import annotations
@@ -40,7 +47,9 @@ LOOP_SECONDS = 1.0
 PAUSE_SECONDS = 0.2
 """Pause between attempts, and interval at which waiting callers check whether the worker ends."""
 UNLIMITED_SECONDS = 365 * 24 * 3600.0
-"""Time limit for a write that must not be repeated: its session applies it once, however long that takes."""
+"""Practically unlimited time for a write that the caller must not repeat. Its session retries the write, and applies it
+once.
+"""
 
 _TIME = Struct("d")
 _asked_to_end_at = mmap.mmap(-1, _TIME.size)
@@ -48,7 +57,9 @@ _asked_to_end_at = mmap.mmap(-1, _TIME.size)
 
 
 class _OnlyTask(NamedTuple):
-    """The one task that a process runs. earlier_threads: those that existed at its start."""
+    """The current task of a process that runs one task at a time. earlier_threads: the threads that existed when it
+    started.
+    """
 
     attempt: Attempt
     backlog: _Backlog
@@ -61,15 +72,17 @@ class _Worker:
     def __init__(self, limits: Limits) -> None:
         self.limits = limits
         self.backlogs: set[_Backlog] = set()
-        """Those with unfinished writes."""
+        """The backlogs that have unfinished writes."""
         self.local = threading.local()
         """For each thread or greenlet: its backlog, the attempt of its task, is_loop and is_background."""
         self.runs_one_task = False
         self.only_task: _OnlyTask | None = None
-        """In a process that runs one task at a time: that task, to which the threads that it starts belong."""
+        """The current task, in a process that runs one task at a time. Threads that the task starts count as part of
+        it.
+        """
 
     def task_of_thread(self) -> _OnlyTask | None:
-        """Return only_task if it has started the calling thread."""
+        """Return only_task if that task has started the calling thread; otherwise None."""
         task = self.only_task
         return None if task is None or threading.current_thread() in task.earlier_threads else task
 
@@ -147,7 +160,8 @@ class _Write:
             self._marker.finish(has_failed=is_lost)
 
     def leave(self) -> bool:
-        """Stop waiting for the write; False if it has ended, so that the caller has to raise its error.
+        """Stop waiting for the write. Returns False if the write has already ended; the caller must then raise its
+        error, if any.
 
         Raises Reject if the acknowledgement can't be held back.
         """
@@ -208,7 +222,7 @@ def may_block(seconds: float) -> bool:
 
 
 def is_outage(error: BaseException | None) -> bool:
-    """Return whether the call that raised this may succeed when the cluster is back."""
+    """Return whether the error means an outage, so that the call may succeed when the cluster is back."""
     while isinstance(error, OperationalError | BackendError):
         error = error.__cause__
     return isinstance(error, NothingHappened | OutcomeUnknown) and not isinstance(error, NodeStopped | Rejected)
@@ -262,7 +276,9 @@ def complete(step: Callable[[], object], attempt_seconds: float = inf, *, wait: 
 
 
 def read(step: Callable[[], R]) -> R:
-    """Return step(), which reads from the cluster. In a worker, repeat it for as long as a write would block."""
+    """Call step(), which reads from the cluster, and return its result. In a worker, retry it for as long as a write
+    would block.
+    """
     worker = _worker
     if worker is None:
         return step()
@@ -273,7 +289,9 @@ def read(step: Callable[[], R]) -> R:
 
 
 def as_caller(function: Callable[[], None]) -> Callable[[], None]:
-    """Return the function for another thread, whose writes then count as the caller's: in order, and in its time."""
+    """Wrap a function for another thread, so that its writes keep the order and the time limits of the
+    caller's writes.
+    """
     worker = _worker
     if worker is None:
         return function
@@ -324,7 +342,10 @@ def _begin_worker(sender: Any, **_: Any) -> None:
 
 
 def _join_worker() -> None:
-    """For a process that has missed worker_init: it was not forked, or only the result backend imports this module."""
+    """Initialise the worker state in a process that missed the signal worker_init.
+
+    That happens if the process was not forked, or if only the result backend imports this module.
+    """
     global _worker
     if _worker is None:
         conf = _state.get_current_app().conf
@@ -381,7 +402,7 @@ def _end(**_: Any) -> None:
 
 
 def _end_worker(**_: Any) -> None:
-    """End the worker. Its process may live on, as that of a test."""
+    """Reset the worker state when the worker ends. Its process may live on, as in a test."""
     global _worker
     _ask_to_end()
     _end()

@@ -13,7 +13,7 @@ from geraft.structures import Structures
 
 
 class Put(NamedTuple):
-    """A message that waits to be put. queue: its name in the cluster."""
+    """A collected message. queue: the name of its queue in the cluster."""
 
     queue: str
     text: str
@@ -21,9 +21,10 @@ class Put(NamedTuple):
 
 
 class Outbox:
-    """Messages that wait to be put by the owner of this object.
+    """Collected messages, which the owner of this object puts into their queues later.
 
-    store: messages to other stores are not collected; None: that of the first message. count: of all messages so far.
+    store: only messages for this store are collected; None selects the store of the first message. count: the number of
+    all messages collected so far.
     """
 
     def __init__(self, store: Structures | None = None) -> None:
@@ -67,7 +68,8 @@ def collect(store: Structures, queue: str, text: str, priority: float) -> bool:
 def put_all(store: Structures, puts: list[Put]) -> None:
     """Put the messages in order: in one entry, or in several if they are too large or the feature level is 1.
 
-    Removes from the list what was put, so after NothingHappened another call continues. Raises the errors of a write.
+    Removes the stored messages from the list, so that after NothingHappened another call can put the rest. Raises the
+    errors of a write.
     """
     count = len(puts)
     while puts:

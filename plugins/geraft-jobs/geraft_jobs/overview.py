@@ -1,6 +1,7 @@
-"""Finds the queues and the failed tasks of the decorator, of django.tasks and of Celery, by their names in the cluster.
+"""Finds the queues and the failed tasks of geraft_jobs.task, of django.tasks and of Celery, by their names in the
+cluster.
 
-It reads what those store, and imports neither Django nor Celery, nor the code of the application. Other
+It reads their stored data directly, and imports neither Django nor Celery, nor the code of the application. Other
 structures may have similar names, so only values that have the form of a task count as failed tasks.
 """
 
@@ -27,7 +28,7 @@ DJANGO_QUEUES, DJANGO_RESULTS = "django tasks ", "django task results "
 CELERY_INFIX = " queue "
 RUN_ID, DJANGO_ID = re.compile("[0-9a-f]{24}"), re.compile("[0-9a-f]{32}")
 UNDECODABLE = AnswerLost, ClassMismatch
-"""What a read raises if a value has a class of the application."""
+"""The errors that a read raises if a value is an instance of a class of the application."""
 
 
 class TaskQueue(NamedTuple):
@@ -131,8 +132,9 @@ class Overview:
     def _requeue_django_task(self, results_name: str, queue: str, id: str, held: dict[str, Any]) -> bool:
         """Queue the task again, if its result is still `held`.
 
-        This takes two writes, as transactions do not cover caches. After only the first one the task is still FAILED,
-        and workers drop the message. A worker that finds a FAILED task waits for the lock, and looks again.
+        This takes two writes, as transactions do not cover caches. Between the two writes the task is still FAILED, and
+        workers drop the messages of such tasks. So a worker that finds a FAILED task first waits for the lock, and then
+        reads the result again.
         """
         results = self._store.cache(results_name)
         with result_lock(self._store, results_name, id):
@@ -179,7 +181,9 @@ def _matches(pattern: re.Pattern[str], value: Any) -> bool:
 
 
 def _id_and_task(kind: str, value: Any) -> tuple[str, str] | None:
-    """Return the id and the name of the task in a message, "" for what it lacks; None if it is no message of `kind`."""
+    """Return the id and the name of the task in a message, with "" for a missing one; None if the message is not of
+    this `kind`.
+    """
     if kind == DJANGO:
         return (value, "") if _matches(DJANGO_ID, value) else None
     if kind == DECORATOR:

@@ -1,5 +1,7 @@
-"""The cluster that a URL names, geraft:///srv/shop/n1 for a directory or geraft://host:port for members, and the checks
-of the options beside it."""
+"""Parses the URLs of the broker and the result backend, and checks their options.
+
+geraft:///srv/shop/n1 names the directory of a node, and geraft://host:port names a member.
+"""
 
 from __future__ import annotations
 
@@ -42,8 +44,11 @@ IDLE_OPTIONS = {
         "",
     ),
 }
-"""Options that are harmless where they are not read, each with what applies instead. Sites keep those of Redis and
-RabbitMQ when they move, and give the broker's options to the result backend too."""
+"""Options that are accepted but have no effect, each with a note on the behaviour that applies instead.
+
+Sites often keep their options for Redis or RabbitMQ when they migrate, and pass the broker's options to the result
+backend too.
+"""
 
 
 class Place(NamedTuple):
@@ -93,7 +98,8 @@ def place_of(urls: Sequence[str], options: Mapping[str, Any]) -> Place:
     """Return the place named by the URLs: one directory, or several members. Raises ConfigError.
 
     options: store, id, members and tls, see docs/celery.md. Defaults come from GERAFT_MEMBERS and GERAFT_TLS_DIR, as
-    for geraft-flask. A number after a member, as in the URLs of Redis, is ignored.
+    for geraft-flask. A database number after a member, as in the URLs of Redis, is ignored here. The broker accepts
+    only /0, as a cluster has no numbered databases.
     """
     if options.get("store") is not None:
         return Place(store=options["store"])
@@ -131,8 +137,8 @@ def members_of(given: Mapping[str, str] | str) -> tuple[tuple[str, str], ...]:
 def name_of(options: Mapping[str, Any], default: str) -> str:
     """Return the prefix of the names of an application's structures: global_keyprefix, then name. Raises ConfigError.
 
-    Celery's KeyValueStoreBackend puts global_keyprefix before its keys itself, so stored results have it there and not
-    in the name of their dict.
+    For results, Celery's KeyValueStoreBackend adds global_keyprefix to each key, so it is not part of the name of their
+    dict.
     """
     prefix, name = options.get("global_keyprefix") or "", options.get("name", default)
     if not isinstance(prefix, str):
@@ -143,7 +149,7 @@ def name_of(options: Mapping[str, Any], default: str) -> str:
 
 
 def check_options(options: Mapping[str, Any], known: Collection[str] = ()) -> None:
-    """Raise ConfigError for an option that is not known, and log once each one that is harmless but has no effect.
+    """Raise ConfigError for an unknown option. An option in IDLE_OPTIONS is logged once instead.
 
     known: the options that the caller reads, besides COMMON_OPTIONS.
     """

@@ -23,22 +23,26 @@ log = get_logger(__name__)
 
 WAIT_SECONDS = 180.0
 MAIL_LOOK_SECONDS = 5.0
-"""Interval at which queues with broadcasts are read as well: a sender that has not read their bindings writes to
-them."""
+"""Interval at which queues that receive broadcasts are also read directly. A sender that has not read their bindings
+puts its messages into the queue itself.
+"""
 TROUBLE_SECONDS = 0.5
 END_SECONDS = 10.0
 """Time limit for the end of the threads when a channel is closed."""
 TAKEN_MAX = 100
 """Largest number of messages taken with one call."""
 TAKE_INTERVAL_SECONDS = 0.025
-"""Shortest time between two takes from a backlog while the pool has enough tasks, so that each entry carries several.
-An acknowledgement waits at most so long for the next take."""
+"""Minimum interval between two takes from a backlog while the pool is busy, so that each log entry takes several
+messages.
+
+An acknowledgement waits at most this long for the next take.
+"""
 
 Payload = dict[str, Any]
 
 
 class Consumers(Protocol):
-    """What a Receiver uses of its channel."""
+    """The interface of a channel that its Receiver uses."""
 
     held: dict[str, Message[str]]
 
@@ -106,7 +110,7 @@ class Receiver:
         self._done: list[Message[str]] = []
         """Messages that wait for their acknowledgement."""
         self._takes_soon = False
-        """Whether the taking thread will see `_done` without waiting for a message first."""
+        """Whether the taking thread will send the acknowledgements in `_done` before it next waits for a message."""
         self._has_backlog = False
         self._took_at = 0.0
         self._asleep = threading.Lock()

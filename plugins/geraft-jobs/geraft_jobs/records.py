@@ -1,4 +1,4 @@
-"""What the cluster stores about the tasks of the decorator, and the transactions that change it.
+"""The data that the cluster stores about the tasks of geraft_jobs.task, and the transactions that change it.
 
     NAME QUEUE           a queue of calls
     NAME:pending-runs    PENDING or CANCELLED by id, for each run whose call is in a queue
@@ -34,11 +34,11 @@ DEATHS_MAX = 3
 """A task counts as failed after this many workers have died while they ran it."""
 ATTEMPTS_MAX = DEATHS_MAX + SPARE_ATTEMPTS
 PENDING_SECONDS = 7 * 24 * 3600.0
-"""How long after its earliest start a waiting run has a status."""
+"""How long a waiting run keeps its status after its earliest start time."""
 FAILED_SECONDS = 7 * 24 * 3600.0
 FAILED_MAX = 10_000
 FAILED_ERROR_CHARACTERS = 4000
-"""The list of failed runs keeps only this much of the end of a traceback."""
+"""The list of failed runs keeps only this many characters from the end of a traceback."""
 SLOTS_MAX = 100
 """How many slots of a schedule are remembered as queued."""
 
@@ -142,7 +142,9 @@ class Records:
         return "succeeded" if not error else "cancelled" if value == CANCELLED else "failed"
 
     def is_marked_cancelled(self, id: str) -> bool:
-        """Return whether the nearest node has the mark CANCELLED; False if it does not answer within a second."""
+        """Return whether the nearest node has the run marked as CANCELLED; False if the node does not answer within a
+        second.
+        """
         nearest = self.store.with_options(consistency="stale", timeout_seconds=1)
         try:
             return bool(nearest.dict(self.pending.name).get(id) == CANCELLED)
@@ -195,7 +197,9 @@ class Records:
         self._set_result(transaction, id, value, "")
 
     def succeed_late(self, id: str, value: Any) -> None:
-        """Store the result of a call that is no longer held, unless it has one. Workers then skip the call."""
+        """Store the result of a call whose lease has ended, unless a result is already stored. Other workers then skip
+        the call.
+        """
 
         def change(transaction: Transaction) -> None:
             if not _result_in(transaction.dict(self.results.name), id):

@@ -45,20 +45,27 @@ INTERVAL_SECONDS = 0.5
 CALL_SECONDS = 10.0
 """Default time limit of a call, long enough for an election."""
 CAUSE_CHARACTERS = 500
-"""So much is stored of an error that is too large."""
+"""Number of characters that are stored of an error that is too large."""
 
 _get_deadline: ContextVar[float | None] = ContextVar("get_deadline", default=None)
-"""The end of the running get(), inf without a timeout. Celery reads the results of earlier tasks there as well."""
+"""The deadline of the running get(); inf without a timeout. It also applies when Celery reads the results of parent
+tasks.
+"""
 
 
 class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
     """Stores results in a dict of the cluster, where they expire. Waiting callers watch the dict.
 
     result_backend_transport_options: name, the prefix of the names of the structures in the cluster; global_keyprefix,
-    that of the keys; retry_policy, whose timeout is the time limit of a call; and the options of place_of.
+    the prefix of the keys; retry_policy, whose timeout is the time limit of a call; and the options of place_of.
 
-    While the cluster is away, a worker waits as outages.py describes, and get() waits until its timeout. Other calls
-    raise BackendGetMetaError or BackendStoreError.
+    While the cluster can't be reached, a worker waits as outages.py describes, and get() waits until its timeout. Other
+    calls raise BackendGetMetaError or BackendStoreError.
+
+    A result that is too large fails the task with BackendStoreError, and one that can't be serialized with EncodeError;
+    the task runs once. get(timeout=...) raises Celery's TimeoutError at most about a second late. A chord first writes
+    to the result backend, so in an outage even chord.apply_async(retry=False) raises BackendStoreError after the time
+    limit of a call.
     """
 
     supports_autoexpire = True
@@ -75,11 +82,13 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
         self._name = name_of({**self._options, "global_keyprefix": ""}, NAME)  # Celery puts that before the keys
         self._call_seconds = call_seconds_of(self._options)
         self._limited: tuple[Structures, Structures] | None = None
-        """The store of this process, and the same with the time limit."""
+        """The store of this process, and a view of it with the time limit of a call."""
         self._last_state: tuple[bytes, Any] = b"", None
-        """Key and value of the last stored state of a running task, which its next state probably replaces."""
+        """Key and value of the last state stored for a running task. The task's next state will probably replace this
+        value.
+        """
         self._chord_size: tuple[str, int] = "", 0
-        """Id and size of the chord of the last part."""
+        """Id and size of the chord whose part was stored last."""
         adapt_get(app.AsyncResult)
 
     @property
@@ -177,7 +186,7 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
     def mark_as_done(
         self, task_id: str, result: Any, request: Any = None, store_result: bool = True, state: str = states.SUCCESS
     ) -> None:
-        """Store the result. That of a chord's part shares an entry with the part."""
+        """Store the result. If the task is part of a chord, the same log entry records the part."""
         is_part = request and request.chord and request.group and request.id == task_id
         if is_part and store_result and not getattr(request, "ignore_result", False):
             self.store_result(task_id, result, state, request=request, is_chord_part=True)
@@ -218,7 +227,9 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
         return result
 
     def _replace_state(self, key: bytes, value: Any, state: str) -> None:
-        """Set the key unless it holds a success: with one call if this backend has stored the state before, or none."""
+        """Set the key unless it holds a successful result. This takes one call if the key is missing or this backend
+        stored its last value.
+        """
         results, expected = self._results, self._expected_at(key)
         while not results.compare_and_set(key, expected, value, ttl_seconds=self.expires or None):
             expected = results.get(key, Dict.ABSENT)
@@ -231,7 +242,9 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
         return value if last_key == key else Dict.ABSENT
 
     def _cause_instead(self, result: Any, state: str, error: CommandTooLarge) -> Any:
-        """Return what is stored for an error that is too large. Raises BackendStoreError for other results."""
+        """Return a shortened replacement for an error that is too large to store. Raises BackendStoreError if the
+        result is not an error.
+        """
         if state not in states.EXCEPTION_STATES:
             raise BackendStoreError(f"the result is too large to be stored: {error}", state=state) from error
         cause = f"the error is too large to be stored: {error}. It begins with {repr(result)[:CAUSE_CHARACTERS]}"
@@ -347,7 +360,9 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
         on_message: Callable[[Any], Any] | None = None,
         on_interval: Callable[[], Any] | None = None,
     ) -> Iterator[tuple[str, Any]]:
-        """Id and result of each task of a group. Raises the error of a task before the group, which then never runs."""
+        """Yield id and result of each task of a group. If a task before the group has failed, raise its error, as the
+        group will never run.
+        """
 
         def look() -> None:
             raise_error_of_parents(result)
@@ -431,7 +446,8 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
     ) -> int | None:
         """Store a new part and the state of its task with one call, and return the size of the chord.
 
-        Returns None and stores nothing unless the last part had the same chord, and its body has not been sent.
+        This works only if the previous part belonged to the same chord, and the chord's body has not been sent.
+        Otherwise it stores nothing and returns None.
         """
         known, size = self._chord_size
         if known != group:
@@ -467,7 +483,7 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
             self._send_once(group, lambda: self.chord_error_from_stack(callback, failure), was_sent)
 
     def _about_chord(self, group: str) -> dict[str, Any]:
-        """Return the stored values of size, added and sent."""
+        """Return the stored fields "size", "added" and "sent" of the chord."""
         found = self._chords.get_many([f"{group} {name}" for name in ("size", "added", "sent")])
         return {key.rpartition(" ")[2]: value for key, value in found.items()}
 
@@ -492,9 +508,9 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
     def _send_once(self, group: str, send: Callable[[], object], was_sent: list[bool]) -> None:
         """Send the body of the chord, or its error, unless that was done before.
 
-        If the broker is this cluster, the messages and the mark are one log entry. With another broker, or below
-        feature level 2, a worker that dies between the two steps causes a second sending. was_sent: gets an item
-        between them, so that an outage does not cause one.
+        If the broker is this cluster, one log entry stores the messages and marks the chord as sent. With another
+        broker, or below feature level 2, a worker that dies between the two steps causes a second sending. was_sent: a
+        list that gets an item after the first step, so that a retry after an outage does not send again.
         """
         client, store = self.app.connection_for_write(), self.store
         key, seconds = f"{group} sent", self._chord_seconds
@@ -563,7 +579,9 @@ def ending_at(deadline: float) -> Iterator[None]:
 
 
 def until(deadline: float, attempt: Callable[[], R]) -> R:
-    """Return attempt(), which is repeated while the cluster is away. Raises Celery's TimeoutError at the deadline."""
+    """Return attempt(), which is repeated while the cluster can't be reached. Raises Celery's TimeoutError at the
+    deadline.
+    """
     while True:
         try:
             return attempt()

@@ -1,4 +1,4 @@
-"""The worker of the decorator's tasks: runs each call, stores its outcome, and follows the schedules."""
+"""The worker for geraft_jobs.task: runs each call, stores its outcome, and queues the scheduled tasks."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ log = logging.getLogger("geraft_jobs.tasks")  # the name in the logging settings
 SCHEDULE_PAUSE_SECONDS = 5.0
 """Pause of a schedule after an error."""
 SCHEDULE_END_SECONDS = 5.0
-"""How long a worker that ends waits for a schedule that is writing to the cluster."""
+"""How long a stopping worker waits for a schedule that is writing to the cluster."""
 
 TaskContext = Callable[[], AbstractContextManager[Any]]
 Commit = Callable[[Callable[[Transaction], None]], object]
@@ -73,7 +73,9 @@ def attempt(
 
 
 def conclude(records: Records, queue: str, call: TaskCall, outcome: Outcome, commit: Commit) -> Outcome:
-    """Store and log the outcome, or a failure with the cause if it can't be stored. Returns what was stored."""
+    """Store and log the outcome. If it can't be stored, store a failure with the cause instead. Returns the stored
+    outcome.
+    """
     is_retried = False
 
     def write(outcome: Outcome, transaction: Transaction) -> None:
@@ -114,7 +116,9 @@ def conclude(records: Records, queue: str, call: TaskCall, outcome: Outcome, com
 
 
 def _commit_first(commit: Commit, *changes: Callable[[Transaction], None]) -> None:
-    """Commit the first of the changes that the cluster accepts. Raises the last one's Rejected."""
+    """Try the changes in order, and commit the first one that the cluster accepts. If it rejects all, raise the last
+    Rejected error.
+    """
     for change in changes[:-1]:
         with suppress(Rejected):
             commit(change)

@@ -22,7 +22,7 @@ class TaskCancelled(TaskFailed):
 
 
 class HasRecords(Protocol):
-    """Tasks, which finds its store at each use, as the process may have forked."""
+    """The interface of Tasks that a Run uses. It looks up the store at each use, as the process may have forked."""
 
     @property
     def records(self) -> Records: ...
@@ -48,6 +48,8 @@ class Run(Generic[R]):
         """One of "pending" (waits, runs, or waits for a retry), "succeeded", "failed", "cancelled" and "unknown".
 
         "unknown": there is no such run, or its result has expired.
+
+        A run that is more than a week overdue is "unknown" until it ends, and can't be cancelled.
         """
         return self._tasks.records.status(self.id)
 

@@ -1,6 +1,10 @@
-"""How Celery sends tasks to the cluster: a group in one log entry, and from a worker through any outage.
+"""Changes how Celery sends tasks: a group shares one log entry, and a worker retries its sends until an outage ends.
 
-Celery has no hook around either, so two of its functions are wrapped. Apps with another broker are not affected.
+Celery has no hooks for this, so two of its functions are wrapped. Apps with another broker are not affected.
+
+A group, or the header of a chord, is split into several entries above 8 MiB or the size limit of the cluster, after 5
+s, and when its generator pauses for 0.1 s. apply_async raises the errors of the write, and after_task_publish is sent
+before the write.
 """
 
 from __future__ import annotations
@@ -28,7 +32,8 @@ from geraft_jobs.transport import CONNECT_SECONDS, MessageTooLarge, publishing
 log = get_logger(__name__)
 
 IDLE_SECONDS = 0.1
-"""A group that yields no task for this long is sent as far as it goes: its generator may wait for these tasks."""
+"""If a group yields no task for this long, its collected tasks are sent, because its generator may be waiting for them.
+"""
 HELD_SECONDS_MAX = 5.0
 HELD_CHARACTERS_MAX = 8 * 2**20
 """Limits for the age and the size of the messages that a group holds back."""
@@ -40,7 +45,7 @@ Send = Callable[[Structures, list[Put]], None]
 
 
 class GroupOutbox(Outbox):
-    """The outbox of a group. It sends its messages at close(), and earlier if they are many or the group is slow.
+    """The outbox of a group. It sends its messages at close(), or earlier if they grow too large or the group is slow.
 
     An error of an earlier sending is raised by the next add() or close().
     """
@@ -101,13 +106,15 @@ def has_geraft_broker(app: Any) -> bool:
 
 
 def send_surely(store: Structures, puts: list[Put]) -> None:
-    """Put the messages of a worker once, however long the cluster is away."""
+    """Put the messages of a worker exactly once. Waits for as long as an outage of the cluster lasts."""
     with publishing():
         complete(lambda: put_all(store.with_options(timeout_seconds=UNLIMITED_SECONDS), puts))
 
 
 def send_in_time(app: Any, options: dict[str, Any], store: Structures, puts: list[Put]) -> None:
-    """Put the messages within the app's time limit and retry policy. Raises OperationalError if the cluster is away."""
+    """Put the messages within the app's time limit and retry policy. Raises OperationalError if the cluster can't be
+    reached.
+    """
     conf, retry = app.conf, options.get("retry")
     policy = {**conf.task_publish_retry_policy, **(options.get("retry_policy") or {})}
     if not (conf.task_publish_retry if retry is None else retry):
@@ -151,7 +158,9 @@ def _through_outages(app: Any, send: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap send_task_message of a worker's app, through which each task is sent."""
 
     def collect_in(box: Outbox, producer: Any, *args: Any, **options: Any) -> None:
-        """Make one attempt. kombu's own retries may have no end, and their pauses block a pool of greenlets."""
+        """Make one attempt. kombu's own retries are disabled: they may never end, and their pauses block a pool of
+        greenlets.
+        """
         producer.connection.ensure_connection(max_retries=0)
         count = box.count
         try:

@@ -1,4 +1,6 @@
-"""The ways in which a consumer of kombu ends its hold on messages. They block, and log the errors of the cluster."""
+"""Functions that acknowledge or return the messages of a kombu consumer. They block, and log the errors of
+the cluster.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +41,7 @@ def release(messages: list[Message[str]]) -> None:
 def requeue(message: Message[str], priority: float) -> None:
     """Replace the message with a copy at the end of its queue, which is marked as redelivered.
 
-    In its old place, a task that is rejected until a later task has run would keep that one from running.
+    If it kept its place, a task that requeues itself until a later task has run would block that later task.
     """
     text = dumps({**loads(message.value), "redelivered": True})
     try:
@@ -53,7 +55,7 @@ def requeue(message: Message[str], priority: float) -> None:
 
 
 def give_back(message: Message[str], why: str, *, is_delayed: bool = False) -> None:
-    """Return the message and count the attempt, so that it ends as a dead letter."""
+    """Return the message to its queue and count the attempt, so that repeated failures make it a dead letter."""
     try:
         message.give_back(delay_seconds=retry_delay_seconds(message.attempt) if is_delayed else 0, why=why)
     except GeraftError as error:

@@ -42,13 +42,17 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 OPTIONS = ("delay_seconds", "priority")
-"""Parameters of `later` that are not passed to the function. A further one would break tasks that have its name."""
+"""The parameters of `later` that are not passed to the function. Do not add any: that would break tasks with a
+parameter of the same name.
+"""
 
 Duration = float | timedelta
 
 
 class Task(Generic[P, R]):
-    """A function that runs here when it is called, and in a worker after `later`. Tasks.task makes it."""
+    """A function that can run in a worker. A direct call runs it in the caller; `later` queues it. Tasks.task creates
+    this object.
+    """
 
     def __init__(
         self,
@@ -98,7 +102,7 @@ class Task(Generic[P, R]):
         return self.run(call["id"])
 
     def run(self, id: str) -> Run[R]:
-        """Return the run with this id. `later` returned it in any process."""
+        """Return the run with this id, which `later` may have created in any process."""
         return Run(self._tasks.immediate or self._tasks, id)
 
     def once(self) -> Once | None:
@@ -114,9 +118,9 @@ class Tasks:
     """The tasks of an application.
 
     store: as for store_of; by default the node in the directory GERAFT_DIRECTORY. name: prefix of the names of the
-    structures in the cluster; each application needs its own. result_seconds: how long results are kept; 0: not at all.
-    lease_seconds: time after the death of a worker until another one runs its task. failed_max: how many failed runs
-    are kept for `geraft tasks`, each for a week.
+    structures in the cluster; each application needs its own. result_seconds: how long results are kept; 0 keeps none,
+    and math.inf keeps them for ever. lease_seconds: time after the death of a worker until another one runs its task.
+    failed_max: how many failed runs are kept for `geraft tasks`, each for a week; the oldest are deleted first.
     """
 
     def __init__(
@@ -133,7 +137,7 @@ class Tasks:
             raise ConfigError(f"result_seconds must be 0 or more, not {result_seconds!r}")
         self.known: dict[str, Task[Any, Any]] = {}
         self.immediate: Immediate | None = None
-        """Runs the tasks inside `immediately`."""
+        """Runs the tasks while a block of `immediately` is active; otherwise None."""
         self._keeps_results = bool(result_seconds)
         self._settings = name, result_seconds, lease_seconds, failed_max
         self.use(store)
@@ -190,6 +194,10 @@ class Tasks:
         time_limit_seconds: TimeLimitExceeded is raised in an attempt that takes longer; docs/jobs.md says what it
         interrupts. schedule: a cron expression in time_zone, or an interval; the workers queue the task once for each
         of its times, without arguments.
+
+        `queue` may be any name except "results", under which the results are stored. The function may be async. Retries
+        keep the priority of the call. Each attempt gets the arguments as they were queued, even if an earlier attempt
+        has changed them.
         """
         _check_count(retries, "retries")
         limit_seconds = _checked_limit(time_limit_seconds)
@@ -228,9 +236,16 @@ class Tasks:
     ) -> Worker[Any]:
         """Return a worker for these queues, by default for those of all known tasks.
 
-        take_turns: with False, a queue is served only while all earlier ones are empty. By default, queues that are
-        given keep their order, and the others take turns. time_limit_seconds: for tasks without a limit of their own.
-        context: returns a context manager around each task, such as app.app_context.
+        take_turns: with False, a queue is served only while all earlier ones are empty. The default is False if queues
+        are named, and True otherwise. time_limit_seconds: for tasks without a limit of their own. context: returns a
+        context manager around each task, such as app.app_context.
+
+        A worker of several queues waits in each of them. The write that stores a task assigns it to the idle worker
+        that has waited longest.
+
+        A worker that does not know a task or the class of an argument logs that once an hour. The task is offered again
+        after 5 s, or later if many such tasks wait. A message that is not a task, or whose failure can't be stored,
+        becomes a dead letter after ten deliveries, and its run gets no result.
         """
         limit_seconds = _checked_limit(time_limit_seconds)
         named = [self._checked_queue(one) for one in queues]
@@ -250,6 +265,9 @@ class Tasks:
 
         Delays are ignored, and retries follow without a pause. Arguments and results are converted as for a cluster. An
         exception of the task is logged, and Run.get raises TaskFailed.
+
+        If the caller runs an event loop, an async task gets its own loop in another thread, and the caller's loop
+        waits.
         """
         from geraft_jobs.immediate import Immediate  # loads geraft.testing
 

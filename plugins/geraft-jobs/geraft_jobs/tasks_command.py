@@ -50,6 +50,11 @@ def tasks() -> None:
 
     Without a command, it shows the queues. Without --seeds, GERAFT_DIRECTORY names the node, as for geraft worker.
 
+    The command finds queues by their names, so it may also show the sizes of another queue with a name like "print
+    queue eu". It lists and changes only dead letters that have the form of a task, or that a task worker has refused.
+    If a dead letter has an argument of a registered class, all dead letters of its queue are listed, requeued and
+    forgotten as one. For django.tasks, the command reads all results to find the failed ones.
+
     \b
     Example
       geraft tasks
@@ -140,6 +145,9 @@ def failed(as_json: bool, limit: int, **options: Any) -> None:
 def requeue(**options: Any) -> None:
     """Queue failed tasks again, with their ids, arguments and priorities.
 
+    For django.tasks, requeue takes two writes. If it is interrupted between them, the task is still FAILED: requeue it
+    again, and expect that it may run twice.
+
     \b
     Example
       geraft tasks requeue --all --queue mails
@@ -174,7 +182,9 @@ def _change(done: str, change: Callable[[FailedTask], object], options: dict[str
 
 
 def _client(options: dict[str, Any]) -> Client:
-    """Return a client of the cluster that the options or the site name, else of that in GERAFT_DIRECTORY."""
+    """Return a client for the cluster that the options or the site name, or else for the cluster
+    of GERAFT_DIRECTORY.
+    """
     directory = os.environ.get("GERAFT_DIRECTORY")
     has_seeds = click.get_current_context().get_parameter_source("seeds") is not click.core.ParameterSource.DEFAULT
     if not directory or has_seeds or options["group"] or current_site() is not None:

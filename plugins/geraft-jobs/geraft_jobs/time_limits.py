@@ -19,7 +19,12 @@ from gevent import monkey
 
 
 class TimeLimitExceeded(BaseException):
-    """Raised once inside a task at its time limit. Like KeyboardInterrupt, it passes `except Exception`."""
+    """Raised once inside a task at its time limit. Like KeyboardInterrupt, it is not caught by `except Exception`.
+
+    A worker with one thread uses SIGALRM. This interrupts Python code, time.sleep, and waits for Python's sockets,
+    locks and subprocesses. It does not interrupt C code that continues after a signal, such as the queries of some
+    database drivers. After the exception, the worker releases the locks of `logging` that the task held.
+    """
 
     def __str__(self) -> str:
         return "the task has exceeded its time limit"
@@ -56,7 +61,9 @@ def _held_logging_locks() -> list[Any]:
 
 
 def _run_coroutine(coroutine: Coroutine[Any, Any, Any]) -> Any:
-    """Run the coroutine in a new event loop; in another thread if this one runs a loop, as in an async test."""
+    """Run the coroutine in a new event loop. If this thread already runs a loop, as in an async test, another thread is
+    used.
+    """
     if asyncio._get_running_loop() is None:
         return asyncio.run(coroutine)
     with ThreadPoolExecutor(1) as pool:

@@ -66,7 +66,7 @@ class TransientSender:
                 self._send(batch, tables)
 
     def _wait_for_tables(self, exchanges: set[str]) -> dict[str, Any] | None:
-        """Return the bindings of each exchange when the cluster answers; None after close()."""
+        """Return the bindings of each exchange. Waits until the cluster answers; returns None after close()."""
         is_logged = False
         while True:
             try:

@@ -5,6 +5,16 @@
 
 Each queue of kombu is a queue of geraft. The leases of its messages decide when an unacknowledged one is delivered
 again. Short-lived queues, such as those for remote control and events, also receive broadcasts: see mail.py.
+
+These events count as an attempt, and return the message to its place: its lease expires; Celery requeues a task with
+acks_late because its process died or its time limit passed; a write of a task with acks_late is lost. A malformed
+message counts too. It is logged, and returns after one second, then two, four and so on, up to an hour. A shutdown or a
+cancelled consumer does not count. Reject(requeue=True) and message.requeue() restart the count, and put the message
+behind the others of its priority.
+
+`redelivered` is set after an expired lease and after a requeue, but not for messages that a worker returned at its
+shutdown. Of the workers that have room, the one that has waited longest gets the next task. The queue_order_strategy
+"sorted" serves queues in the order of their names.
 """
 
 from __future__ import annotations
@@ -50,11 +60,13 @@ AT_ONCE = 10
 SLICE_SECONDS = 0.1
 """Interval at which a connection checks whether its consumers have room again."""
 MAIL_SLICE_SECONDS = 0.9
-"""Longest wait on queues with broadcasts. A longer one would stand in line, which costs two writes."""
+"""Longest wait on queues with broadcasts. A longer wait would register waiting claims, which costs two writes."""
 CONNECT_SECONDS = 5.0
 """Time limit of a producer's call if the connection has none."""
 LAST_PAUSE_SECONDS = 0.5
-"""A call that fails ends at most so long before its time limit."""
+"""If a connection attempt fails less than this long before its time limit, it sleeps until the limit, so that kombu
+does not try once more.
+"""
 TRANSIENT = 1
 """The delivery mode of events and of replies to remote control."""
 
@@ -75,7 +87,7 @@ class MessageTooLarge(CommandTooLarge, OperationalError):  # type: ignore[misc]
 
 
 class QoS(virtual.QoS):  # type: ignore[misc]
-    """Returns the unacknowledged messages of a channel together."""
+    """kombu's QoS, changed to return all unacknowledged messages of a channel together."""
 
     def marker_of(self, delivery_tag: str) -> str | None:
         """Return the name of the marker of a task with acks_late, which celery_hooks sets; else None."""
@@ -123,7 +135,13 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         return message.queue.name.removeprefix(self.connection.queue_name(""))
 
     def basic_publish(self, message: Payload, exchange: str, routing_key: str, **kwargs: Any) -> None:
-        """Store the message. A process with an event loop sends its events and replies in the background."""
+        """Store the message. A process with an event loop sends its events and replies in the background.
+
+        A producer that has no connection yet raises OperationalError after broker_connection_timeout, whatever its
+        retry policy. A message that an exchange routes to several queues is written to one after the other, so a retry
+        may duplicate it in the first ones. A message above the size limit raises an error that is both CommandTooLarge
+        and OperationalError.
+        """
         is_transient = message["properties"].get("delivery_mode") == TRANSIENT and "task" not in message["headers"]
         if not (exchange and is_transient and has_event_loop()):
             super().basic_publish(message, exchange, routing_key, **kwargs)
@@ -211,7 +229,9 @@ class Channel(virtual.Channel):  # type: ignore[misc]
             self._settle(partial(give_back, held, "writes of the task were lost"))
 
     def _restore(self, message: Any) -> None:
-        """Return a message that its consumer has rejected. celery_hooks sets `failure`."""
+        """Requeue a message that its consumer has rejected. This counts as an attempt if celery_hooks has set its
+        `failure`.
+        """
         held = self.held.pop(message.delivery_tag, None)
         if held is None:
             return
@@ -265,7 +285,9 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         return bool(self.connection.mailboxes.own.issuperset(self.consumed))
 
     def group(self) -> QueueGroup[str] | None:
-        """Return the queues that have consumers, as a group that is stopped when they change; None without any."""
+        """Return a QueueGroup of the queues that have consumers; None if there are none. The group is stopped when the
+        consumers change.
+        """
         while names := self.consumed:
             if self._group is None or self._group[0] != names or self._group[1].is_stopped:
                 self._group = names, self.connection.group_of(names)
@@ -383,7 +405,7 @@ class Transport(virtual.Transport):  # type: ignore[misc]
 
     store: Structures
     limited_store: Structures
-    """The store with the time limit of the connection, for all calls but those of consumers."""
+    """The store with the time limit of the connection. All calls except those of consumers use it."""
     mailboxes: Mailboxes
     transients: TransientSender
 
@@ -463,7 +485,7 @@ class Transport(virtual.Transport):  # type: ignore[misc]
         return QueueGroup(queues, take_turns=self._order == "round_robin")
 
     def warn_of_unprefixed(self, queue: str) -> None:
-        """Log messages that were sent by release 0.2.0, which ignores global_keyprefix."""
+        """Log a warning if messages wait under the name without global_keyprefix, as release 0.2.0 sends them."""
         if self._unprefixed_name != self.name and queue not in self.mailboxes.short_lived:
             name = f"{self._unprefixed_name} queue {queue}"
             if count := sum(self.limited_store.queue(name).sizes()[:3]):

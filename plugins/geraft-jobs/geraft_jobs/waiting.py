@@ -17,15 +17,19 @@ from geraft.watches.topics import Prefixed
 
 CALL_SECONDS_MIN = 1.0
 CALL_SECONDS_MAX = 10.0
-"""Bounds for the time limit of one query. The lower one lets a caller with a tiny timeout get a present result."""
+"""Bounds for the time limit of one query. The lower bound lets a caller with a very short timeout still read an
+existing result.
+"""
 POSITION_SECONDS = 5.0
-"""How long the position of one wait serves later ones. A node records changes for longer than that."""
+"""How long a watch position is reused by later waits. A node records changes for longer than this."""
 GATHER_SECONDS_PER_KEY = 0.0002
 GATHER_SECONDS_MAX = 0.05
 """A caller that waits for many keys pauses after each change, so that one query returns several."""
 
 _positions: dict[str, tuple[WatchPosition, float]] = {}
-"""By name of the dict: how far this process has read its changes, and when. It saves each wait the first query."""
+"""For each dict by name: the watch position up to which this process has read its changes, and the time of that read.
+Reusing it saves one query for each wait.
+"""
 
 
 def found_in(
@@ -36,11 +40,13 @@ def found_in(
     pause_seconds: float,
     deadline: float | None = None,
 ) -> Iterator[dict[Any, Any]]:
-    """Yield the present results of the keys, then each change of them, without end. Yields {} after each pause without
-    a change, also while the cluster can't be reached. A value may be repeated, or be skipped for a newer one.
+    """Yield the present results of the keys, and then each change of them. The iteration never ends. Yields {} after
+    each pause without a change, also while the cluster can't be reached. A value may be repeated, or be skipped for a
+    newer one.
 
-    keys: the caller may remove some meanwhile. prefix: common to all keys. deadline: in monotonic time; no pause lasts
-    beyond it, and a query at most CALL_SECONDS_MIN. Without it, that holds for the end of each pause.
+    keys: the caller may remove some meanwhile. prefix: common to all keys. deadline: in monotonic time. No pause lasts
+    beyond it, and a query exceeds it by at most CALL_SECONDS_MIN. Without a deadline, the same limit applies to the end
+    of each pause.
     """
     name = results.name
     position, read_at = _positions.get(name, (None, -inf))

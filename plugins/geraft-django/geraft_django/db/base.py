@@ -45,19 +45,23 @@ class DatabaseFeatures(features.DatabaseFeatures):  # type: ignore[misc]
 
     @cached_property
     def supports_json_field(self) -> bool:
-        """Django tries it in a transaction, which would wait for the write lease. SQLite has JSON since 3.38."""
+        """Return True, as SQLite has JSON since 3.38. Django's own test uses a transaction, which would wait for the
+        write lease.
+        """
         return bool(self.connection.get_database_version() >= (3, 38) or super().supports_json_field)
 
 
 class DatabaseOperations(operations.DatabaseOperations):  # type: ignore[misc]
     def _quote_params_for_last_executed_query(self, params: Iterable[Any]) -> tuple[str, ...]:
-        """Quote without the cluster. With DEBUG this follows each statement, and an error would hide its outcome."""
+        """Quote the parameters without a call to the cluster. With DEBUG, Django calls this after each statement, and
+        an error here would hide the statement's outcome.
+        """
         with closing(sqlite3.connect(":memory:")) as plain:
             return tuple(plain.execute("SELECT quote(?)", [value]).fetchone()[0] for value in params)
 
 
 class DatabaseWrapper(base.DatabaseWrapper):  # type: ignore[misc]
-    """While the settings name a test database, this class behaves like its base class."""
+    """Django's backend for SQLite on a database of the cluster. For a test database it behaves like its base class."""
 
     client_class = DatabaseClient
     creation_class = DatabaseCreation
@@ -128,7 +132,9 @@ class DatabaseWrapper(base.DatabaseWrapper):  # type: ignore[misc]
         return super().create_cursor(name)
 
     def is_usable(self) -> bool:
-        """A failed transaction refuses all statements. Django then closes the connection at the end of the request."""
+        """Return False after a failed transaction, which refuses all statements. Django then closes the connection at
+        the end of the request.
+        """
         # A statement would ask the leader, and block the worker while there is none.
         return not isinstance(self.connection, PooledConnection) or self.connection.is_usable()
 

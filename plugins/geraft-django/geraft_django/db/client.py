@@ -21,7 +21,9 @@ SCHEMA = f"SELECT sql || ';' FROM sqlite_master WHERE sql NOT NULL AND {OWN} AND
 
 class DatabaseClient(BaseDatabaseClient):  # type: ignore[misc]
     def runshell(self, parameters: Sequence[str]) -> None:
-        """Run the SQL in the arguments, else that of the standard input. Without a terminal the first error ends it."""
+        """Run the SQL in the arguments, or else the SQL from standard input. Without a terminal, the shell stops at the
+        first error.
+        """
         wrapper = self.connection
         try:
             arguments = {**wrapper.get_connection_params(), "detect_types": 0}

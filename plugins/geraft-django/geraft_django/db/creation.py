@@ -1,4 +1,4 @@
-"""Test databases. They are those of Django's backend for SQLite, so tests need no node and never reach the cluster."""
+"""Test databases. They are plain SQLite databases, so tests need no node and never reach the cluster."""
 
 from __future__ import annotations
 
@@ -11,7 +11,9 @@ from geraft_django.db.options import PLAIN, is_in_memory
 
 
 class DatabaseCreation(creation.DatabaseCreation):  # type: ignore[misc]
-    """Marks the settings of a test database, as its NAME may be a file from TEST["NAME"]."""
+    """Marks the settings of a test database as plain SQLite. NAME alone does not show that, as TEST["NAME"] may be any
+    file.
+    """
 
     is_in_memory_db = staticmethod(is_in_memory)  # that of Django fails if NAME is None
 

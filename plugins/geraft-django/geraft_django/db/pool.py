@@ -25,7 +25,7 @@ import geraft.db
 IDLE_MAX = 8
 """Idle connections of one database in a process. Each has a page cache of up to 2 MB."""
 STATELESS = re.compile(r"[\s(]*(?:SELECT|INSERT|UPDATE|DELETE|WITH|BEGIN|SAVEPOINT|RELEASE|ROLLBACK)\b", re.IGNORECASE)
-"""Statements that leave nothing in the connection when their transaction has ended."""
+"""Matches statements that leave no state in the connection after their transaction."""
 STATELESS_ATTRIBUTES = frozenset({"commit", "rollback", "in_transaction", "isolation_level", "getlimit"})
 
 _idle: geraft.PerProcess[dict[Hashable, deque[geraft.db.Connection]]] = geraft.PerProcess(dict)
@@ -65,10 +65,9 @@ class FormatCursor(geraft.db.Cursor):
 
 
 class PooledConnection:
-    """Stands for a geraft.db.Connection until it is closed, and records whether that may be used again.
+    """A proxy for a geraft.db.Connection. It records whether the connection can be reused after `close`.
 
-    key: equal for connections that may replace each other.
-    connect: opens one if none is idle.
+    key: equal for connections that are interchangeable. connect: opens a connection if none is idle.
     """
 
     __slots__ = ("_connection", "_cursors", "_idle", "_is_reusable")
