@@ -10,6 +10,7 @@ import re
 import subprocess
 import sys
 from collections.abc import Iterator
+from configparser import ConfigParser
 from itertools import pairwise
 from pathlib import Path
 
@@ -17,7 +18,7 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from geraft import RaftApp, errors, signals
+from geraft import RaftApp, __version__, errors, signals
 from geraft.cli import VERBS, main
 from geraft.config import Config, is_same_on_all, is_tunable
 from geraft.runtime.reports.signal_dispatcher import PROCESS_SIGNALS
@@ -266,7 +267,55 @@ def test_every_verb_has_a_help_with_an_example(verb: tuple[str, ...]) -> None:
 def test_every_command_is_in_the_table_of_commands() -> None:
     first_column = re.findall(r"^\| (`.*?) \|", (DOCS / "commands.md").read_text(), re.MULTILINE)
     listed = {name for cell in first_column for name in re.findall(r"`(?:geraft )?([\w-]+)", cell)}
-    assert listed >= VERBS.keys()
+    of_plugins = set()
+    for path in ROOT.glob("plugins/*/setup.cfg"):
+        settings = ConfigParser()
+        settings.read(path)
+        of_plugins |= set(re.findall(r"(\S+) =", settings.get("options.entry_points", "geraft.verbs", fallback="")))
+    assert of_plugins >= {"audit", "web", "worker"}
+    assert listed == VERBS.keys() | of_plugins
+
+
+def shell_lines() -> Iterator[tuple[str, str]]:
+    """Yield the name of the page and the line, for each line that readers paste into a shell."""
+    for page in {*PAGES, *ROOT.glob("*/*.md")}:
+        for language, block in re.findall(r"^```(\w+)\n(.*?)^```$", page.read_text(), re.MULTILINE | re.DOTALL):
+            for line in block.splitlines():
+                if language == "sh" or (language in ("console", "text") and line.startswith("$ ")):
+                    yield str(page.relative_to(ROOT)), line
+
+
+@pytest.mark.parametrize(
+    "pattern",
+    [
+        pytest.param(r"(^|\s)#", id="comment"),  # an interactive zsh passes it as arguments
+        pytest.param(r"\s%\d|\s&$", id="background job"),  # its number depends on the reader's earlier commands
+        pytest.param(r"> ?\S+\.(log|txt)\b", id="hidden output"),
+    ],
+)
+def test_commands_can_be_pasted_into_any_shell(pattern: str) -> None:
+    lines = sorted(shell_lines())
+    assert len(lines) > 150
+    assert [(page, line) for page, line in lines if re.search(pattern, line)] == []
+
+
+def test_pages_name_releases_by_version_and_not_by_commit() -> None:
+    """Links to the sources of other projects may contain a commit."""
+    commit = re.compile(r"\b(?=\w*\d)(?=\w*[a-f])(?:[0-9a-f]{7}|[0-9a-f]{40})\b")
+    pages = {*PAGES, *ROOT.glob("*/*.md")}
+    texts = {str(page.relative_to(ROOT)): re.sub(r"https://\S+", "", page.read_text()) for page in pages}
+    assert [(page, found) for page, text in texts.items() for found in commit.findall(text)] == []
+
+
+def test_users_meet_feature_levels_only_on_the_page_about_upgrades() -> None:
+    for_contributors = {DOCS / f"{name}.md" for name in ("architecture", "hazards", "glossary")}
+    pages = {ROOT / "README.md", *ROOT.glob("plugins/*/README.md"), *DOCS.rglob("*.md")} - for_contributors
+    naming = {page for page in pages if re.search(r"feature\s+level", page.read_text(), re.IGNORECASE)}
+    assert naming == {DOCS / "upgrades.md"}
+
+
+def test_readme_names_the_present_version() -> None:
+    assert re.findall(r"version (\d+\.\d+\.\d+)", (ROOT / "README.md").read_text()) == [__version__]
 
 
 def readme_code(mark: str, page: Path = ROOT / "README.md") -> str:
