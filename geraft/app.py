@@ -26,7 +26,7 @@ class LogTime(NamedTuple):
     neither a clock adjustment nor a time without a leader makes it jump.
     wall_seconds: Unix time, for dates. It decreases if a majority of the clocks was ahead and is corrected.
     generation: rises each time the cluster is recovered from a single store or restored from a backup. The indexes of
-    entries lost by that are used again, so an identifier that must stay unique needs the generation beside the index.
+    the lost entries are then used again, so an identifier that must stay unique needs both generation and index.
     """
 
     elapsed_seconds: float = 0.0
@@ -56,11 +56,12 @@ class RaftApp(ABC):
     log is compacted up to the snapshots, so a restart would lose the state."""
 
     reads_in_callers: bool = True
-    """Whether process_read may run in the thread or greenlet that calls RaftNode.read, if no other node is needed,
-    and in the thread that serves the direct connection of an attached process.
+    """Whether process_read may run in the thread or greenlet that calls RaftNode.read, if the read needs no other node.
+    Also whether it may run in the thread that serves the direct connection of an attached process.
 
     This is many times faster, but the timeout of the read can't interrupt it. Set False if process_read is slow or may
-    hang."""
+    hang.
+    """
 
     snapshots_directory: str = ""
     """Directory of the stored snapshots, "" if they are not files. A node deletes all snapshots there that it has not
@@ -91,7 +92,8 @@ class RaftApp(ABC):
 
     @abstractmethod
     def install_snapshot(self, snapshot_index: int | None) -> None:
-        """Replace the state by that of the snapshot; None: by the empty state, to which the whole log is applied."""
+        """Replace the state with that of the snapshot. With None, set the empty state; the whole log is then applied to
+        it."""
 
     @abstractmethod
     def fold_snapshot(self, old_snapshot_index: int | None, requests: Sequence[bytes], snapshot_index: int) -> None:
@@ -115,10 +117,10 @@ class RaftApp(ABC):
     def time_passed(self, time: LogTime, entry_index: int) -> None:
         """Expire everything that is due at this log time. Does nothing by default.
 
-        Called on the thread of process_write, before the commands of entry_index and the entries written together with
-        it, if their time is later than that of the previous entry; also for entries without a command. So the same
-        items expire at the same entry on every node. If reads depend on the time, store it in the state, and in
-        snapshots too. An exception has the same effect as one of process_write.
+        Called on the thread of process_write, before each batch of entries whose time is later than that of the
+        previous entry. entry_index is the first index of the batch. It is also called for entries without a command. So
+        the same items expire at the same entry on every node. If reads depend on the time, store it in the state, and
+        in snapshots too. An exception has the same effect as one of process_write.
 
         A node makes snapshots of an app with this method by copy_snapshot only, as fold_snapshot gets no times.
         """
@@ -153,7 +155,8 @@ class RaftApp(ABC):
 
         Called on the thread of process_write, at the same entries on all nodes: every Config.state_check_entries. The
         next writes wait for the call. So update the hash with each write, or return a function, which is called in the
-        background. anew: compute the hash from the whole state, as the last hashes differed and an incrementally
+        background.
+        anew: if True, compute the hash from the whole state, because the last hashes differed and an incrementally
         updated hash may be the cause.
 
         The state of an app without this method is not compared.
@@ -207,7 +210,7 @@ class DiskRaftApp(RaftApp):
 
     @abstractmethod
     def open(self) -> Mapping[str, bytes]:
-        """Open the state of the last commit and return its records; none for a new state.
+        """Open the state of the last commit and return its records. For a new state, return no records.
 
         Called once, at the start of the node, when it has locked its log, before every other method but keep_beside.
         """
@@ -242,7 +245,7 @@ class AppHandle(ABC):
 
 
 def handle_class(factory: object) -> type[AppHandle] | None:
-    """The argument itself if it is a class of AppHandle, else None."""
+    """Return the argument if it is a subclass of AppHandle, else None."""
     return factory if isinstance(factory, type) and issubclass(factory, AppHandle) else None
 
 

@@ -22,21 +22,22 @@ ENVELOPE_BYTES = 4096
 MESSAGE_BYTES = 16 * MIB
 """Default of Config.message_bytes_max."""
 MESSAGE_BYTES_LEAST = 2 * MIB
-"""Lower bound: batches of small messages and the pieces of snapshots are up to this size."""
+"""Lowest allowed message_bytes_max. Batches of small messages and the pieces of snapshots can have this size."""
 MESSAGE_BYTES_MOST = 2**31 - 1
-"""Upper bound of every connection."""
+"""Highest allowed message_bytes_max. No connection carries larger messages."""
 COMMAND_BYTES_MOST = 900 * MIB
-"""An SQLite store writes a command into one row, whose limit is a little higher."""
+"""Highest allowed command_bytes_max. An SQLite store writes a command into one row, whose limit is a little higher."""
 EARLIER_MESSAGE_BYTES = 256 * MIB
-"""Default message size of commit 32fb3bf. A store of that release may hold entries and values up to this size, so
-members accept them from members, and callers accept them as answers to their own requests."""
+"""Default message size of the first release, before 0.1.0. A store of that release may hold entries and values up to
+this size, so members accept them from members, and callers accept them as answers to their own requests."""
 
 SESSION_TABLE_BYTES_MAX = 256 * MIB
-"""Every node holds the table in memory, and three copies of it while it makes a snapshot."""
+"""Highest allowed size of the session table. Every node holds the table in memory, and three copies of it while it
+makes a snapshot."""
 
 
 SECONDS_MAX = 100_000_000
-"""Three years. Longer times overflow in some system calls."""
+"""Highest allowed time in a setting: three years. Longer times overflow in some system calls."""
 NUMBER_MAX = 2**63 - 1
 """Largest integer in the records of stores and messages."""
 BOUNDS: dict[str, tuple[float, float]] = {
@@ -85,56 +86,58 @@ class Config:
     heartbeat_interval_seconds: float = _tunable(0.1, cluster=True)
     """Interval at which a leader sends heartbeats to each follower."""
     election_timeout_seconds: float = _tunable(1.0, cluster=True)
-    """Least time after the last message of its leader before a follower starts an election. Leases depend on it."""
+    """Minimum time after the last message of its leader before a follower starts an election. Leases depend on it."""
     phi_threshold: float = _tunable(8.0)
     """How unlikely the leader's silence must be, as -log10(probability), before a follower suspects a failure."""
     phi_deviation_min_seconds: float = _tunable(0.1)
-    """Least standard deviation assumed for the arrival times of heartbeats, however regular they were."""
+    """Minimum standard deviation assumed for the arrival times of heartbeats, however regular they were."""
     acceptable_pause_seconds: float = _tunable(0.5)
     """Pause between heartbeats that does not count as a failure of the leader: a garbage collection, a busy
     interpreter."""
     clock_drift_max: float = _tunable(0.1)
     """Greatest difference in speed between the clocks of two nodes, as a fraction. Leases are shortened by it."""
     append_bytes_max: int = _tunable(1 * MIB)
-    """Size of one AppendEntries message. A single larger entry is sent alone."""
+    """Maximum size of one AppendEntries message. A single larger entry is sent alone."""
     inflight_messages_max: int = _tunable(64)
-    """Unacknowledged AppendEntries messages per peer."""
+    """Maximum number of unacknowledged AppendEntries messages per peer."""
     inflight_bytes_max: int = _tunable(32 * MIB)
-    """Unacknowledged bytes of AppendEntries per peer. One message may exceed it."""
+    """Maximum number of unacknowledged bytes of AppendEntries per peer. One message may exceed it."""
     uncommitted_bytes_max: int = _tunable(128 * MIB)
-    """Proposed but uncommitted bytes beyond which the leader drops proposals. One proposal may exceed it."""
+    """Maximum size of uncommitted proposals. Beyond it the leader drops new proposals. One proposal may exceed it."""
     cache_bytes_max: int = _tunable(8 * MIB)
     """Size of the cache of the newest durable entries, from which peers and the app are served."""
     apply_bytes_max: int = _tunable(8 * MIB)
-    """Committed bytes passed to the app's thread at a time."""
+    """Maximum size of the committed entries that are passed to the app's thread at a time."""
     command_bytes_max: int = _tunable(0, may_be_zero=True)
-    """Size of one command; 0 for the largest that fits into a message."""
+    """Maximum size of one command; 0 for the largest that fits into a message."""
     message_bytes_max: int = _fixed(MESSAGE_BYTES)
-    """Size of a message between processes, which limits the size of a command. The default grows with command_bytes_max
-    and append_bytes_max."""
+    """Maximum size of a message between processes, which limits the size of a command. The default grows with
+    command_bytes_max and append_bytes_max."""
     client_streams_max: int = _fixed(512)
-    """Clients that a node serves at the same time. Further clients are referred to another member."""
+    """Maximum number of clients that a node serves at the same time. Further clients are referred to another member."""
     reflection_streams_max: int = _fixed(0, may_be_zero=True)
-    """Concurrent callers of gRPC reflection, which lists services and messages; 0 disables it."""
+    """Maximum number of concurrent callers of gRPC reflection, which lists services and messages; 0 disables it."""
     waiting_bytes_max: int = _fixed(128 * MIB)
-    """Total size of calls from other processes that wait for answers, and of answers that callers have not read."""
+    """Maximum total size of calls from other processes that wait for answers, and of answers that callers have not
+    read."""
     apply_retry_seconds: float = _tunable(0.1)
     """Pause after the first exception of process_write. It doubles with each further one."""
     apply_retry_max_seconds: float = _tunable(10.0)
     """Longest pause after an exception of process_write."""
     apply_stuck_seconds: float = _tunable(30.0, may_be_zero=True)
-    """A leader whose app has been stuck at an entry for this time transfers leadership to a voter whose app is not; 0
-    for never."""
+    """If the leader's app is stuck at an entry for this long, the leader transfers leadership to a voter whose app is
+    not stuck. 0 disables this."""
     compaction_log_bytes: int = _tunable(16 * MIB, may_be_zero=True)
-    """Growth of the log after which a snapshot is made, or the size of the last snapshot if that is more; 0 for
-    never."""
+    """A snapshot is made when the log has grown by this many bytes, or by the size of the last snapshot if that is
+    larger. 0 disables these snapshots."""
     compaction_interval_seconds: float = _tunable(0.0, may_be_zero=True)
     """Interval at which the app's fold_snapshot is called, in addition to the app's own snapshot requests; 0 for
     never."""
     trailing_entries: int = _tunable(10_000, may_be_zero=True)
-    """Entries that stay in the log although the newest snapshot covers them, for followers that lag a little."""
+    """Number of entries that stay in the log although the newest snapshot covers them, for followers that lag a
+    little."""
     feed_log_bytes_max: int = _tunable(1024 * MIB, may_be_zero=True)
-    """Bytes of the log that are kept for lagging consumers of feeds; 0 to keep nothing for them."""
+    """Maximum number of bytes of the log that are kept for lagging consumers of feeds; 0 to keep nothing for them."""
     compact_bytes_max: int = _tunable(1 * MIB)
     """Bytes removed from the log in one step of compaction. Writes go on between two steps."""
     state_check_entries: int = _tunable(1000, may_be_zero=True)
@@ -148,20 +151,21 @@ class Config:
     stop_timeout_seconds: float = _tunable(10.0)
     """Longest duration of stop(), including the transfer of leadership."""
     read_threads: int = _fixed(4)
-    """Native threads that run process_read."""
+    """Number of native threads that run process_read."""
     sessions_max: int = _tunable(1000)
-    """Open sessions for exactly-once writes. Beyond it the least recently used session expires. The leader writes this
-    and the next two settings into the entry that opens a session, so that all nodes apply the same values."""
+    """Maximum number of open sessions for exactly-once writes. Beyond it the least recently used session expires. The
+    leader writes this and the next two settings into the entry that opens a session, so that all nodes apply the same
+    values."""
     session_writes_max: int = _tunable(1000)
-    """Writes of one session, counted from its lowest unanswered write. Further writes are dropped."""
+    """Maximum number of writes of one session, counted from its lowest unanswered write. Further writes are dropped."""
     session_answer_bytes_max: int = _tunable(1 * MIB)
-    """Size of the unacknowledged answers stored for one session. Answers beyond it are not stored."""
+    """Maximum size of the unacknowledged answers stored for one session. Answers beyond it are not stored."""
     feature_level_max: int = _tunable(0, may_be_zero=True)
     """Highest feature level to which this node lets the cluster rise; 0 for the newest one that all members support.
     Set it to keep a downgrade to an earlier release possible (docs/upgrades.md)."""
     session_table_bytes_max: int = _tunable(0, may_be_zero=True)
-    """Size of the whole session table. Beyond it the largest sessions lose stored answers. 0: 8 KiB for each of
-    sessions_max, and at least four times session_answer_bytes_max."""
+    """Maximum size of the whole session table. Beyond it the largest sessions lose stored answers. With 0 the limit is
+    8 KiB times sessions_max, but at least four times session_answer_bytes_max."""
 
     def __post_init__(self) -> None:
         for setting in fields(self):
@@ -203,8 +207,10 @@ class Config:
 
     @property
     def largest_message_bytes(self) -> int:
-        """Size of the largest message accepted from a member, or as the answer to an own request: entries and values of
-        earlier releases can exceed message_bytes_max."""
+        """Size of the largest message that is accepted from a member, or as the answer to a request of this process.
+
+        It can exceed message_bytes_max, because earlier releases wrote larger entries and values.
+        """
         return max(int(self.message_bytes_max), EARLIER_MESSAGE_BYTES)
 
     @property
@@ -280,8 +286,9 @@ def _as_declared(setting: Field[Any], value: float) -> float:
 
 
 def typed_number(name: str, text: str) -> float:
-    """Parse the value of a setting of Config. Raises ValueError if it is not a number, or ambiguous: as a whole number,
-    10.000 may mean 10 or 10000.
+    """Parse the value of a setting of Config.
+
+    Raises ValueError if the text is not a number, or is ambiguous: for an integer setting, 10.000 may mean 10 or 10000.
     """
     declared = {setting.name: setting.type for setting in fields(Config)}
     number = float(typed(text))

@@ -31,7 +31,8 @@ class NotLeader(NothingHappened):
 
 
 class NoLeader(NothingHappened):
-    """The node knows no leader. The message gives the reason as seen from this node ("1 of 3 voters answers")."""
+    """The node has no leader at present. The message gives the reason as seen from this node ("1 of 3 voters
+    answers")."""
 
 
 class ProposalDropped(NothingHappened):
@@ -73,7 +74,7 @@ class CatchUpFailed(NothingHappened):
 
 
 class TransferFailed(NothingHappened):
-    """The leader kept its role: the transfer did not start, or was aborted before the target was told to campaign."""
+    """The leader kept its role: the transfer did not start, or was aborted before the target was asked to campaign."""
 
 
 class SnapshotFailed(NothingHappened):
@@ -90,14 +91,17 @@ class Unreachable(NothingHappened):
 
 
 class NoFitProcess(Unreachable):
-    """No process runs the node of the opened directory, as the takeover failed. The message names the process, and has
-    the error of its start, such as ClassEdited."""
+    """No process runs the node of the opened directory, because the process that was to take over could not start it.
+
+    The message names that process and the error of its start, such as ClassEdited.
+    """
 
 
 class WrongCluster(Unreachable):
     """The server at an address belongs to another cluster than that of the client or the opened directory.
 
-    is_final: another cluster has all the addresses, also that of the directory's own node, so the call was not retried.
+    is_final: True if the call was not retried, because another cluster answers at all addresses, including that of the
+    directory's own node.
     """
 
     is_final = False
@@ -108,7 +112,7 @@ class UnknownGroup(NothingHappened):
 
 
 class Conflict(NothingHappened):
-    """Until its timeout, each attempt of a transaction over dicts read items that another writer then changed."""
+    """A transaction over dicts timed out, because in each attempt another writer changed items that it had read."""
 
 
 class Rejected(GeraftError):
@@ -138,7 +142,8 @@ class ReadFailed(Rejected):
 class NodeForked(Rejected, NothingHappened):
     """The node runs in the parent process of this forked child. The message shows how to reach it with a Client.
 
-    Belongs to two families: nothing happened, and the call fails again each time it is repeated in this process.
+    It is both a NothingHappened and a Rejected: nothing happened, and the call fails again each time it is repeated in
+    this process.
     """
 
 

@@ -1,4 +1,6 @@
-"""File functions for stores, snapshots and backups: private to the owner, durable, never below descriptor 3.
+"""File functions for stores, snapshots and backups.
+
+The files are private to their owner and durable, and never get the descriptors 0 to 2 of the standard streams.
 
 SQLite and RocksDB open their files themselves, in directories created here.
 """
@@ -48,7 +50,7 @@ def occupy_standard_descriptors() -> None:
     """Open /dev/null for each of standard input, output and error that the process was started without.
 
     The system gives the lowest free number to the next opened file. If that is a log or a socket, anything that a
-    library or a child process writes to "standard error" would end in it.
+    library or a child process writes to "standard error" would be written into it.
     """
     for descriptor in STANDARD_DESCRIPTORS:
         try:
@@ -93,7 +95,7 @@ Opened = TypeVar("Opened")
 
 
 def when_descriptors_are_free(open_it: Callable[[], Opened]) -> Opened:
-    """Call open_it until it succeeds, as long as it fails because the process has no free descriptor.
+    """Call open_it, and retry while it fails because the process has no free descriptor.
 
     For native threads only, as it sleeps. Raises any other exception that open_it raises twice in a row, and every
     exception after DESCRIPTOR_SECONDS.
@@ -177,7 +179,7 @@ def sync(path: str | os.PathLike[str]) -> None:
 
 
 def sync_through_library(path: str) -> None:
-    """Make durable what a C library, such as SQLite, has just written to a file and synced. Raises OSError.
+    """Make data durable that a C library, such as SQLite, has just written to a file and synced. Raises OSError.
 
     Does nothing on Linux, where the library's own sync is enough.
     """
@@ -188,7 +190,8 @@ def sync_through_library(path: str) -> None:
 def lengthen(path: str, more_bytes: int, bytes_max: int) -> None:
     """Append more_bytes zeros to a file, all or none. Does not sync.
 
-    Leaves an empty file unchanged, and one of at least bytes_max. There must be no other writer. Raises OSError.
+    Does nothing if the file is empty, or already has at least bytes_max bytes. There must be no other writer. Raises
+    OSError.
     """
     descriptor = open_file(path, os.O_WRONLY)
     try:
@@ -223,11 +226,15 @@ def write_all(descriptor: int, pieces: list[bytes], offset: int) -> None:
 # Files of other users ------------------------------------------------------------------------------------------------
 
 _owners: dict[str, os.stat_result] = {}
-"""Maps a resolved directory to the status of a file of the user for whom this process creates files there."""
+"""For each resolved directory, the os.stat result that identifies the user for whom this process creates files
+there."""
 
 
 def create_files_for(owner: os.stat_result | None, directory: str) -> None:
-    """Make new files in and below the directory usable for the owner of this file; None: for this user only."""
+    """Make new files in and below the directory usable for another user.
+
+    owner: the os.stat result of a file of that user. With None, new files are for this user only.
+    """
     if owner is not None:
         _owners[os.path.realpath(directory)] = owner
     elif _owners:
@@ -254,7 +261,8 @@ def pass_on(path: str | os.PathLike[str]) -> None:
 def give_to_owner(owner: os.stat_result, name: str, directory: int | None) -> None:
     """Make a file of this user usable for the owner of another file, where the system permits it.
 
-    Root gives the file away. Other users can't, so they give it the group and the permissions of the owner's file.
+    Root changes the file's owner. Other users can't do that, so they set the group and the permissions of the owner's
+    file instead.
     directory: descriptor of the directory that contains `name`; None if that is a whole path.
     """
     with contextlib.suppress(OSError):

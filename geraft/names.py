@@ -17,7 +17,8 @@ HOST_CHARACTERS_MAX = 253
 """Longest host name in the domain name system."""
 PORT_MAX = 65535
 WILDCARD_HOSTS = frozenset({"0.0.0.0", "::"})
-"""Hosts that listen on every address of the machine. Other machines can't connect to them."""
+"""Host addresses that stand for every address of the machine. A node can listen on them, but other machines can't
+connect to them."""
 
 _ID = re.compile(rf"[!-~]{{1,{ID_CHARACTERS_MAX}}}")
 _NOT_IN_IDS = frozenset(",=")
@@ -151,7 +152,8 @@ def checked_members(members: Mapping[str, str], what: str = "the bootstrap list"
 
 
 def checked_dial(dial: Mapping[str, str] | None) -> dict[str, str]:
-    """Return dial with normalised addresses: by the address of a member, that to connect to. Raises ConfigError."""
+    """Return `dial` with normalised addresses. It maps a member's address to the address to connect to. Raises
+    ConfigError."""
     if not isinstance(dial or {}, Mapping):
         raise ConfigError(f"dial must be {{member address: address to connect to, ...}}, not {abridged(dial)}")
     what = "each address in dial"
@@ -189,7 +191,8 @@ def _is_ipv4(host: str) -> bool:
 
 
 def check_text(text: str, what: str) -> str:
-    """Return the text. Raises ConfigError unless UTF-8 can encode it, as with some bytes in arguments and paths.
+    """Return the text. Raises ConfigError if UTF-8 can't encode it, as happens with invalid bytes in arguments and
+    paths.
 
     what: its name in the error message.
     """

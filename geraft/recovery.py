@@ -23,7 +23,7 @@ READ_BYTES = 1 << 20
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Holding:
-    """Content of the store of a stopped node. term: the latest that the node has seen."""
+    """Summary of the store of a stopped node. term: the latest term that the node has seen."""
 
     identity: Identity
     term: int
@@ -33,7 +33,7 @@ class Holding:
 
 
 def inspect(storage: RaftStorage) -> Holding:
-    """Return what the store holds, without changing it. The node must be stopped.
+    """Return a summary of the store, without changing it. The node must be stopped.
 
     Raises StorageError, such as StorageLocked, and RecoveryRefused for a store without the log of a cluster.
     """
@@ -58,7 +58,7 @@ def _holding(state: StoredState) -> Holding:
 
 
 def recover(storage: RaftStorage, *, voters: Mapping[str, str] | None = None) -> Holding:
-    """Found a new cluster from the store, with all its entries, and return what the store holds afterwards.
+    """Found a new cluster from the store, with all its entries, and return a summary of the store afterwards.
 
     voters: address by id of the new cluster's voters, by default only this node. The others must start with empty
     stores and join.
@@ -86,10 +86,10 @@ def recover(storage: RaftStorage, *, voters: Mapping[str, str] | None = None) ->
 
 
 def _with_lower_terms(storage: RaftStorage, state: StoredState) -> tuple[list[EntryBatch], list[int]]:
-    """Return the entries with terms too high for any real cluster, rewritten to the term after that of the entry before
-    them, and the indexes of the snapshots with such terms.
+    """Rewrite entries whose terms are too high for any real cluster. They get the term that follows the last valid one.
 
-    Both are empty if there are none, or if no snapshot would be left for a log that begins with one.
+    Returns the rewritten entries, and the indexes of the snapshots that have such terms. Both are empty if no term is
+    too high, or if a compacted log would be left without a snapshot.
     """
     term, first_index = state.base.term, 0
     for start in state.terms:

@@ -1,7 +1,7 @@
 """Access rules: which keys each client may read and write. They are part of the replicated state.
 
 A rule lists the key prefixes that one client may read and write, and denies it all other keys. A client without a rule
-may do everything that its role allows, and so may admins and members always.
+may do everything that its role allows, and admins and members are never restricted by rules.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ CHARACTERS_MAX = 1000
 
 
 class Key(NamedTuple):
-    """Key that a request uses. begins: it uses all keys with this prefix. writes: it may change them."""
+    """A key that a request uses. begins: the request uses all keys with this prefix. writes: it may change them."""
 
     name: str
     writes: bool = False
@@ -114,7 +114,8 @@ class AccessRules:
         )
 
     def refusal(self, client: str, keys: Sequence[Key] | None, *, is_command: bool) -> AccessDenied | None:
-        """Return why the client may not make a request that uses these keys; None if it may. keys: as of KeysOf."""
+        """Return why the client may not make a request that uses these keys; None if it may. keys: a result of
+        KeysOf."""
         rule = self._rules.get(client) or self._rules.get(EVERYBODY)
         if rule is None:
             return None
@@ -132,8 +133,10 @@ class AccessRules:
 
 
 def changed(rules: AccessRules | None, record: pb.AccessRule) -> AccessRules | Refused | None:
-    """Return the rules after this record, which sets or deletes one; None if no rule is left. Refused beyond
-    RULES_MAX."""
+    """Return the rules after applying the record, which sets or deletes one rule; None if no rule is left.
+
+    Returns a Refused if there would be more than RULES_MAX rules.
+    """
     known = {} if rules is None else {rule.client: rule for rule in rules}
     if record.dropped:
         known.pop(record.client, None)

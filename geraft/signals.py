@@ -2,10 +2,10 @@
 
     from geraft import signals
 
-    def tell(node, *, leader_id, term, **_):
+    def report(node, *, leader_id, term, **_):
         print(f"{leader_id} leads term {term}")
 
-    signals.leader_changed.connect(tell)
+    signals.leader_changed.connect(report)
 
 The sender is the RaftNode. The other arguments are keyword arguments, and later releases may add some: end your
 signature in **_. Exceptions of receivers are logged. A receiver that blocks gets a queue of its own, and delays neither
@@ -55,11 +55,12 @@ __all__ = [
 Receiver = TypeVar("Receiver", bound=Callable[..., Any])
 
 AT_ONCE_SECONDS = 0.01
-"""A receiver that is garbage-collected so soon after `connect` had no other reference."""
+"""If a receiver is garbage-collected within this time after `connect`, it had no other reference."""
 
 
 class _Signal(NamedSignal):
-    """Signal that warns if a receiver has no other reference, as a lambda: blinker drops such a receiver silently."""
+    """A signal that warns about a receiver without another reference, such as a lambda. blinker would drop it
+    silently."""
 
     def __init__(self, name: str, doc: str) -> None:
         super().__init__(name, doc)

@@ -82,7 +82,7 @@ class SimpleRaftApp(ABC):
 
     @abstractmethod
     def restore(self, snapshot: bytes | None) -> None:
-        """Replace the state by that of the snapshot; None: by the empty state."""
+        """Replace the state with that of the snapshot. With None, set the empty state."""
 
     def time_passed(self, time: LogTime, entry_index: int) -> None:
         """Expire everything that is due at this log time, as RaftApp.time_passed. Does nothing by default."""
@@ -124,8 +124,9 @@ def to_raft_app(app: SimpleRaftApp, repository: SnapshotRepository | None = None
     """Return a RaftApp that runs the app and stores its snapshots in the repository.
 
     Without a repository, snapshots are stored beside the log of the node: in n1/snapshots for n1/log.db, in
-    counter.db-snapshots for a log of another name such as counter.db, and in memory for a log in memory. The same
-    happens with a repository that is not durable beside a log on disk, as that log is compacted up to the snapshots.
+    counter.db-snapshots for a log of another name such as counter.db, and in memory for a log in memory. They are also
+    stored beside the log if the log is on disk and the repository is not durable, because the log is compacted up to
+    the snapshots.
 
     Raises ConfigError if the app is not a SimpleRaftApp or the repository not a SnapshotRepository.
     """
@@ -173,8 +174,8 @@ class _SimpleAppAdapter(RaftApp):
 
     @property
     def repository(self) -> SnapshotRepository:
-        """Created at its first use, when the node has locked its log: until then another process may use the
-        directory."""
+        """The snapshot repository. It is created at its first use, when the node has locked its log. Until then another
+        process may use the directory."""
         if self._made is None:
             if self._beside:
                 self._made = FileRepository(self._beside)
@@ -194,10 +195,11 @@ class _SimpleAppAdapter(RaftApp):
         return answer
 
     def _copy(self, index: int) -> None:
-        """Copy the state within process_write, for an app that wraps this one and lacks copy_snapshot: the node then
-        calls open_snapshot next.
+        """Copy the state within process_write.
 
-        Raises no error of the copy, as the entry is applied already: copy_snapshot or open_snapshot raises it.
+        This serves an app that wraps this one and has no copy_snapshot. The node calls open_snapshot next for such an
+        app. An error of the copy is not raised here, as the entry is applied already. copy_snapshot or open_snapshot
+        raises it later.
         """
         try:
             copy = _begin_snapshot(self.app)
@@ -254,7 +256,8 @@ class _SimpleAppAdapter(RaftApp):
 
 
 class TimedAppAdapter(_SimpleAppAdapter):
-    """For an app with log time or feature levels. Other apps are spared these calls at each write."""
+    """The adapter for an app that uses log time or feature levels. The adapter for other apps saves these calls at each
+    write."""
 
     def time_passed(self, time: LogTime, entry_index: int) -> None:
         self.app.time_passed(time, entry_index)

@@ -28,7 +28,7 @@ This package uses no gevent, gRPC, disk, clock or global random state: time arri
     election            votes and pre-votes
     state_checks        comparing the servers' states
     leaving             a stopping server applies the commands in its log
-    advisory_checks     the same without quarantine, for apps that did not ask for it
+    advisory_checks     state checks without quarantine, for apps that define no state hash
     time_entries        no-ops that advance log time while nobody writes
     reads               ReadIndex, lease reads, and a follower that confirms its leader
     exclusive_lease     the time in which no other server can lead

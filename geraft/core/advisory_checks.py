@@ -1,7 +1,8 @@
-"""State checks for an app that did not ask for them: the leader reports a difference, and no server is quarantined.
+"""Advisory state checks: the leader reports servers whose states differ, but no server is quarantined.
 
-Such an app can only hash its whole state while writes wait. So checks follow the clock and the cost of a hash, not the
-number of entries. No entry carries the hash of a majority.
+They are for apps that define no state hash of their own. Such an app can only hash its whole state, while writes wait.
+So the interval between checks depends on the clock and on the cost of a hash, not on the number of entries. No entry
+carries the hash of a majority.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ def due_check(raft: RaftState, leader: Leadership) -> StateCheck | None:
 def compare(raft: RaftState, leader: Leadership, index: int, *, is_complete: bool) -> None:
     """Report that the hashes of the last check differ, or withdraw the report.
 
-    is_complete: whether all servers that are heard have answered.
+    is_complete: whether all servers that were heard recently have reported their hashes.
     """
     tally, heard = leader.tally, leader.tally.of(index)
     if index != tally.full_check_index:

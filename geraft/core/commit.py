@@ -1,7 +1,7 @@
 """The commit rule: an entry of the leader's term is committed once a majority holds it durably.
 
 Source: Raft dissertation 3.5, 3.6.2. Followers learn the commit index from appends, commit notices and heartbeats
-(replication.py), and from the answers to their questions (reads.py).
+(replication.py), and from the answers to their read index requests (reads.py).
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from geraft.core.state import RaftState
 
 
 def handle_append_reply(raft: RaftState, leader: Leadership, reply: AppendEntriesReply) -> None:
-    """Update the follower's progress, commit what a majority holds, and send the follower its next entries."""
+    """Update the follower's progress, commit the entries that a majority holds, and send the follower more entries."""
     progress = replication.note_append_reply(raft, leader, reply)
     if progress is None:
         return
@@ -32,9 +32,9 @@ def handle_append_reply(raft: RaftState, leader: Leadership, reply: AppendEntrie
 
 
 def advance_commit_index(raft: RaftState, leader: Leadership) -> None:
-    """Commit what a quorum of the latest configuration holds, if its last entry is of our term (3.6.2).
+    """Commit the entries that a quorum of the latest configuration holds, if the last of them is of our term (3.6.2).
 
-    The leader counts itself like any other voter: only entries that are durable on its disk (10.2.1).
+    The leader counts itself like any other voter, so only for entries that are durable on its disk (10.2.1).
     """
     if raft.commit_index == raft.log.last_entry.index:
         return  # all is committed already: this is the reply of a slower follower
@@ -49,6 +49,9 @@ def advance_commit_index(raft: RaftState, leader: Leadership) -> None:
 
 
 def adopt_reported(raft: RaftState, reported: CommitReported) -> None:
-    """Adopt a leader's commit index if our last entry is of its term: then our whole log is a part of its log (3.5)."""
+    """Adopt the commit index that a leader has reported, if our last entry is of that leader's term.
+
+    In that case our whole log is a prefix of the leader's log (3.5).
+    """
     if raft.log.last_entry.term == reported.term:
         raft.commit_to(reported.index)

@@ -1,8 +1,8 @@
 """Log compaction: recording the app's snapshots, and cutting the log behind them.
 
 Source: Raft dissertation 5.1, 5.3. A snapshot is a record beside the log, not an entry of it. The app creates it. This
-module has it recorded durably, then cuts the log in bounded steps. snapshot_fetching.py handles a follower that needs
-entries which were cut.
+module emits the effect that records it durably, and then cuts the log in bounded steps. snapshot_fetching.py handles a
+follower that needs entries which were cut.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ def describe_created(raft: RaftState, made: SnapshotCreated) -> Snapshot | None:
 def note_recorded(raft: RaftState, recorded: SnapshotRecorded) -> None:
     """Record a snapshot as durable: the log behind it may be cut, and followers may be offered it.
 
-    Until then, only the log could restore its entries.
+    Before the record is durable, a restart could restore the snapshot's entries only from the log.
     """
     snapshot = recorded.snapshot
     others = [each for each in raft.snapshots if each.index != snapshot.index]
@@ -70,9 +70,10 @@ def note_recorded(raft: RaftState, recorded: SnapshotRecorded) -> None:
 
 
 def note_damaged(raft: RaftState, damaged: SnapshotDamaged) -> None:
-    """Replace an unreadable snapshot with the older one until another is created.
+    """Stop using an unreadable snapshot. The older snapshot takes its place until a new one is created.
 
-    Without a readable one it is still offered: the fetch then tells the follower why the snapshot is unavailable.
+    If no readable snapshot is left, the damaged one is still offered, so that the follower's fetch fails with the
+    reason.
     """
     for snapshot in raft.snapshots:
         if snapshot.last_entry == damaged.last_entry:
@@ -86,7 +87,8 @@ def note_damaged(raft: RaftState, damaged: SnapshotDamaged) -> None:
 
 
 def tick(raft: RaftState) -> None:
-    """Cut the log by another step if one is due, one at a time so that writes proceed between them."""
+    """Start the next step of compaction if one is due. Only one step runs at a time, so writes proceed between
+    steps."""
     if raft.compacting:
         return
     base = raft.log.base.index
@@ -105,7 +107,9 @@ def tick(raft: RaftState) -> None:
 
 
 def cut_index(raft: RaftState) -> int:
-    """Return the last entry that may be cut: at most that of the older snapshot, so that we can start from either.
+    """Return the index of the last entry that may be cut from the log.
+
+    It is at most the index of the older of our two snapshots, so that the server can restart from either snapshot.
 
     These entries stay in the log as well:
     - trailing entries behind the newest snapshot, for slow followers, as far as they fit into the cache

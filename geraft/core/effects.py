@@ -1,6 +1,6 @@
 """Effects: what the runtime must carry out, in the order in which Raft.step returned them.
 
-"Report" an event means: pass it to Raft.step.
+Where a docstring says "report" an event, the runtime passes that event to Raft.step.
 """
 
 from __future__ import annotations
@@ -63,9 +63,9 @@ class Send:
 class Persist:
     """Make the ballot and the batches durable in one atomic step, in order of `sequence`.
 
-    The store first drops whatever it holds at or after the first index of each batch. Once the step is durable, send
-    `then`, and report Persisted(sequence). Without ballot and batches, only send `then` once all earlier steps are
-    durable.
+    The store first drops all entries at or after the first index of each batch. Once the step is durable, send `then`,
+    and report Persisted(sequence). If there is neither a ballot nor a batch, write nothing, and send `then` once all
+    earlier steps are durable.
     reset: replace the log with this snapshot first, in a step of its own, and report SnapshotRecorded before Persisted.
     """
 
@@ -134,7 +134,7 @@ class InstallSnapshot:
 class Apply:
     """Apply the committed entries [first_index, last_index] to the app; then report Applied(last_index).
 
-    batches: the newest of them, as far as they are cached; load the missing ones before them from the store.
+    batches: the newest of these entries, as far as they are cached. Load the earlier entries from the store.
     """
 
     first_index: int
@@ -156,7 +156,7 @@ class LoadEntries:
 class ProposalAccepted:
     """The commands of proposal `token` are the entries [first_index, first_index + count) of `term`.
 
-    Precedes any effect by which another server could see them.
+    This effect precedes any effect that could send the entries to another server.
     """
 
     token: int
@@ -209,7 +209,7 @@ class RoleChanged:
 
 @frozen_dataclass
 class LeaderChanged:
-    """The leader of `term` is known, or no leader is. leader: its id, "" for none."""
+    """The leader of `term` has become known or unknown. leader: its id; "" if no leader is known."""
 
     leader: str
     term: int
@@ -217,7 +217,7 @@ class LeaderChanged:
 
 @frozen_dataclass
 class ConfigurationChanged:
-    """This configuration is in force from now on. index: of its entry."""
+    """This configuration is in force from now on. index: the index of its log entry."""
 
     configuration: Configuration
     index: int
@@ -227,7 +227,8 @@ class ConfigurationChanged:
 class PeersChanged:
     """Keep connections to these peers. addresses: by id.
 
-    They are the other members and, on a leader, for a while the members that it has removed, so that they learn of it.
+    The peers are the other members. A leader also includes removed members for a while, so that they receive the entry
+    that removes them.
     """
 
     addresses: dict[str, str]
@@ -237,7 +238,8 @@ class PeersChanged:
 class ChangeEnded:
     """Result of a requested membership change.
 
-    sentence: why it failed, for users; else empty. server: the one that did not catch up, if that is the reason.
+    message: for users, the reason why the change failed; empty if it succeeded.
+    server: the id of the server that did not catch up, if that is the reason.
     """
 
     token: int
@@ -257,7 +259,8 @@ class RemovedFromCluster:
 class TransferEnded:
     """Result of a leadership transfer.
 
-    token: 0 if the core started it itself. reason: None if the target took over (a higher term arrived), else why not.
+    token: 0 if the core started it itself. reason: why the transfer failed; None if the target took over, which a
+    higher term shows.
     target: the voter that was to take over, "" if there was none.
     """
 
@@ -277,8 +280,9 @@ class LeaderConfirmed:
 class LeaderLost:
     """Another server may soon lead: work that only the leader may do has to end.
 
-    Precedes any effect that lets another server lead, and is repeated if that may happen earlier than announced.
-    seconds_left: no other server can lead for so long; 0 if this process stalled in the meantime.
+    This effect precedes any effect that lets another server lead. It is repeated if another server may lead earlier
+    than first announced.
+    seconds_left: the time for which no other server can lead yet; 0 if this process stalled in the meantime.
     """
 
     term: int
@@ -300,7 +304,7 @@ class AlarmCause(Enum):
 
 @frozen_dataclass
 class Alarm:
-    """Something happened that is impossible in a sound cluster, and was refused. sentence: for operators."""
+    """The core has rejected an event that is impossible in a healthy cluster. message: a description for operators."""
 
     sentence: str
     cause: AlarmCause = AlarmCause.OTHER

@@ -20,11 +20,12 @@ CATCH_UP_SECONDS = 0.05
 
 
 def tick(raft: RaftState) -> None:
-    """Start a campaign once the leader is suspected, and another one while no election is won.
+    """Start a campaign once the leader is suspected, and repeat it until an election is won.
 
-    A random pause precedes it, so that two servers rarely split the votes (3.4). It is longer if our app lags behind:
-    until it has caught up we could answer no call, and another server may be ready. It is longest in quarantine: such a
-    server leads only if no other can win without its log, as answer_vote_request finds out.
+    A random pause precedes each campaign, so that two servers rarely split the votes (3.4). The pause is longer if our
+    app lags behind the log: we could answer no call until the app has caught up, and another server may be ready. The
+    pause is longest in quarantine. So a quarantined server leads only if no other server has a log that is complete
+    enough to win (see answer_vote_request).
     """
     if not may_campaign(raft):
         return
@@ -43,10 +44,10 @@ def tick(raft: RaftState) -> None:
 
 
 def peer_exited(raft: RaftState, event: PeerExited) -> None:
-    """If the peer led, allow an election at once: there is no live leader that it could disturb.
+    """Allow an election at once if the peer that exited was the leader, as no live leader can be disturbed.
 
-    A granted lease stays valid. A follower that is wrong about the exit, because only its own path to the leader is
-    blocked, gets no votes from followers that hear the leader.
+    A lease that we have granted stays valid. A follower may wrongly detect an exit because only its own connection to
+    the leader is blocked. It then gets no votes from the followers that still receive the leader's messages.
     """
     if event.peer != raft.last_leader_id or raft.detector.has_exited:
         return
@@ -61,9 +62,12 @@ def peer_exited(raft: RaftState, event: PeerExited) -> None:
 def may_campaign(raft: RaftState) -> bool:
     """Return whether this server may start an election.
 
-    A voter may, and so may a server whose removal or demotion is not committed yet, as that may need its log (4.2.2);
-    it does not count its own vote. A server that knows of its removal may not until it is a member again, and one whose
-    store has lost acknowledged data never may. A server in quarantine may: the others may need its log (quarantine.py).
+    - A voter may.
+    - A server whose removal or demotion is not committed yet may, as its log may be needed to commit that change
+      (4.2.2). It does not count its own vote.
+    - A server in quarantine may, as the others may need its log (quarantine.py).
+    - A server that has learned of its removal may not, until it is a member again.
+    - A server whose store has lost acknowledged data never may.
     """
     log = raft.log
     if raft.term >= INDEX_MAX:
@@ -82,8 +86,10 @@ def may_campaign(raft: RaftState) -> bool:
 def _has_log_of_lost_only_voter(raft: RaftState) -> bool:
     """Return whether the only voter in this log has our id, but is an earlier server (docs/hazards.md, rule 21).
 
-    A server that joins into a place without a store id is no newcomer, and receives the first entries like one. An only
-    voter starts each new term itself, so a term beyond the log without our own vote came from a leader of later voters.
+    This happens to a server that joins as a member whose store id was never recorded. It is not marked as a newcomer,
+    but it receives the first entries of the log as a newcomer does. A real only voter starts each new term itself. So
+    if our term is later than our log, and we did not vote for ourselves, the term came from the leader of a later
+    configuration.
     """
     configuration = raft.configuration
     if configuration.voter_ids != {raft.id} or configuration.members[raft.id].store_id == raft.store_id:
@@ -116,11 +122,12 @@ def start_pre_vote(raft: RaftState) -> None:
 
 
 def start_vote(raft: RaftState, *, forced_by: str = "") -> None:
-    """Enter the next term, and request votes once our own vote is durable. It counts from then on (count_own_vote).
+    """Enter the next term, and request votes once our own vote is durable. From then on that vote counts
+    (count_own_vote).
 
-    forced_by: the leader, if it requested the election (3.10). A leader that was removed and hands over to us receives
-    a request too. Its vote does not count, but the request makes it step down, and end its callers' waits, before it
-    hears of the new term by a heartbeat reply.
+    forced_by: the id of the leader, if it requested the election (3.10). A removed leader that hands over to us
+    receives a vote request too. Its vote does not count. But the request makes it step down and answer its waiting
+    callers sooner than a heartbeat reply with the new term would.
     """
     roles.become_candidate(raft, forced_by=forced_by)
     _schedule_retry(raft)
@@ -133,7 +140,8 @@ def start_vote(raft: RaftState, *, forced_by: str = "") -> None:
 def _schedule_retry(raft: RaftState) -> None:
     """Set the time of the next campaign.
 
-    It is soon if the leader has exited, as the others may learn of that a moment later.
+    The next campaign starts soon if the leader has exited, as the other servers may detect the exit a moment later than
+    we do.
     """
     settings = raft.settings
     timeout = settings.election_timeout_seconds
@@ -154,7 +162,7 @@ def count_own_vote(raft: RaftState) -> None:
 
 
 def answer_vote_request(raft: RaftState, request: RequestVote) -> None:
-    """Grant at most one vote per term, only to a log at least as complete as ours, and none while a leader lives.
+    """Grant at most one vote per term, only to a log at least as complete as ours, and never while a leader is alive.
 
     Source: Raft dissertation 3.4 (one vote per term), 3.6.1 (election restriction), 4.2.3 (a server that hears a leader
     neither votes nor adopts the term), 9.6 (a pre-vote changes nothing).
@@ -200,7 +208,8 @@ def answer_vote_request(raft: RaftState, request: RequestVote) -> None:
 def _defer_to(raft: RaftState, request: RequestVote) -> None:
     """Delay our own campaign by a heartbeat interval, as the sender may win: two campaigns would split the votes.
 
-    Of two servers that ask each other, the one with the longer log continues, and of equals the one with the lower id.
+    If two servers request each other's votes, the server with the longer log continues. With equal logs, the server
+    with the lower id continues.
     """
     campaign_at_seconds = raft.campaign_at_seconds
     if raft.role is Role.PRE_CANDIDATE:
@@ -216,11 +225,14 @@ def refuse_vote(raft: RaftState, request: RequestVote) -> None:
 
 
 def hears_leader(raft: RaftState) -> bool:
-    """Return whether an election would disturb a live leader: we lead, or heard the leader within an election timeout.
+    """Return whether an election would disturb a live leader: we lead, or heard from the leader within an election
+    timeout.
 
-    After a restart we assume the latter, as a lease may rest on it. A leader that lost its quorum soon steps down, so
-    the role is sufficient. Suspicion by the failure detector decides only when we campaign ourselves, not whether we
-    vote: a server that hears its leader irregularly would otherwise refuse votes long after that leader died.
+    After a restart we assume that we have just heard from a leader, as its lease may depend on that. On a leader it is
+    enough to check the role, because a leader that has lost its quorum soon steps down.
+
+    The failure detector decides only when we campaign ourselves, not whether we vote. Otherwise a server that receives
+    heartbeats irregularly would refuse votes long after its leader has died.
     """
     if raft.role is Role.LEADER:
         return True
@@ -283,7 +295,7 @@ def _start_leading(raft: RaftState) -> None:
 def answer_timeout_now(raft: RaftState, request: TimeoutNow) -> None:
     """Start the election that the leader of our term requested (3.10), without a pause or a pre-vote.
 
-    Not in quarantine: we would only hand over again.
+    A server in quarantine starts no election, as it would only have to transfer leadership again.
     """
     if request.sender == raft.leader_id and may_campaign(raft) and not raft.diverged:
         start_vote(raft, forced_by=request.sender)

@@ -18,7 +18,8 @@ if TYPE_CHECKING:
 INDEX_MAX = 2**63 - 1
 """Terms and indexes fit a signed 64-bit integer, as SQLite stores them. The wire format rejects larger ones."""
 TERM_LEAP_MAX = 2**32
-"""Largest credible step from our term to that of a message: one election each millisecond would take 49 days for it."""
+"""Largest plausible difference between our term and that of a message. With one election each millisecond, a cluster
+would need 49 days to advance so far."""
 
 
 class EntryId(NamedTuple):
@@ -40,8 +41,9 @@ def to_microseconds(seconds: float) -> int:
 class EntryTime(NamedTuple):
     """Log time of a batch, in microseconds.
 
-    elapsed_us: how long the cluster had had a leader; grows along a log. wall_us: Unix time, as reached by the clocks
-    of a majority. It falls along a log only where the clocks of a majority were wrong, from feature level 2 on.
+    elapsed_us: the total time for which the cluster has had a leader. It increases from entry to entry.
+    wall_us: the Unix time that the clocks of a majority have reached. From feature level 2 on it can decrease from one
+    entry to the next, but only if the clocks of a majority were wrong.
     """
 
     elapsed_us: int = 0
@@ -55,7 +57,8 @@ class EntryTime(NamedTuple):
 
 
 NO_TIME = EntryTime()
-"""Stands in batches of releases without log time, which continue the time of the previous batch."""
+"""The time in batches that were written by releases without log time. Such a batch keeps the time of the previous
+one."""
 
 
 HASH_VERSION_BYTES = 4
@@ -82,7 +85,10 @@ STATE_HASHES_MAX = 4
 
 
 def append_state_hash(hashes: tuple[StateHash, ...], made: StateHash) -> tuple[StateHash, ...]:
-    """Return the last hashes with the new one. The last one of a whole state stays, as a full check may need it."""
+    """Return the recent hashes with the new hash appended.
+
+    The last hash of a whole state is always kept, as a full check may need it.
+    """
     kept = (*hashes, made)
     if len(kept) <= STATE_HASHES_MAX:
         return kept
@@ -94,7 +100,8 @@ def append_state_hash(hashes: tuple[StateHash, ...], made: StateHash) -> tuple[S
 class StateCheck(NamedTuple):
     """Marks an entry after which every server computes a hash of its state.
 
-    full: over the whole state. agreed: the hash of a majority at an earlier check; None if unknown.
+    full: the hash is computed from the whole state. agreed: the hash of a majority at an earlier check; None if
+    unknown.
     """
 
     full: bool = False
@@ -112,7 +119,8 @@ class EntryKind(IntEnum):
     LEVEL = 5
     """Raises the feature level of the cluster. Releases before 0.2.0 refuse a batch of this kind."""
     VERDICT = 6
-    """Tells whether all members apply an earlier entry that may exhaust them. From feature level 2 on."""
+    """Decides whether the members apply or refuse an earlier entry that may exhaust their time or memory. Used from
+    feature level 2 on."""
 
 
 COMMAND_KINDS = frozenset({EntryKind.COMMAND, EntryKind.SESSION, EntryKind.LEVEL, EntryKind.VERDICT})
@@ -127,10 +135,11 @@ No server has this id.
 
 
 class Ballot(NamedTuple):
-    """The current term and the server voted for in it ("" for none, or VOTING_DISABLED).
+    """The current term, and the server that we voted for in it ("" for none, or VOTING_DISABLED).
 
-    Durable before any reply that depends on it. silent_seconds: for so long after a restart the server neither votes
-    nor campaigns, whatever its settings are then. No lease that it has granted to a leader lasts longer.
+    The ballot is durable before any reply that depends on it is sent.
+    silent_seconds: the time after a restart in which the server neither votes nor campaigns, whatever its settings are
+    then. No lease that it has granted to a leader lasts longer.
     """
 
     term: int
@@ -158,11 +167,12 @@ class Pieces:
 class EntryBatch:
     """Consecutive entries of one term and one kind.
 
-    commands: one per entry. Those of a NOOP or CONFIGURATION entry are empty bytes, and such a batch has one entry.
-    Those of a SESSION are SessionCommands of proto/geraft.proto, which only the session table decodes, that of a LEVEL
-    is a LevelCommand, and that of a VERDICT is a VerdictCommand.
+    commands: one per entry. A NOOP or CONFIGURATION batch has one entry, whose command is empty. The commands of
+    SESSION, LEVEL and VERDICT entries are the messages SessionCommand, LevelCommand and VerdictCommand of
+    proto/geraft.proto. The core does not decode them.
     configuration: set if and only if kind is CONFIGURATION. time: log time of all its entries. trace: trace context of
-    a write that is being traced, or empty; Raft ignores it. check: in a NOOP, all servers compare their states.
+    a write that is being traced, or empty; Raft ignores it. check: set in a NOOP at which all servers compare their
+    states.
     encoded: the encoding, cached when it is first needed, so that the disk and all peers share it.
     size_bytes: approximate size on the wire.
     """

@@ -14,10 +14,11 @@ from geraft.core.snapshots import Snapshot
 class Tick:
     """Time has passed. now_seconds: a monotonic clock, of which only differences count.
 
-    Read the clock directly before the step, and step a Tick before events that arrived meanwhile: a granted lease is
-    counted from the next tick, and the leader's lease must hold at a time after a read was requested.
+    Read the clock directly before the step, and pass a Tick before the events that arrived meanwhile. Leases need this:
+    a follower counts a granted lease from the next tick, and a leader must check its lease at a time after the read was
+    requested.
     wall_us: the wall clock, Unix time in microseconds; 0 if it was not read.
-    was_quiescent: the time since the last tick is no pause of this process, however long it was.
+    was_quiescent: the group was quiescent, so the time since the last tick does not count as a pause of this process.
     """
 
     now_seconds: float
@@ -27,7 +28,7 @@ class Tick:
 
 @frozen_dataclass
 class Found:
-    """The server, whose log is empty, is one of the first voters of a new cluster."""
+    """Found a new cluster: this server has an empty log, and is one of the first voters."""
 
     configuration: Configuration
 
@@ -49,7 +50,7 @@ class Propose:
 class ReadRequested:
     """Request a read index. token: identifies the request in ReadConfirmed and ReadRefused.
 
-    lease: a lease is sufficient.
+    lease: whether the leader's lease is enough to confirm the read.
     """
 
     token: int
@@ -77,7 +78,11 @@ class Applied:
 
 @frozen_dataclass
 class DeadlineUpdated:
-    """The app has received the log time `time`, and needs an entry at due_us (by elapsed_us) or later; 0 for none."""
+    """The app has reported its next deadline.
+
+    time: the last log time that the app has received.
+    due_us: the app needs an entry whose elapsed_us is at least this; 0 if it has no deadline.
+    """
 
     time: EntryTime
     due_us: int
@@ -102,7 +107,7 @@ class AppStateDiverged:
 
 
 StateDiverged = AppStateDiverged
-"""The earlier name, for scripts that play scenarios."""
+"""The earlier name of AppStateDiverged, for scripts that play scenarios."""
 
 
 @frozen_dataclass
@@ -112,7 +117,7 @@ class ReplaceDivergedState:
 
 @frozen_dataclass
 class LogRetentionChanged:
-    """Feeds need the entries behind `after`, at most the newest entries_max of them.
+    """Feeds need the entries that follow the index `after`, but at most the newest entries_max of them.
 
     after: INDEX_MAX if no feed needs any.
     """
@@ -179,8 +184,9 @@ class ProcessHealth:
     """State of this process, sent whenever it changes.
 
     starved: the process stalls again and again, so another server should lead. needs_exclusive_lease: a component of
-    this process works only while no other server can lead, and needs to learn in advance when that ends.
-    unreachable_leader: the leader, if this process can't connect to it to forward calls, but to a quorum without it.
+    this process works only while no other server can lead, and must be notified before that guarantee ends.
+    unreachable_leader: the id of the leader, if this process can't connect to it to forward calls, but can connect to a
+    quorum of other members.
     """
 
     starved: bool = False
@@ -204,7 +210,7 @@ class ChangeMembership:
 class SnapshotCreated:
     """The app holds a durable snapshot of its state after entry `index`.
 
-    size_bytes, checksum: of its bytes (CRC-32). sessions: the encoded session table at that index.
+    size_bytes, checksum: of its bytes (CRC-32). sessions: the encoded ClusterState at that index.
     """
 
     index: int
@@ -222,7 +228,7 @@ class SnapshotRecorded:
 
 @frozen_dataclass
 class CommitReported:
-    """The leader of `term` has answered a question of this server with its commit index."""
+    """The leader of `term` has reported its commit index, in answer to a read index request of this server."""
 
     term: int
     index: int
@@ -242,14 +248,14 @@ class SnapshotDamaged:
 
 @frozen_dataclass
 class LogCompacted:
-    """Answer to CompactLog. base: the store's new one."""
+    """Answer to CompactLog. base: the entry directly before the oldest one that the store still holds."""
 
     base: EntryId
 
 
 @frozen_dataclass
 class SnapshotFetched:
-    """The snapshot of `leader` has arrived, is verified, and is durable with the app."""
+    """The snapshot of `leader` has arrived and is verified, and the app has stored it durably."""
 
     leader: str
     snapshot: Snapshot

@@ -1,10 +1,12 @@
-"""The exclusive lease: while a leader holds it, no other server can lead, and callers are told before it ends.
+"""The exclusive lease: while a leader holds it, no other server can lead. Callers are notified before it ends.
 
-Work that only the leader may do rests on it. Its base is the leases that a quorum has granted (Raft dissertation
-6.4.1). Once callers on this node rely on it, the leader itself guarantees it as well: no other server leads before
-guaranteed_until_seconds. A transfer target is asked to take over only then (transfer.py), a deposed leader neither
-votes nor campaigns until then (roles.py), and no change of the voters lets others elect a leader earlier
-(allows_voter_change).
+Work that only the leader may do depends on this lease. It is based on the leases that a quorum has granted (Raft
+dissertation 6.4.1). Once callers on this node rely on it, the leader itself also ensures that no other server leads
+before guaranteed_until_seconds:
+
+- The target of a transfer is asked to take over only after that time (transfer.py).
+- A deposed leader neither votes nor campaigns until that time (roles.py).
+- No change of the voters lets the others elect a leader before that time (allows_voter_change).
 """
 
 from __future__ import annotations
@@ -25,14 +27,15 @@ if TYPE_CHECKING:
 
 
 def notice_seconds(raft: RaftState) -> float:
-    """Return how long before its end the loss of the lease is announced: a third of a granted lease."""
+    """Return the notice period: how long before the lease ends its loss is announced. It is a third of a granted
+    lease."""
     return raft.lease_seconds * (1 - raft.settings.clock_drift_max) / 3
 
 
 def update_exclusive_lease(raft: RaftState, leader: Leadership, event: Event, effects: list[Effect]) -> None:
     """Start, extend or end the exclusive lease after a leader's step, before its effects let another server lead.
 
-    leader: its Leadership before the step.
+    leader: the server's Leadership as it was before the step.
     """
     configuration_index = raft.log.configuration_index
     if raft.leadership is not leader or leader.transfer is not None or leader.is_leaving or raft.diverged:
@@ -58,7 +61,8 @@ def update_exclusive_lease(raft: RaftState, leader: Leadership, event: Event, ef
 
 
 def _end(raft: RaftState, leader: Leadership, effects: list[Effect]) -> None:
-    """End the lease, as we no longer lead or are about to hand over. Times that callers may have read are kept."""
+    """End the lease, as we no longer lead or are about to hand over. An end time that callers may have read stays
+    valid."""
     was_confirmed = leader.exclusive_configuration_index != 0
     leader.exclusive_configuration_index = 0
     leader.exclusive_until_seconds = -math.inf
@@ -77,10 +81,11 @@ def successor_allowed_at_seconds(raft: RaftState, leader: Leadership) -> float:
 
 
 def allows_voter_change(raft: RaftState, leader: Leadership, step: Configuration) -> bool:
-    """Return whether the new voters can elect no other leader before the time that callers rely on. If not, a later
-    tick tries again.
+    """Return whether the voters may be changed now. If not, a later tick tries again.
 
-    False for a step that removes us, until the lease has ended: a single remaining voter would need no other vote.
+    A change is allowed if the new voters can't elect another leader before the end of the lease that callers rely on. A
+    step that removes this server is not allowed until the lease has ended, as a single remaining voter would need no
+    other vote.
     """
     leader.is_leaving = raft.id not in step.voter_ids
     until = leader.guaranteed_until_seconds

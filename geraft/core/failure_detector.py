@@ -2,7 +2,7 @@
 
 Additions to the paper: a lower bound of the deviation and an allowed pause, so that regular heartbeats do not make the
 detector too sensitive; clipped samples, so that one long outage does not make it slow; a lower and an upper bound of
-the time to suspicion. The window starts anew with each leader.
+the time to suspicion. The window of samples is reset with each leader.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from functools import cache
 
 WINDOW_SAMPLES = 100
 FIRST_SAMPLES = 10
-"""Regular heartbeats that a new window starts with, so that one late heartbeat does not dominate it."""
+"""Number of regular samples with which a new window starts, so that one late heartbeat does not dominate it."""
 CAP_FACTOR = 5.0
 """The longest silence before suspicion, as a multiple of the shortest."""
 
@@ -21,8 +21,8 @@ CAP_FACTOR = 5.0
 class FailureDetector:
     """Decides from heartbeat arrivals when a silent leader is suspected.
 
-    expected_seconds: the sender's heartbeat interval. floor_seconds: the shortest silence before suspicion, on which
-    leases rest. All times are of one monotonic clock.
+    expected_seconds: the sender's heartbeat interval. floor_seconds: the shortest silence before suspicion. Leases
+    depend on this bound. All times are of one monotonic clock.
     """
 
     def __init__(
@@ -70,7 +70,7 @@ class FailureDetector:
         self._suspect_after_seconds = None
 
     def heard(self, now_seconds: float) -> None:
-        """Record a heartbeat or append. Those that arrive together count as one."""
+        """Record the arrival of a heartbeat or an append. Messages that arrive together count as one."""
         self.has_exited = False  # the report of its exit was wrong
         silence = now_seconds - self.heard_at_seconds
         if silence <= 0:
@@ -109,7 +109,7 @@ class FailureDetector:
 
 @cache
 def _deviations_at(threshold: float) -> float:
-    """Return the silence at which phi reaches the threshold, in deviations beyond the mean."""
+    """Return the silence at which phi reaches the threshold, in standard deviations above the mean."""
     low, high = 0.0, 100.0
     for _ in range(40):
         middle = (low + high) / 2

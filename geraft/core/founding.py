@@ -1,8 +1,9 @@
 """How a server with an empty log and a list of members gets into a cluster (docs/hazards.md, rule 21).
 
-The server starts undecided: it has a store id, but takes no messages of members. It asks the listed servers again and
-again, and `next_move` turns each round of answers into a move. An answer may be outdated when it arrives. That is safe:
-a founding with a secret names every store, a store enters one cluster only, and the leader checks each change.
+The server starts as undecided: it has a store id, but accepts no Raft messages. It queries the listed servers in
+rounds, and `next_move` derives the next action from each round of answers. An answer may be outdated when it arrives.
+That is safe for three reasons: a cluster that is founded with a secret records the store id of every founder, a store
+enters only one cluster, and the leader checks each membership change.
 """
 
 from __future__ import annotations
@@ -36,13 +37,13 @@ class Applicant:
 
     @property
     def list_id(self) -> str:
-        """The id of the list, which is the cluster id of an undecided server."""
+        """An id derived from the list of members. An undecided server uses it as its cluster id."""
         return initial_cluster_id(self.listed, self.cluster_name)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Standing:
-    """The answer of a listed server. listed: the list in its settings. leader_id: "" if it knows none."""
+    """The answer of a listed server. listed: the members in its settings. leader_id: "" if it has no leader."""
 
     cluster_id: str
     store_id: str
@@ -55,9 +56,10 @@ class Standing:
 
 @dataclass(frozen=True, slots=True)
 class Enter:
-    """Take part in the cluster.
+    """Action: enter the cluster.
 
-    configuration: the newest known one. is_first: it is that of the first entry, which the server writes itself.
+    configuration: the newest known configuration.
+    is_first: whether it is the configuration of the first log entry, which the server then writes itself.
     """
 
     cluster_id: str
@@ -67,7 +69,7 @@ class Enter:
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """Ask the cluster for the change, through the listed server `via`."""
+    """Action: request a membership change from the cluster, through the listed server `via`."""
 
     cluster_id: str
     change: AddServer | RemoveServer
@@ -76,7 +78,10 @@ class Request:
 
 @dataclass(frozen=True, slots=True)
 class Wait:
-    """Ask again later. refused_by: the listed server whose answer blocks this one until an operator acts, if any."""
+    """Action: query the listed servers again later.
+
+    refused_by: the listed server, if any, whose answer blocks this server until an operator acts.
+    """
 
     reason: str
     refused_by: str = ""
@@ -86,9 +91,11 @@ Move = Enter | Request | Wait
 
 
 def next_move(own: Applicant, answers: Mapping[str, Standing], entered_id: str = "") -> Move:
-    """Return what the server does next. answers: by id, of those other listed servers that have answered.
+    """Return the next action of the server.
 
-    entered_id: of the cluster that it has entered as a newcomer, which may yet roll its admission back.
+    answers: the answers of the other listed servers, by id. Servers that did not answer are missing.
+    entered_id: the id of the cluster that the server has entered as a newcomer. That cluster may still roll the
+    admission back.
     """
     decided = {id: answer for id, answer in answers.items() if not answer.is_undecided}
     if entered_id:
@@ -107,7 +114,10 @@ def next_move(own: Applicant, answers: Mapping[str, Standing], entered_id: str =
 
 
 def _found(own: Applicant, answers: Mapping[str, Standing]) -> Move:
-    """Found a cluster if enough servers with the same list are undecided: all with a secret, else a majority."""
+    """Found a cluster if enough servers with the same list are undecided.
+
+    With a secret, all listed servers are needed. Without a secret, a majority is enough.
+    """
     if absent := sorted(own.seen_decided - answers.keys()):
         return Wait(f"{absent[0]} belongs to a cluster, and does not answer at present")
     stores = {id: answer.store_id for id, answer in answers.items() if answer.cluster_id == own.list_id}
@@ -127,14 +137,17 @@ def _found(own: Applicant, answers: Mapping[str, Standing]) -> Move:
 
 
 def _founded_id(own: Applicant, first: Configuration) -> str:
-    """Return the id of the cluster that starts with this configuration: it depends on the stores if they are named."""
+    """Return the id of the cluster that starts with this configuration. It depends on the store ids, if there are
+    any."""
     voters_id = initial_cluster_id({member.id: member.address for member in first.voters}, own.cluster_name)
     stores = "".join(member.store_id for member in first.voters)
     return f"{voters_id}.{hashlib.sha256(stores.encode()).hexdigest()[:16]}" if stores else voters_id
 
 
 def _join(own: Applicant, cluster_id: str, answers: Mapping[str, Standing], *, is_unused: bool) -> Move:
-    """Enter the cluster if it names this store. Otherwise have a lost member of this id removed, and be added.
+    """Enter the cluster if its configuration has our store id. Otherwise request to be added.
+
+    If the cluster has a lost member with our id, that member must be removed first.
 
     is_unused: no listed server has seen an election, as after a restore, so no earlier store of this id has voted.
     """

@@ -24,7 +24,10 @@ def _require(holds: bool, sentence: str) -> None:
 
 
 def check_server(raft: RaftState) -> None:
-    """Check one server: indexes in order, the log cut only behind a durable snapshot, a leader in its own term."""
+    """Check the invariants of one server.
+
+    Its indexes are in order, its log is cut only behind a durable snapshot, and a leader is in the term that it leads.
+    """
     log = raft.log
     base_index, last_index = log.base.index, log.last_entry.index
     if not (
@@ -91,7 +94,7 @@ class ClusterHistory:
     def check(self, raft: RaftState) -> None:
         """Check election safety, one vote per term, state machine safety and leader completeness.
 
-        Also that terms never fall, and that the majorities of successive configurations share a voter. Each call
+        Also check that terms never fall, and that the majorities of successive configurations share a voter. Each call
         examines only what is new: an entry when it is committed, and the whole history when a server wins an election.
         """
         check_server(raft)
@@ -141,7 +144,7 @@ class ClusterHistory:
     def _require_complete(self, leader: RaftState, index: int) -> None:
         """Require that a leader of a later term holds the entry.
 
-        A deposed leader that does not know it yet may lack it.
+        A leader of an earlier term, which has not stepped down yet, may lack the entry.
         """
         term = self.committed[index]
         _require(
@@ -154,8 +157,8 @@ class ClusterHistory:
     def restarted(self, id: str, ballot: Ballot) -> None:
         """Record that a server restarts with this ballot from its disk, without its memory.
 
-        Its commit index starts anew. A term or vote that had not reached the disk is lost, which is harmless: no
-        message that depends on it was sent.
+        Its commit index is reset. A term or vote that had not reached the disk is lost, which is harmless: no message
+        that depends on it was sent.
         """
         self._leading.pop(id, None)
         self._seen[id] = (0, ballot.term)

@@ -29,7 +29,8 @@ from geraft.core.progress import FollowerProgress
 class LeadershipTransfer:
     """A transfer of leadership to another voter. token: 0 if the core started it itself.
 
-    not_before_seconds: the target may lead from then on; until then we continue as the leader, and accept writes.
+    not_before_seconds: the time from which the target may lead. Until then we continue as the leader, and accept
+    writes.
     asked: the target has been asked to start an election.
     """
 
@@ -55,8 +56,8 @@ class PendingMembershipChange:
     """The membership change that is under way. target: None until the change has begun.
 
     added_learners: servers that this change has added. appended: at least one step of it is in the log.
-    given_up: while it is being rolled back, the reason. lagging: the server that did not catch up, if that is the
-    reason.
+    given_up: the reason why the change is being rolled back, if it is. lagging: the server that did not catch up, if
+    that is the reason.
     waited: some server had to catch up.
     """
 
@@ -73,23 +74,26 @@ class PendingMembershipChange:
 
 
 CHECKS_MAX = 16
-"""Checks whose reported hashes are kept: a server that lags reports later."""
+"""Number of checks whose reported hashes are kept. Several are needed, as a server that lags reports later."""
 
 
 class StateHashTally:
-    """The state hashes reported in one leader's term, and the checks that follow from them.
+    """The state hashes that were reported in one leader's term, and the checks that follow from them.
 
-    agreed: the newest hash that a majority has reported. wanted: the next check, if it is needed before its turn.
-    full_check_index: the entry of the last check of whole states. suspects: the servers whose differing hashes led to
-    that check. proven_index: the newest check of whole states in which a majority agreed and a server differed.
-    alarmed_index: the newest one in which states differed and no majority agreed.
+    agreed: the newest hash that a majority has reported.
+    wanted: the next check, if it is needed earlier than usual.
+    full_check_index: the entry of the last full check, which hashes the whole states.
+    suspects: the servers whose differing hashes caused that full check.
+    proven_index: the newest full check in which a majority agreed and a server differed.
+    alarmed_index: the newest full check in which states differed and no majority agreed.
+    next_check_at_seconds, next_full_check_at_seconds: the earliest time of the next check, and of the next full check.
+    settled_at_seconds: the time by which the servers should have answered the last check.
+    difference: the message that reports differing states for which no server is quarantined; "" if there is none.
 
-    next_check_at_seconds, next_full_check_at_seconds: the earliest time of the next check, and of one of whole states.
-    settled_at_seconds: by then the servers have answered the last check.
-
-    difference: the report that states differ while no server is quarantined for it; "" if there is none.
-    For advisory checks: checked_at_seconds: the time of the last one, or of the election. checked_ids: the followers
-    that have been connected since. alarmed_ids: the servers of the last logged difference.
+    For advisory checks only:
+    checked_at_seconds: the time of the last check, or of the election.
+    checked_ids: the followers that have been connected since that time.
+    alarmed_ids: the servers that differed when a difference was last logged.
     """
 
     __slots__ = (
@@ -143,7 +147,7 @@ class StateHashTally:
     def _evict_before(self, index: int) -> bool:
         """Drop the oldest check if it is before index.
 
-        The last check of whole states stays, as its hashes may take long.
+        The last full check is kept, as its hashes may take long to compute.
         """
         oldest = min(at for at in self._heard if at != self.full_check_index)
         if oldest > index:
@@ -155,7 +159,7 @@ class StateHashTally:
 class Leadership:
     """State of a leader in one term. elected_by: the voters that elected it. peers: all other members.
 
-    next_index: the index after the end of its log when it was elected, which is that of its no-op.
+    next_index: the index of the no-op that the leader appends after its election.
     """
 
     __slots__ = (
@@ -229,7 +233,10 @@ class Leadership:
         return self.exclusive_until_seconds
 
     def sent_at_seconds(self, round: int) -> float:
-        """Return when the round was sent, or the last one before it that is remembered; -inf if there is none."""
+        """Return when the heartbeat round was sent; -inf if that is unknown.
+
+        If the round is no longer recorded, return the time of the last recorded round before it.
+        """
         return next((at for number, at in reversed(self.rounds_sent) if number <= round), -math.inf)
 
     def appended(self, last_index: int, size_bytes: int) -> None:
@@ -244,7 +251,8 @@ class Leadership:
             self.uncommitted_bytes -= uncommitted.popleft()[1]
 
     def configuration_changed(self, peers: Collection[str], *, next_index: int, now_seconds: float) -> None:
-        """Send the log to these peers from now on. Removed members receive it until they can know of their removal."""
+        """Replicate the log to these peers from now on. Removed members receive it until they can detect their
+        removal."""
         self.fastest_quorum = ()  # the remaining ones may not be a quorum
         for id in peers:
             if id not in self.progress or self.departing.pop(id, None) is not None:

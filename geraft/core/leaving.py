@@ -1,7 +1,7 @@
-"""A server that stops takes no new commands, and first learns which of those in its log are committed.
+"""A stopping server accepts no new commands, and waits until the commands in its log are committed and applied.
 
-Otherwise a follower could stop with an entry that the leader has answered, and apply it after its restart with edited
-code. Ignoring an append is as safe as losing it.
+Otherwise a follower could stop with an entry that the leader has already acknowledged to its caller, and apply that
+entry after its restart with edited code. Ignoring an append is as safe as losing it in the network.
 """
 
 from __future__ import annotations
@@ -16,7 +16,8 @@ if TYPE_CHECKING:
 
 
 def ignores(raft: RaftState, request: AppendEntries) -> bool:
-    """Return whether the append has commands, which a leaving follower does not store. Its commit index counts."""
+    """Return whether a stopping follower ignores the append, because it has commands. Its commit index is still
+    used."""
     if not any(batch.kind in COMMAND_KINDS for batch in request.batches):
         return False
     if raft.log.last_entry.term == request.term:  # so our whole log is a part of the leader's
@@ -25,7 +26,10 @@ def ignores(raft: RaftState, request: AppendEntries) -> bool:
 
 
 def is_settled(raft: RaftState) -> bool:
-    """Return whether waiting would settle no further entry here, or on the followers of this leader."""
+    """Return whether the server may stop, because waiting would get no further entry applied.
+
+    A leader also waits for its connected followers to apply the committed entries that they hold.
+    """
     leader, is_applied = raft.leadership, raft.handed_to_app >= raft.log.last_entry.index
     if leader is None:
         return is_applied or not raft.leader_id

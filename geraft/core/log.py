@@ -14,11 +14,11 @@ from geraft.core.membership import NO_MEMBERS, Configuration
 from geraft.core.snapshots import Snapshot
 
 BATCH_OVERHEAD_BYTES = 256
-"""Approximate memory of a cached batch beside its commands."""
+"""Approximate memory that a cached batch needs in addition to its commands."""
 
 
 class Log:
-    """Entries (base, last_entry]. base: the entry directly before the oldest one held.
+    """The entries after `base`, up to and including last_entry. base: the entry directly before the oldest one held.
 
     terms: (first index, term) wherever the term changes, ascending. configurations: (index, configuration), ascending;
     the first is the one in force at base.
@@ -50,9 +50,10 @@ class Log:
         return self._firsts[0] if self._firsts else self.last_entry.index + 1
 
     def _update_configuration(self) -> None:
-        """Cache the latest configuration after a change of the list, as every message is checked against it.
+        """Cache the latest configuration after `configurations` has changed, as every message is checked against it.
 
-        It is in force whether committed or not (Raft dissertation 4.1). configuration_index: the index of its entry.
+        The latest configuration is in force whether committed or not (Raft dissertation 4.1). configuration_index: the
+        index of its entry.
         """
         latest = self.configurations[-1] if self.configurations else (0, NO_MEMBERS)
         self.configuration_index, self.configuration = latest
@@ -164,8 +165,8 @@ class Log:
     def evict(self, last_index: int, bytes_max: int, handed_to_app: int = INDEX_MAX) -> None:
         """Evict the oldest batches if more than bytes_max are cached, but none that ends after last_index.
 
-        A batch that the app has not received stays, however large it is, if those behind it fit into the cache.
-        Stops an eighth below bytes_max, so that a full cache does not move its lists at every write.
+        A batch that the app has not received yet is kept, however large it is, if the later batches fit into the cache.
+        Eviction stops an eighth below bytes_max, so that a full cache does not move its lists at every write.
         """
         if self.cached_bytes <= bytes_max:
             return
@@ -195,12 +196,10 @@ class Log:
         return index
 
     def last_possible_match(self, other: EntryId) -> EntryId:
-        """Return the last entry here that a log with the entry `other` may hold too.
+        """Return the last entry of this log that another log, which contains the entry `other`, may hold too.
 
-        It is not after `other` in term, nor in index.
-
-        Skips a whole term at a time, so two logs find their last common entry in as many round trips as they differ in
-        terms.
+        Neither the term nor the index of the result is greater than that of `other`. The search skips a whole term at a
+        time, so two logs need one round trip for each differing term to find their last common entry.
         """
         index = min(other.index, self.last_entry.index)
         term = self.term_at(index)

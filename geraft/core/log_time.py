@@ -1,8 +1,9 @@
 """Log time: the two clocks with which a leader stamps each batch, checked against the clocks of the other members.
 
-The first, elapsed time, counts how long the cluster has had a leader. It depends on no wall clock, which may be set. It
-follows the leader's monotonic clock, but no faster than a majority measures, and never goes back. The second, the
-calendar, is date and time by the wall clocks of a majority. It goes back if these were set back.
+Elapsed time counts how long the cluster has had a leader. It does not depend on wall clocks, as these can be reset. It
+follows the leader's monotonic clock, but runs no faster than the clocks of a majority, and never decreases.
+
+The calendar is the date and time according to the wall clocks of a majority. It goes back if these clocks are set back.
 """
 
 from __future__ import annotations
@@ -18,26 +19,32 @@ if TYPE_CHECKING:
     from geraft.core.settings import Settings
 
 ROUNDS_AHEAD = 3
-"""Elapsed time may be this many heartbeats ahead of a majority's measurements, as their last replies may be that old.
-"""
+"""Number of heartbeat intervals by which elapsed time may be ahead of a majority's measurements, as the last replies of
+the followers may be that old."""
 LEAP_US = 60_000_000
-"""A leader's elapsed time that is further ahead of our own clock is reported. A smaller lead may be a late heartbeat.
-"""
+"""A follower reports an alarm if the leader's elapsed time is ahead of its own clock by more than this. A smaller
+difference may come from a late heartbeat."""
 CLOCK_BEHIND_US = 60_000_000
-"""A wall clock that is further behind the log is reported. A smaller lag may be the reply of a server that stalled."""
+"""The leader reports an alarm if wall clocks are behind the log by more than this. A smaller difference may come from
+the late reply of a server that stalled."""
 STEP_BACK_US = 10_000_000
-"""The calendar steps back if it is further ahead of a majority; otherwise it stands still until they reach it."""
+"""The calendar steps back if it is ahead of a majority's wall clocks by more than this. With a smaller lead it stands
+still until these clocks reach it."""
 STEP_BACK_AFTER_SECONDS = 3.0
-"""The calendar must have been ahead for this long: after a late reply, a clock seems slow until the next one."""
+"""How long the calendar must have been ahead before it steps back. After a late reply, a member's clock seems slow
+until its next reply."""
 CLOCK_SET_US = 1_000
-"""A smaller change of a wall clock is measuring noise, not a change of the clock."""
+"""Smallest jump of a wall clock that counts as a reset of the clock. Smaller jumps are measuring noise."""
 
 
 class LogClock:
-    """Log time as one server knows it. On a leader it runs.
+    """One server's view of log time. It advances by itself only on the leader.
 
-    id: of this server. latest: the time of the last entry, or a later one received from a leader. due_us: the app's
-    next deadline, 0 for none. now_seconds, in all methods: by the monotonic clock of Tick.
+    id: the id of this server.
+    latest: the time of the last entry, or a later time received from a leader.
+    due_us: the app's next deadline; 0 for none.
+
+    The argument now_seconds of all methods is a time of the monotonic clock of Tick.
     """
 
     def __init__(self, *, id: str, latest: EntryTime, settings: Settings) -> None:
@@ -45,9 +52,10 @@ class LogClock:
         self.latest = latest
         self.due_us = 0
         self.may_step_back = False
-        """Whether the calendar may go back: from feature level 2 on, when all members apply that alike."""
+        """Whether the calendar may go back. True from feature level 2 on, as only then all members handle that the same
+        way."""
         self.tick_seconds = 0.0
-        """The interval of the ticks, if it does not follow from the settings."""
+        """The interval between ticks, if it can't be derived from the settings."""
         self._wall_stamped_us = latest.elapsed_us  # elapsed time of the entry that set the calendar last
         # Wall clocks minus our monotonic clock. The difference is stable, so one measurement stays useful for long.
         self._wall_us: int | None = None
@@ -98,16 +106,18 @@ class LogClock:
     # Leader
 
     def start_leading(self, now_seconds: float) -> None:
-        """Run log time from now on. The time without a leader does not count."""
+        """Let log time advance from now on, as this server leads. The time without a leader is not counted."""
         self._began_us, self._began_at_seconds = self.latest.elapsed_us, now_seconds
         self._measured = {}
         self._evaluated_for = None
         self._ahead_since_seconds, self._steps_back = None, False
 
     def exclude_pause(self, seconds: float) -> None:
-        """Do not count a pause of this leader's process if it was an outage: no lease could be renewed in it.
+        """Exclude a pause of this leader's process from elapsed time, if the pause was so long that no lease could be
+        renewed.
 
-        A shorter pause counts, as the followers tolerate it. Otherwise time would run slow on a busy machine.
+        A shorter pause counts as elapsed time, as the followers tolerate it. Otherwise time would run slow on a busy
+        machine.
         """
         if seconds > self._tolerated_pause_seconds + self.tick_seconds:
             self._began_at_seconds += seconds
@@ -121,7 +131,8 @@ class LogClock:
         self._evaluated_for = None
 
     def record_elapsed(self, sender: str, elapsed_us: int) -> None:
-        """Record elapsed time by a follower's own clock; 0 if it is unknown there."""
+        """Record the elapsed time that a follower has measured with its own clock; 0 if the follower has no
+        measurement."""
         self._measured[sender] = elapsed_us or math.inf
         self._evaluated_for = None
 
@@ -149,11 +160,10 @@ class LogClock:
         return EntryTime(min(elapsed_us, INDEX_MAX), min(self._calendar_us(now_seconds), INDEX_MAX))
 
     def _calendar_us(self, now_seconds: float) -> int:
-        """Return the time that a majority's wall clocks have reached.
+        """Return the time that the wall clocks of a majority have reached, but no earlier time than the log already
+        has.
 
-        It stands still while that is earlier than the log.
-
-        It goes back only if must_step_back() has decided so.
+        The result goes back only if must_step_back() has decided so.
         """
         wall_us = self.latest.wall_us
         if self._majority_reached_us == -math.inf:
@@ -189,10 +199,10 @@ class LogClock:
         return 0.0 if wall_us is None or reached_us == -math.inf else (wall_us - reached_us) / 1e6
 
     def _evaluate(self, configuration: Configuration) -> None:
-        """Compute what a majority of each group of voters has reached, from the latest measurements.
+        """Compute the times that a majority of each group of voters has reached, from the latest measurements.
 
-        A member that cannot send its clock counts as agreeing with ours. A member that was not heard yet counts as not
-        having reached any time; those that elected us have been heard.
+        A member that cannot send its clock counts as agreeing with ours. A member that has not replied yet counts as
+        not having reached any time. The members that elected us have replied already.
         """
         self._evaluated_for = configuration
         groups = configuration.quorum_groups
@@ -206,21 +216,20 @@ class LogClock:
             self._majority_passed_us = -agreed_value(lambda id: -walls.get(id, math.inf), groups)
 
     def is_due(self, now_seconds: float, configuration: Configuration) -> bool:
-        """Return whether the app's deadline has come, and no entry has that time yet."""
+        """Return whether the app's deadline has passed, while the log has no entry of that time or later."""
         return self.stamped_us < self.due_us <= self.elapsed_us(now_seconds, configuration)
 
     def due_in_seconds(self, now_seconds: float) -> float | None:
-        """Return when the app's deadline is due on a leader, by its own clock; None for never."""
+        """Return the seconds until the app's deadline is due, by the leader's own clock; None for never."""
         return (self.due_us - self.running_us(now_seconds)) / 1e6 if self.stamped_us < self.due_us else None
 
     # Follower
 
     def follow_leader(self, term: int, elapsed_us: int, now_seconds: float) -> int:
-        """Adopt the elapsed time of the leader of the term.
+        """Adopt the elapsed time that the leader of the term has sent, and return our own measurement of it.
 
-        Return it by our own clock since that leader's first message.
-
-        0 if the leader sends none.
+        Our measurement is the time in that leader's first message, plus the time that has passed on our clock since. It
+        is 0 if the leader sends no elapsed time.
         """
         if not elapsed_us:
             return 0

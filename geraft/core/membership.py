@@ -1,4 +1,5 @@
-"""Members and configurations: who belongs to the cluster, who votes, and the steps from one configuration to another.
+"""Members and configurations: the servers of the cluster, which of them vote, and the steps from one configuration to
+another.
 
 Source: Raft dissertation 4.1 (the latest configuration in the log is in force, committed or not), 4.2.1 (learners), 4.3
 (joint consensus).
@@ -61,12 +62,12 @@ class Configuration:
 
     @cached_property
     def unidentified_ids(self) -> frozenset[str]:
-        """The members whose store identities are not known yet."""
+        """The ids of the members whose store ids are not recorded yet."""
         return frozenset(id for id, member in self.members.items() if not member.store_id)
 
     @cached_property
     def incoming_ids(self) -> frozenset[str]:
-        """The voters that remain after a joint configuration; without one, all voters."""
+        """The ids of the voters that remain when the joint configuration ends; all voters if it is not a joint one."""
         return frozenset(member.id for member in self.voters)
 
     @cached_property
@@ -96,10 +97,12 @@ def refusal_of(
 ) -> PeerRefusal | None:
     """Return why messages of this sender are ignored; None if they are not.
 
-    store_ids: the store from which each member was first heard, for members whose store the configuration does not
-    name. A sender outside our configuration is not refused: a later configuration that we lack may contain it, and its
-    vote, or ours for it, may be needed (Raft dissertation 4.1). Pre-votes, and refused votes while a leader lives, keep
-    a removed server from disturbing the cluster (4.2.3).
+    store_ids: the store id in the first message of each member. It is used if the configuration has no store id for the
+    member.
+
+    A sender outside our configuration is not refused. It may be in a later configuration that we lack, and an election
+    may need its vote for us, or our vote for it (Raft dissertation 4.1). A removed server still can't disturb the
+    cluster, because of pre-votes, and because votes are refused while a leader is alive (4.2.3).
     """
     member = configuration.members.get(sender)
     known_store = (member.store_id if member is not None else "") or store_ids.get(sender, "")
@@ -121,7 +124,8 @@ def initial_configuration(voters: Mapping[str, str]) -> Configuration:
 def initial_cluster_id(voters: Mapping[str, str], name: str = "") -> str:
     """Return the id of the cluster that starts from these voters: equal on every server that gets the same list.
 
-    So the servers of one bootstrap find each other without any exchange, and those of two never mix.
+    So servers with the same list agree on the id without exchanging messages, and servers with different lists never
+    form one cluster.
     """
     digest = hashlib.sha256(name.encode())
     for id in sorted(voters):
@@ -149,8 +153,9 @@ def is_founded_by(cluster_id: str, voters: Mapping[str, str], name: str = "") ->
 class AddServer:
     """Add a server as a learner, or as a voter once it has caught up.
 
-    learner: it stays a learner. store_id: of its store, if the server itself sends the request. A member that sends one
-    with another address only changes its address.
+    learner: whether the server stays a learner.
+    store_id: the id of its store, if the server itself sends the request. If an existing member sends the request with
+    a new address, only its address changes.
     """
 
     id: str
@@ -163,7 +168,8 @@ class AddServer:
 class RemoveServer:
     """Remove a member.
 
-    replaced_by: store id of an empty server that wants this id. A member with that store is not removed.
+    replaced_by: the store id of an empty server that is to take over the member's id. If the member already has that
+    store id, it is not removed.
     """
 
     id: str
@@ -205,7 +211,7 @@ class ChangeRefused(Exception):
 def configuration_after(configuration: Configuration, change: MembershipChange) -> Configuration:
     """Return the members after the whole change; the present ones if it changes nothing.
 
-    configuration: not a joint one. Raises ChangeRefused.
+    configuration: must not be a joint configuration. Raises ChangeRefused.
     """
     voters = {member.id: member for member in configuration.voters}
     learners = {member.id: member for member in configuration.learners}
@@ -299,9 +305,9 @@ def _kept(configuration: Configuration, wanted: Member) -> Member:
 def next_step(now: Configuration, target: Configuration, caught_up: Collection[str]) -> Configuration | None:
     """Return the next configuration on the way from `now` to `target`; None while future voters have to catch up first.
 
-    Equal to `now` once nothing is left to do. New members start as learners (Raft dissertation 4.2.1). Then voters
-    change: one at a time, as any two majorities then share a voter (4.1), or several at once through a joint
-    configuration, which is left as soon as it is committed (4.3).
+    Returns `now` once the change is complete. New members start as learners (Raft dissertation 4.2.1). A single voter
+    is then changed directly, as any old and any new majority share a voter (4.1). Several voters are changed through a
+    joint configuration, which is left as soon as it is committed (4.3).
     """
     if now.outgoing:
         return Configuration(voters=now.voters, learners=now.learners)

@@ -1,8 +1,8 @@
 """Membership changes by the leader (Raft dissertation 4): one at a time, each step after the previous one is committed.
 
 A change leads from the configuration in force to a target. membership.next_step returns the next configuration on the
-way, and `advance` appends it. It reads the configuration at the moment of the append, so no two changes start from the
-same one.
+way, and `advance` appends it. `advance` reads the configuration at the moment of the append, so no two changes start
+from the same configuration.
 """
 
 from __future__ import annotations
@@ -31,9 +31,10 @@ if TYPE_CHECKING:
     from geraft.core.state import RaftState
 
 ROUNDS_MAX = 10
-"""A server must catch up within so many rounds; each round has the entries appended during the one before (4.2.1)."""
+"""Maximum number of rounds in which a server must catch up. Each round replicates the entries that were appended during
+the previous round (4.2.1)."""
 SILENT_TIMEOUTS = 5
-"""A future voter may be silent for so many election timeouts."""
+"""Number of election timeouts for which a future voter may be silent before the change is rolled back."""
 
 
 def start(raft: RaftState, leader: Leadership, request: ChangeMembership) -> None:
@@ -109,7 +110,10 @@ def advance(raft: RaftState, leader: Leadership) -> None:
 
 
 def _target_of(raft: RaftState, leader: Leadership, wanted: MembershipChange) -> Configuration:
-    """Return the members after the change. Raises ChangeRefused, also if it would replace a member that answers."""
+    """Return the members after the change.
+
+    Raises ChangeRefused if the change is not possible, or if it would replace a member that still answers.
+    """
     target = configuration_after(raft.configuration, wanted)
     replaces = isinstance(wanted, RemoveServer) and wanted.replaced_by and wanted.id
     if replaces and target != raft.configuration and replaces in replication.recently_heard(raft, leader):
@@ -118,12 +122,11 @@ def _target_of(raft: RaftState, leader: Leadership, wanted: MembershipChange) ->
 
 
 def _demote_lossy_voter(raft: RaftState, leader: Leadership) -> bool:
-    """Make a learner of a voter that has lost acknowledged data, if the other voters are a quorum.
+    """Demote a voter that has lost acknowledged data to a learner, if the other voters are a quorum.
 
-    Return whether we did.
-
-    Its earlier votes and acknowledgements do no harm once a majority of the other voters holds the demotion: that
-    majority holds all entries committed before, and votes for no server that lacks one (docs/hazards.md).
+    Returns whether a voter was demoted. Its earlier votes and acknowledgements do no harm once a majority of the other
+    voters has stored the demotion. That majority holds all entries that were committed before, and votes for no server
+    that lacks one of them (docs/hazards.md).
     """
     configuration = raft.configuration
     lossy = sorted(raft.members_with_lost_data & configuration.voter_ids)
@@ -147,7 +150,8 @@ def _append(raft: RaftState, leader: Leadership, configuration: Configuration) -
 
 
 def _why_not_committable(raft: RaftState, leader: Leadership, step: Configuration) -> str:
-    """Return why the step, and anything after it, could not be committed now; "" if it could."""
+    """Return the reason why the next configuration, and so all later entries, could not be committed now; "" if
+    none."""
     if step.voter_ids == raft.configuration.voter_ids and not step.outgoing:
         return ""
     heard = replication.recently_heard(raft, leader)
@@ -163,7 +167,8 @@ def _why_not_committable(raft: RaftState, leader: Leadership, step: Configuratio
 
 
 def _catch_up(raft: RaftState, leader: Leadership, change: PendingMembershipChange, target: Configuration) -> None:
-    """Count the rounds of the future voters, until each had one shorter than an election timeout (4.2.1)."""
+    """Track the catch-up rounds of the future voters, until each has finished a round within an election timeout
+    (4.2.1)."""
     for id in sorted(target.voter_ids - raft.configuration.voter_ids):
         catch_up = change.catching_up.get(id)
         if catch_up is None:

@@ -47,10 +47,10 @@ class RequestVote(RaftMessage):
 class RequestVoteReply(RaftMessage):
     """Whether the sender grants its vote, or would grant it.
 
-    removed_at: index of the sender's committed configuration if that does not name the receiver, else 0. A receiver
-    whose own configuration is not later has been removed, and stops campaigning.
+    removed_at: the index of the sender's committed configuration, if the receiver is not a member in it; otherwise 0.
+    Unless the receiver has a later configuration, it has been removed, and stops campaigning.
     wall_us: the sender's wall clock; 0 if unknown.
-    campaign: the request's; 0 from releases that do not repeat it.
+    campaign: the number in the request; 0 from releases that do not repeat it.
     """
 
     granted: bool
@@ -61,12 +61,14 @@ class RequestVoteReply(RaftMessage):
 
 
 class AcknowledgedState(NamedTuple):
-    """What the leader has received from a follower in its term, sent back to it.
+    """The state that a follower has acknowledged in the leader's term. The leader sends it back to that follower.
 
     A follower that holds less has lost data.
 
-    store_id: the follower's store. entry: the last one that it acknowledged; with term 0 if the leader's log no longer
-    holds it, NO_ENTRY if the follower has only voted or answered. counted: a majority may include this follower.
+    store_id: the follower's store.
+    entry: the last entry that the follower acknowledged. Its term is 0 if the leader's log no longer holds it. NO_ENTRY
+    if the follower has only voted or answered heartbeats.
+    counted: a majority may include this follower.
     """
 
     store_id: str
@@ -92,14 +94,14 @@ class AppendEntries(RaftMessage):
 
 @frozen_dataclass
 class AppendEntriesReply(RaftMessage):
-    """Up to which entry the sender's log equals the leader's.
+    """Reports the entry up to which the sender's log equals the leader's.
 
     match_index: the last entry that the request verified and that is durable at the sender; 0 if rejected.
 
-    rejected: the request's `prev` if the sender lacks it, else None. hint: the last entry of the sender that may match;
-    the leader continues from its own last entry that is not after the hint in term nor in index, skipping a whole term
-    at a time. attempt: the request's if it is rejected, as a single lost message causes all later ones to be rejected
-    too.
+    rejected: the request's `prev` if the sender lacks it, else None.
+    hint: the last entry of the sender that may match. The leader continues from its own last entry whose term and index
+    are both at most those of the hint, and so skips a whole term at a time. attempt: the attempt number of a rejected
+    request. One lost message causes all later messages of its attempt to be rejected, and the leader reacts only once.
     """
 
     match_index: int
@@ -116,8 +118,8 @@ class Heartbeat(RaftMessage):
     round: ascending within a term. The reply repeats it, which confirms leadership for reads (6.4).
     acknowledged: what the receiver has acknowledged in this term; None if nothing.
     elapsed_us: log time, how long the cluster has had a leader; 0 from releases without it.
-    lease_seconds: the lease that the leader asks for; 0 if it needs none. None, from releases that do not send it, asks
-    for as long a lease as the receiver grants.
+    lease_seconds: the lease that the leader asks for; 0 if it needs none. None comes from releases that do not send the
+    field, and stands for the longest lease that the receiver grants.
     """
 
     commit_index: int
@@ -129,19 +131,20 @@ class Heartbeat(RaftMessage):
 
 @frozen_dataclass
 class HeartbeatReply(RaftMessage):
-    """Sign of life of a follower, which knew no later leader when it answered.
+    """A follower's answer to a heartbeat. It shows that the follower had seen no later leader when it answered.
 
-    round: the request's. last_applied: the last entry that the sender's app has applied.
-
-    silent_seconds: the lease that the sender grants. For so long, by its own clock and from when it received the
-    heartbeat, it neither votes for another server nor campaigns, not even after a restart. priority: its preference to
-    lead.
-    lacks_acknowledged: the sender does not hold what `acknowledged` of the request names.
-    elapsed_us: log time by the sender's own clock; 0 if unknown. wall_us: as in RequestVoteReply.
-    starved: the sender's process stalls again and again, or its state is wrong, so it should not lead.
-    cannot_call: the sender can't connect to the leader to forward calls, but to a quorum without the leader.
-    state_hashes: the sender's hashes at the last state checks. state_wanted_from: the sender's state is wrong, and it
-    needs a snapshot of this entry or a later one; 0 for none.
+    round: the round of the heartbeat.
+    last_applied: the last entry that the sender's app has applied.
+    silent_seconds: the length of the lease that the sender grants, by its own clock and from the arrival of the
+    heartbeat. During the lease it neither votes for another server nor campaigns, not even after a restart.
+    priority: the sender's priority to become the leader.
+    lacks_acknowledged: the sender has lost some of the state in the field `acknowledged` of the heartbeat.
+    elapsed_us: log time by the sender's own clock; 0 if unknown.
+    wall_us: as in RequestVoteReply.
+    starved: the sender should not lead, as its process stalls repeatedly or its state is wrong.
+    cannot_call: the sender can't connect to the leader to forward calls, but can connect to a quorum of other members.
+    state_hashes: the sender's hashes at the last state checks.
+    state_wanted_from: the sender's state is wrong, and it needs a snapshot of this entry or a later one; 0 for none.
     """
 
     round: int
@@ -162,8 +165,8 @@ class OfferSnapshot(RaftMessage):
     """Offer the snapshot of last_entry, as the leader's log no longer holds the receiver's next entries.
 
     The receiver fetches it, and answers with an AppendEntriesReply: match_index once it is installed, or rejected.
-    acknowledged: as in a Heartbeat. Without it, the snapshot would restore what the receiver has lost, and hide the
-    loss.
+    acknowledged: as in a Heartbeat. Without this field, the snapshot would replace entries that the receiver has lost,
+    and the loss would go undetected.
     """
 
     last_entry: EntryId
@@ -176,10 +179,12 @@ class TimeoutNow(RaftMessage):
 
 
 class ReadIndexAnswer(NamedTuple):
-    """A leader's answer to a follower that has asked what is committed. It needs no step of the leader's core.
+    """A leader's answer to a follower's read index request. The leader needs no step of its core to compute it.
 
-    term: that of the question. commit_index: 0 unless the asked server leads that term. read_index: the entry that
-    linearizable reads from before the question must wait for; 0 if the question does not confirm the leader.
+    term: the term in the request.
+    commit_index: the commit index of the answering server; 0 unless it leads that term.
+    read_index: the entry that linearizable reads must wait for, if they began before the request. 0 if the request is
+    not enough to confirm the leader.
     """
 
     term: int

@@ -20,7 +20,7 @@ class ReplicationState(Enum):
     LOAD = "load"
     """The leader waits for its store to read older entries."""
     SNAPSHOT = "snapshot"
-    """The leader's log no longer has the next entry: the follower installs the snapshot that it was offered."""
+    """The leader's log no longer has the next entry: the follower has to install a snapshot."""
 
 
 class FollowerProgress:
@@ -76,7 +76,7 @@ class FollowerProgress:
         return commit_index - self.applied_index <= UNAPPLIED_MAX
 
     def sent(self, last_index: int, size_bytes: int, now_seconds: float) -> None:
-        """Record a message in flight, and continue after it."""
+        """Record a message in flight, and advance next_index past its entries."""
         if not self.inflight:
             self.moved_at_seconds = now_seconds
         self.inflight.append((last_index, size_bytes))
@@ -84,7 +84,7 @@ class FollowerProgress:
         self.next_index = last_index + 1
 
     def acknowledged(self, match_index: int, now_seconds: float) -> None:
-        """Record that the follower holds all entries up to match_index, and free the window of their messages."""
+        """Record that the follower holds all entries up to match_index, and remove their messages from the window."""
         self.match_index = max(self.match_index, match_index)
         inflight = self.inflight
         while inflight and inflight[0][0] <= match_index:

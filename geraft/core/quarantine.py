@@ -1,12 +1,12 @@
 """Quarantine: a server with a wrong app state votes and replicates, but serves nothing from that state.
 
-state_checks.py detects the difference. The server then applies no more entries, and needs another server's state: a
-snapshot of an entry that its app has not applied yet.
+state_checks.py detects the difference. The server then applies no more entries. It needs a snapshot from another
+server, taken at an entry that its own app has not applied yet.
 
 Its log is right, and may hold committed entries that no other live server has. So it may win an election, but lets the
 others campaign first. As the leader it replicates its log and hands over to the first voter that holds all of it. Until
-then it refuses writes, confirms no reads, holds no lease and offers no snapshots. It does change members: where it is
-the only voter, another one has to be added first.
+then it refuses writes, confirms no reads, holds no lease and offers no snapshots. It still accepts membership changes,
+because an only voter must add another voter before it can hand over.
 """
 
 from __future__ import annotations
@@ -36,5 +36,5 @@ def begin(raft: RaftState, diverged: AppStateDiverged) -> None:
 
 
 def renew(raft: RaftState, _: ReplaceDivergedState) -> None:
-    """Ask for the state of another server, by every heartbeat reply from now on."""
+    """Request the state of another server in every heartbeat reply from now on."""
     raft.wants_replacement_state = raft.diverged

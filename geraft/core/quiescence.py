@@ -1,4 +1,4 @@
-"""Quiescence: when a group is idle, and which messages a keep-alive between processes stands for meanwhile.
+"""Quiescence: when a group is idle, and which Raft messages the keep-alives between processes replace while it is.
 
 The runtime stops the ticks and heartbeats of an idle group. This module has the rules of Raft for it.
 """
@@ -24,8 +24,8 @@ IDLE_HEARTBEATS = 2
 def heartbeat_pause_seconds(raft: RaftState) -> float:
     """Return the time until the leader's next heartbeat.
 
-    It is longer while the group is idle, as heartbeats are most of the cost of an idle cluster. An election timeout
-    still has room for four, so one may be lost. With leases in use it is never longer.
+    The pause is longer while the group is idle, as heartbeats are most of the cost of an idle cluster. Four heartbeats
+    still fit into an election timeout, so one of them may be lost. The pause is not extended while leases are in use.
     """
     settings = raft.settings
     interval_seconds = settings.heartbeat_interval_seconds
@@ -64,7 +64,7 @@ def _is_leader_idle(leader: Leadership, priority: int) -> bool:
 
 
 def drop_exclusive_lease(raft: RaftState) -> None:
-    """End the exclusive lease, as an idle leader's heartbeats stop and with them the leases of its followers."""
+    """End the exclusive lease, because a quiescent leader sends no heartbeats that would renew its leases."""
     if raft.leadership is not None:
         raft.leadership.exclusive_configuration_index = 0
 
@@ -72,7 +72,7 @@ def drop_exclusive_lease(raft: RaftState) -> None:
 def quiescent_followers(raft: RaftState) -> list[str] | None:
     """Return the followers that an idle leader can leave without heartbeats: all that are connected.
 
-    None if any of them lacks an entry, or if they are no quorum with the leader.
+    Returns None if any of them lacks an entry, or if they and the leader together are not a quorum.
     """
     leader = raft.leadership
     if leader is None:
@@ -88,11 +88,9 @@ def quiescent_followers(raft: RaftState) -> list[str] | None:
 
 
 def implied_heartbeat_reply(raft: RaftState, id: str) -> HeartbeatReply | None:
-    """Return the reply that a keep-alive of an idle follower stands for: it lives, unchanged.
+    """Return the heartbeat reply that a keep-alive of an idle follower replaces; None if it is not our follower.
 
-    None if we do not lead it.
-
-    It grants no lease: leases end with the heartbeats.
+    The reply reports that the follower is alive and unchanged. It grants no lease, as leases end with the heartbeats.
     """
     progress = raft.progress_of(id)
     if progress is None:
@@ -110,7 +108,8 @@ def implied_heartbeat_reply(raft: RaftState, id: str) -> HeartbeatReply | None:
 
 
 def implied_heartbeat(raft: RaftState) -> Heartbeat:
-    """Return the heartbeat that a keep-alive of an idle leader stands for: it still leads, without new commits."""
+    """Return the heartbeat that a keep-alive of an idle leader replaces. It reports the same leader and no new
+    commits."""
     assert raft.role is not Role.LEADER and raft.leader_id, "only a follower receives heartbeats"
     return Heartbeat(
         sender=raft.leader_id,

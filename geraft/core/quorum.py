@@ -8,7 +8,7 @@ Groups = Iterable[frozenset[str]]
 
 
 def is_quorum(agreeing: Collection[str], groups: Groups) -> bool:
-    """Return whether `agreeing` contains a majority of every group. No group of voters has no quorum."""
+    """Return whether `agreeing` contains a majority of every group. False if there are no groups."""
     some = False
     for group in groups:
         some = True
@@ -31,7 +31,7 @@ def quorums_meet(groups: Groups, others: Groups) -> bool:
 def agreed_value(value_of: Callable[[str], float], groups: Groups) -> float:
     """Return the highest value that a majority of every group has reached, 0 without groups.
 
-    Of match indexes this is the index that may be committed.
+    If the values are match indexes, the result is the index that may be committed.
     """
     agreed = None
     for group in groups:

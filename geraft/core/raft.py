@@ -1,8 +1,8 @@
 """Raft.step(event) -> effects: the entry point of the core, and its dispatch tables.
 
-Equal state and event give equal effects. A step first settles the term of a message, then HANDLERS names the function
-for the event in the present role: a vote request goes to election.answer_vote_request, an append to
-replication.answer_append. No module of the core imports this one.
+Equal state and event give equal effects. A step first compares the term of a message with ours. Then it looks up the
+function for the event and the present role in HANDLERS. For example, a vote request goes to
+election.answer_vote_request, an append to replication.answer_append. No module of the core imports this one.
 """
 
 from __future__ import annotations
@@ -145,12 +145,13 @@ class Raft(RaftState):
     def _accepts_term_of(self, message: PeerMessage, members: Collection[str]) -> bool:
         """Return whether to accept the term of the message, which is ours or a later one.
 
-        Those of members are accepted. A server outside our configuration may lead under a later one, so we follow it
-        once we hear no other leader. A server that was down during a change of all members thus finds the cluster
-        again, and a stranger disturbs nobody.
+        The terms of members are always accepted. A server outside our configuration may be the leader under a later
+        configuration, so we follow it once we hear from no other leader. A server that was down while all members were
+        replaced thus finds the cluster again, and an unknown server can't disturb a working cluster.
 
-        The only voter follows no such server: it appends every later configuration itself, so that server leads a
-        second cluster with the same id, or has been removed (docs/hazards.md, rule 21).
+        The only voter of a cluster never follows such a server, as it would have appended every later configuration
+        itself. That server must lead a second cluster with the same id, or have been removed (docs/hazards.md, rule
+        21).
         """
         if not members or message.sender in members or message.sender == self.leader_id:
             return True
@@ -191,7 +192,8 @@ class Raft(RaftState):
         compaction.tick(self)
 
     def persisted(self, event: Persisted) -> None:
-        """Record what is durable: it may commit a leader's entries, or complete a candidate's votes (10.2.1)."""
+        """Record that a write is durable. This may commit a leader's entries, or complete a candidate's votes
+        (10.2.1)."""
         self._persists_done = max(self._persists_done, event.sequence)
         while len(self.restart_silences) > 1 and self.restart_silences[1][0] <= event.sequence:
             self.restart_silences.popleft()

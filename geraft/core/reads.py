@@ -1,5 +1,7 @@
-"""Linearizable reads without log entries (Raft dissertation 6.4): shared ReadIndex rounds, leases, and reads of a
-follower that confirms the leader itself.
+"""Linearizable reads without log entries (Raft dissertation 6.4).
+
+A read is confirmed by a shared round of heartbeats (ReadIndex), by a lease, or by the request of a follower that is a
+quorum together with its leader.
 """
 
 from __future__ import annotations
@@ -21,13 +23,14 @@ if TYPE_CHECKING:
 
 
 LEASES_WANTED_SECONDS = 10.0
-"""Followers are asked for leases for this long after a lease read. A dead leader is replaced later meanwhile."""
+"""How long after a lease read the leader keeps asking its followers for leases. During this time it takes longer to
+replace a dead leader."""
 
 
 def queue_read(raft: RaftState, leader: Leadership, request: ReadRequested) -> None:
     """Confirm the read at once under a lease, else by the next heartbeat round, which all waiting reads share.
 
-    The first lease read after a while finds no lease: its round asks the followers for leases.
+    The first lease read after a pause finds no lease. Its heartbeat round then asks the followers for leases.
     """
     if request.lease:
         leader.leases_wanted_until_seconds = raft.now + LEASES_WANTED_SECONDS
@@ -39,11 +42,11 @@ def queue_read(raft: RaftState, leader: Leadership, request: ReadRequested) -> N
 
 
 def start_read_round(raft: RaftState, leader: Leadership) -> None:
-    """Start a round for the waiting reads, unless one runs or no entry of our term is committed (6.4, step 1).
+    """Start a heartbeat round for the waiting reads (6.4, step 1).
 
-    In quarantine none is started: the reads wait for the next leader.
-
-    The round goes to the followers that answered the last full round first: no more than a quorum needs.
+    No round starts while one is running, or before an entry of our term is committed. In quarantine no round starts
+    either, and the reads wait for the next leader. The round goes only to as many followers as a quorum needs: those
+    that were the fastest to answer the last round to all followers.
     """
     if not leader.reads_waiting or leader.reads_confirming or raft.commit_index < leader.noop_index or raft.diverged:
         return
@@ -57,7 +60,7 @@ def start_read_round(raft: RaftState, leader: Leadership) -> None:
 
 
 def handle_heartbeat_reply(raft: RaftState, leader: Leadership, reply: HeartbeatReply) -> None:
-    """Update the follower's progress. It knew no later leader when it answered this round."""
+    """Update the follower's progress. Its reply shows that it had seen no later leader when it answered this round."""
     progress = leader.progress.get(reply.sender)
     if progress is None or reply.round > leader.round:
         return
@@ -83,7 +86,7 @@ def handle_heartbeat_reply(raft: RaftState, leader: Leadership, reply: Heartbeat
 
 
 def _update_fastest_quorum(raft: RaftState, leader: Leadership) -> None:
-    """Once a quorum has answered the last full round, send read rounds to these followers only."""
+    """Once a quorum has answered the last round to all followers, send later read rounds only to that quorum."""
     voter_ids = raft.configuration.voter_ids - raft.members_with_lost_data
     answered = [id for id, each in leader.progress.items() if each.acked_round >= leader.full_round and id in voter_ids]
     if is_quorum({raft.id, *answered}, raft.configuration.quorum_groups):
@@ -105,7 +108,8 @@ def tick(raft: RaftState, leader: Leadership) -> None:
 
 
 def peer_disconnected(raft: RaftState, leader: Leadership) -> None:
-    """Find the fastest followers anew, as a lost one may be among them; at once if a read is waiting."""
+    """Determine the fastest followers again, as the disconnected peer may be one of them. Do so at once if a read
+    waits."""
     leader.fastest_quorum, leader.full_round = (), 0
     if leader.reads_confirming:
         replication.send_heartbeats(raft, leader)
@@ -130,9 +134,10 @@ def _acked_round(raft: RaftState, leader: Leadership, id: str) -> int:
 
 
 def confirming_term(raft: RaftState) -> int:
-    """Return our term if a question in it can confirm our leader, else 0. Changes nothing; any thread.
+    """Return the term in which our read index request can confirm our leader; 0 if it can't. Changes nothing; any
+    thread.
 
-    Call it after the read has arrived: it proves that we had helped to elect no later leader by then.
+    Call it after the read has arrived. The result proves that we had voted for no later leader by then.
     """
     term, leader_id = raft.term, raft.leader_id
     if raft.heartbeat_term != term or raft.lost_data:
@@ -141,10 +146,12 @@ def confirming_term(raft: RaftState) -> int:
 
 
 def answer_follower(raft: RaftState, sender: str, sender_store: str, term: int) -> ReadIndexAnswer:
-    """Answer a follower that was in `term` after its reads had arrived. Changes nothing.
+    """Answer the read index request of a follower that was still in `term` after its reads had arrived. Changes
+    nothing.
 
     If we still lead that term and the two of us are a quorum, no later leader existed when the reads arrived. So the
-    question replaces the round of heartbeats (6.4, step 3), and the sender must count as it would in a round.
+    request replaces the round of heartbeats (6.4, step 3), and the sender must meet the same conditions as a follower
+    that answers a round.
     """
     leader = raft.leadership
     if leader is None or term != raft.term:
@@ -182,11 +189,11 @@ def holds_lease(raft: RaftState) -> bool:
 
 
 def lease_until(raft: RaftState, leader: Leadership) -> float:
-    """Return until when no other leader can exist, by the leases of a quorum; -inf if unknown.
+    """Return the time until which no other leader can exist, according to the leases of a quorum; -inf if unknown.
 
     Clocks may differ in speed by clock_drift_max. An election that we requested ourselves ends every lease of our term.
-    A removed leader has none: the last remaining voter needs no other vote, and respects no lease when it restarts. The
-    only voter has a lease with a limit too, as others may be added.
+    A removed leader has no lease: the last remaining voter needs no other vote, and respects no lease when it restarts.
+    Even the lease of an only voter ends, as other voters may be added.
     """
     if raft.diverged or leader.lease_broken or raft.id not in raft.configuration.voter_ids:
         return -math.inf
@@ -194,7 +201,7 @@ def lease_until(raft: RaftState, leader: Leadership) -> float:
 
 
 def lease_granted_until(raft: RaftState, leader: Leadership, id: str) -> float:
-    """Return the time, by our clock, until which the voter votes for no other server. We count like any other voter."""
+    """Return the time, by our clock, until which the voter votes for no other server. The voter may be this server."""
     if id == raft.id:
         return raft.now + raft.lease_seconds
     progress = replication.progress_for_quorum(raft, leader, id)

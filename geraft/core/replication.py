@@ -55,7 +55,8 @@ def refuse_proposal(raft: RaftState, proposal: Propose) -> None:
 
 
 def tick(raft: RaftState, leader: Leadership) -> None:
-    """Send heartbeats and repeat what may have been lost. Step down if no quorum answers (check-quorum, 6.2)."""
+    """Send heartbeats, and repeat messages that may have been lost. Step down if no quorum answers (check-quorum,
+    6.2)."""
     settings = raft.settings
     if not hears_quorum(raft, leader):
         roles.become_follower(raft, raft.term, "")
@@ -74,7 +75,7 @@ def tick(raft: RaftState, leader: Leadership) -> None:
 
 
 def hears_quorum(raft: RaftState, leader: Leadership) -> bool:
-    """Return whether a quorum has answered recently: we wait as long as followers wait before they campaign.
+    """Return whether a quorum has answered recently. The time limit is as long as followers wait before they campaign.
 
     No follower suspects a leader earlier, so stepping down sooner would only leave the cluster without a leader.
     """
@@ -100,14 +101,15 @@ def progress_for_quorum(raft: RaftState, leader: Leadership, id: str) -> Followe
 
 
 def send_heartbeats(raft: RaftState, leader: Leadership) -> None:
-    """Start the next round with all followers. Those that answer first confirm the reads that follow."""
+    """Start the next heartbeat round with all followers. Later reads are confirmed by the followers that answer
+    first."""
     leader.heartbeat_at_seconds = raft.now + heartbeat_pause_seconds(raft)
     send_round(raft, leader, leader.progress)
     leader.full_round = leader.round
 
 
 def send_round(raft: RaftState, leader: Leadership, ids: Iterable[str]) -> None:
-    """Start the next round. Its number confirms our leadership once a quorum repeats it (6.4)."""
+    """Start the next heartbeat round. Our leadership is confirmed once a quorum has replied with its number (6.4)."""
     leader.round += 1
     leader.rounds_sent.append((leader.round, raft.now))
     elapsed_us = raft.clock.elapsed_us(raft.now, raft.configuration)
@@ -220,7 +222,8 @@ def send_entries(raft: RaftState, leader: Leadership, id: str) -> None:
 def send_commit_notices(raft: RaftState, leader: Leadership, _: CommitNoticeDue) -> None:
     """Send the commit index in an append without entries, unless later entries are under way and have carried it.
 
-    Unlike a heartbeat, it arrives behind the entries, and also serves a follower that has not acknowledged them yet.
+    Unlike a heartbeat, such a notice arrives after the entries. So it can also commit entries that the follower has not
+    acknowledged yet.
     """
     last_entry = raft.log.last_entry
     if raft.commit_index < last_entry.index:
@@ -266,7 +269,8 @@ def send_loaded(raft: RaftState, leader: Leadership, loaded: EntriesLoaded) -> N
 
 
 def note_append_reply(raft: RaftState, leader: Leadership, reply: AppendEntriesReply) -> FollowerProgress | None:
-    """Update the follower's progress. Return it if the follower holds the entries in question, else None."""
+    """Update the follower's progress from its reply. Return the progress if the follower accepted the entries, else
+    None."""
     progress = leader.progress.get(reply.sender)
     if progress is None:
         return None
@@ -299,7 +303,7 @@ def _find_common(
     """Continue from the last entry that both logs may share, as the follower lacks `rejected`. Skips a term at a time.
 
     If the follower holds that entry, it holds all before it (3.5), so all entries after it are sent at once. A lost
-    message therefore costs one round trip: the rejections of the others in its attempt change nothing.
+    message therefore costs one round trip. The rejections of later messages of the same attempt are ignored.
     """
     if progress.state is ReplicationState.SNAPSHOT:
         note_offer_refused(raft, leader, reply.sender, rejected)
@@ -334,8 +338,8 @@ def agreed_index(raft: RaftState, leader: Leadership, own_index: int) -> int:
 def record_store_ids(raft: RaftState, leader: Leadership) -> None:
     """Append a configuration with the members' store identities, as soon as they are known.
 
-    Being replicated, they let every server recognise a member that lost its state, also after restarts. The voters stay
-    the same, so all quorums before and after meet.
+    Once they are replicated, every server can recognise a member that lost its state, also after restarts. The voters
+    stay the same, so every old quorum overlaps every new one.
     """
     configuration = raft.configuration
     if not configuration.unidentified_ids & raft.store_ids.keys():
@@ -375,9 +379,10 @@ def _probe_after_loss(progress: FollowerProgress) -> None:
 def offer_snapshot(raft: RaftState, leader: Leadership, id: str) -> None:
     """Offer a snapshot, as the follower's next entry is no longer in our log, or must not be sent.
 
-    Offer the same one until it is fetched or refused.
+    The same snapshot is offered until it is fetched or refused.
 
-    In quarantine offer none: every snapshot may contain the wrong state, which may be older than its detection.
+    A leader in quarantine offers no snapshot. Any of its snapshots may contain the wrong state, as the state may have
+    been wrong long before that was detected.
     """
     progress = leader.progress[id]
     if raft.diverged:
@@ -462,7 +467,7 @@ def answer_append(raft: RaftState, request: AppendEntries) -> None:
 def _contradicts_base(raft: RaftState, request: AppendEntries) -> bool:
     """Return whether the request has another entry at our log's base.
 
-    That one is committed, so no valid leader sends it.
+    The entry at the base is committed, so a valid leader never sends a different one.
     """
     base = raft.log.base
     if request.prev.index >= base.index:
@@ -519,7 +524,7 @@ def answer_heartbeat(raft: RaftState, request: Heartbeat) -> None:
 
 
 def detect_lost_entries(raft: RaftState, acknowledged: AcknowledgedState | None) -> bool:
-    """Return whether our store lacks entries that the leader knows as acknowledged; then disable a voter's vote.
+    """Return whether our store lacks entries that we have acknowledged to the leader. If so, a voter stops voting.
 
     Entries acknowledged in a term are never removed in that term, however late the message arrives: if we lack one, it
     was lost.
@@ -537,6 +542,10 @@ def holds_acknowledged(raft: RaftState, entry: EntryId) -> bool:
 
 
 def detect_lost_term(raft: RaftState, acknowledged: AcknowledgedState) -> None:
-    """Disable voting if the leader heard from us in its term, which we only now enter: we may have voted in it."""
+    """Disable voting if our store has lost a term.
+
+    The loss shows when we enter the leader's term only now, although the leader has received our replies in that term.
+    We may have voted in it, too.
+    """
     if acknowledged.store_id == raft.store_id and acknowledged.counted:
         raft.disable_voting(f"term {raft.term}")

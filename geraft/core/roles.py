@@ -61,7 +61,8 @@ def become_candidate(raft: RaftState, *, forced_by: str = "") -> None:
 
 
 def become_leader(raft: RaftState) -> Leadership:
-    """Lead our term. A no-op in it commits all entries of earlier terms (3.6.2, 6.4)."""
+    """Become the leader of our term, and append a no-op. Committing it commits all entries of earlier terms (3.6.2,
+    6.4)."""
     assert raft.role is Role.CANDIDATE, "only a candidate wins an election"
     leader = raft.leadership = Leadership(
         term=raft.term,

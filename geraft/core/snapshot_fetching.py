@@ -98,7 +98,8 @@ def install_fetched(raft: RaftState) -> None:
 
 
 def _replace_state(raft: RaftState, snapshot: Snapshot) -> None:
-    """Replace a wrong app state: the log is right, so the app continues from the snapshot with the entries after it."""
+    """Replace a wrong app state with the snapshot. The log is correct, so it is kept, and its later entries are
+    applied."""
     raft.emit(RecordSnapshot(snapshot=snapshot))
     raft.commit_to(snapshot.index)
     raft.handed_to_app = snapshot.index

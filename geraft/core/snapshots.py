@@ -14,7 +14,7 @@ class Snapshot:
     """The app's state after last_entry, with all else that a server needs to continue from there.
 
     configuration: the one in force at last_entry; configuration_index: the index of its entry. size_bytes, checksum: of
-    the app's bytes (CRC-32). sessions: the encoded session table at last_entry, which only the applier decodes.
+    the app's bytes (CRC-32). sessions: the encoded ClusterState at last_entry, which only the applier decodes.
     """
 
     last_entry: EntryId

@@ -52,22 +52,23 @@ if TYPE_CHECKING:
     import random
 
 EXITS_MAX = 2
-"""Reports that one server's process has ended are believed this often within ten election timeouts.
+"""Maximum number of reported exits of one server's process that are trusted within ten election timeouts.
 
-After that the server or the evidence is faulty, and only its silence counts.
+More reports mean that the server or the detection is faulty. Then only the silence of the server counts.
 """
 LEASE_HEARTBEATS = 10
 """The longest lease a follower grants, in heartbeat intervals.
 
-Each heartbeat renews it, and a restart has to respect it.
+Each heartbeat renews the lease. A follower that restarts has to wait this long before it votes.
 """
 
 
 class RaftState:
     """A server's term, vote, log and indexes, and all other state that it keeps between steps.
 
-    id, store_id: of this server. ballot, log: as the store holds them. snapshots: those in its catalogue, ascending;
-    the app's state is that of the last one, or of applied_index if that is later. now_seconds: by the clock of Tick.
+    id, store_id: of this server. ballot, log: as the store holds them. snapshots: the snapshots in the store's
+    catalogue, ascending. The app's state is that of the last snapshot, or that after applied_index if this is later.
+    now_seconds: by the clock of Tick.
     log_time: of the last entry.
     """
 
@@ -219,8 +220,8 @@ class RaftState:
     def sendable_after(self) -> int:
         """The index after which followers get entries; for earlier ones they are offered a snapshot.
 
-        That is the base of the log, unless the app was edited: its present code could give earlier entries other
-        results than were acknowledged.
+        That is the base of the log, unless the app's code was edited. The edited code could compute other results for
+        earlier entries than those that callers have received.
         """
         is_covered = self.edited_index and not self.diverged and self.snapshots
         if is_covered and self.log.base.index < self.edited_index <= self.snapshots[-1].index:
@@ -278,7 +279,7 @@ class RaftState:
 
     @property
     def is_removed(self) -> bool:
-        """Whether we know that we are no longer a member. A later configuration may contain us again."""
+        """Whether this server has learned that it is no longer a member. A later configuration may add it again."""
         return self.removed_at >= self.log.configuration_index > 0
 
     @property
@@ -294,7 +295,8 @@ class RaftState:
     def refusal_of(self, sender: str, sender_store: str) -> PeerRefusal | None:
         """Return why messages of this sender are ignored; None if they are not.
 
-        Configurations from before our admission refuse no sender: the leader may have replaced a member in them.
+        No sender is refused while our configuration is from before our own admission, as the leader may have replaced
+        one of its members since.
         """
         refusal = refusal_of(self.log.configuration, self.store_ids, sender, sender_store)
         if refusal is not None and self.is_newcomer and not self.was_member:
@@ -314,10 +316,12 @@ class RaftState:
         return min(settings.election_timeout_seconds, LEASE_HEARTBEATS * settings.heartbeat_interval_seconds)
 
     def grant_lease(self, seconds_max: float | None) -> float:
-        """Grant the leader a lease, and return its length: no more than a restart would respect.
+        """Grant the leader a lease, and return its length. It is never longer than the time that we wait after a
+        restart.
 
         While it lasts, we neither vote for another server nor campaign. Its end is counted from the next tick, as the
-        last tick was before this moment. seconds_max: as long as the leader asks for; None for as long as we grant.
+        last tick was before this moment. seconds_max: the length that the leader asks for; None for the longest lease
+        that we grant.
         """
         wanted = self.lease_seconds if seconds_max is None else min(seconds_max, self.lease_seconds)
         if self.restart_silences[-1][1] < wanted:
@@ -367,7 +371,8 @@ class RaftState:
         self._effects.append(Send(to=to, message=message))
 
     def reply(self, to: str, message: PeerMessage) -> None:
-        """Send a message that depends on our term only: at once if that is durable, else after the Persist (3.8)."""
+        """Send a message that depends only on our term. Send it at once if the term is durable, else after the Persist
+        (3.8)."""
         if self.durable_term == self.term:
             self.send(to, message)
         else:
@@ -418,7 +423,8 @@ class RaftState:
         self._unsaved_ballot = True
 
     def disable_voting(self, what_is_lost: str) -> None:
-        """Never vote again: our store lacks data that the leader has received from us, so it may lack more."""
+        """Disable voting for good. Our store lacks data that we have acknowledged to the leader, so it may lack votes
+        too."""
         if not self.lost_data:
             self.vote_for(VOTING_DISABLED)
             self.alarm(
@@ -534,7 +540,7 @@ class RaftState:
     def _configuration_committed(self, before: int) -> None:
         """Handle the commit of the latest configuration, if the commit index has passed it since `before`.
 
-        We may be removed by it. Members that it removed receive heartbeats for a while longer.
+        That configuration may remove this server. Other removed members receive heartbeats for a while longer.
         """
         index = self.log.configuration_index
         if not before < index <= self.commit_index:

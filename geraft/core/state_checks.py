@@ -2,8 +2,8 @@
 
 A no-op entry with a StateCheck requests the hashes. Servers report them with their heartbeat replies, and the next such
 entry carries the hash of a majority. If hashes differ, a check of whole states follows, as an incrementally updated
-hash may itself be wrong. Only the result of that proves a server's state wrong: quarantine.py says what the server does
-then.
+hash may itself be wrong. Only such a full check proves that a server's state is wrong. That server then enters
+quarantine (quarantine.py).
 """
 
 from __future__ import annotations
@@ -129,7 +129,7 @@ def tick(raft: RaftState, leader: Leadership) -> None:
 
 
 def _offer_newer_snapshot(raft: RaftState, leader: Leadership, id: str, wanted_from: int) -> None:
-    """Offer a snapshot of an entry that the follower's app has not applied, or have the app create one."""
+    """Offer a snapshot that is newer than the follower's app state. If there is none, ask our app to create one."""
     snapshot, progress = raft.snapshot, leader.progress.get(id)
     if progress is None or raft.diverged:
         return

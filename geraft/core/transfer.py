@@ -52,8 +52,7 @@ def hand_over_after_removal(raft: RaftState, leader: Leadership) -> None:
 def hand_over_diverged(raft: RaftState, leader: Leadership) -> None:
     """Transfer to the first voter that holds our whole log, as our state is wrong.
 
-    A voter that should not lead either, because it stalls or is in quarantine, is chosen only after an election
-    timeout.
+    A voter whose process stalls, or which is in quarantine too, is chosen only after an election timeout.
     """
     heard, last_index = replication.recently_heard(raft, leader), raft.log.last_entry.index
     able = [
@@ -99,7 +98,8 @@ def request_election_when_ready(raft: RaftState, leader: Leadership) -> None:
 
 
 def peer_connected(raft: RaftState, leader: Leadership, id: str) -> None:
-    """Repeat the request to the target: the first may be lost with the old connection, and writes wait for it."""
+    """Send TimeoutNow to the target again. The first request may have been lost with the old connection, and writes
+    wait."""
     transfer = leader.transfer
     if transfer is not None and transfer.asked and transfer.target == id:
         raft.send(id, raft.message(TimeoutNow))
@@ -124,9 +124,11 @@ def tick(raft: RaftState, leader: Leadership) -> None:
 
 
 def _start_new_term(raft: RaftState) -> None:
-    """Start an election for another term of our own, as an earlier target may still campaign in this one.
+    """Start an election to lead a new term, as the target of an earlier transfer may still campaign in the present
+    term.
 
-    So the exclusive lease could never be regained in this term. No call fails: all our entries are committed.
+    Because of that target, the exclusive lease could never be regained in the present term. The election makes no call
+    fail, as all our entries are committed.
     """
     roles.become_follower(raft, raft.term, "")
     if election.may_campaign(raft):
@@ -158,8 +160,8 @@ def _hand_over_unreachable(raft: RaftState, leader: Leadership) -> bool:
 def _hand_over_to_preferred(raft: RaftState, leader: Leadership) -> None:
     """Transfer to a preferred voter once it holds all our entries, and its app nearly all.
 
-    A voter of a higher priority is preferred, and any voter while this process stalls again and again. The others may
-    stall too, on the same machine for example: they have an election timeout to report it.
+    A voter of a higher priority is preferred, and any voter while this process stalls again and again. The other voters
+    may stall too, for example on the same machine. So the leader waits an election timeout for them to report that.
     """
     settings = raft.settings
     since = raft.starved_since_seconds

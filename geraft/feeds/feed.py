@@ -38,16 +38,17 @@ class Feed(Iterator[FeedItem | Compacted]):
         for item in node.feed("search"):
             index.add(item)
 
-    Asking for the next item confirms the items before it. After a crash of the consumer or the node, and with a new
-    leader or in another process, the feed continues there. The position is written once a second, so the last items may
-    be repeated: delivery is at least once, in order. `acknowledge` writes the position at once.
+    Asking for the next item confirms the items before it. The feed continues after the confirmed items, even after a
+    crash of the consumer or the node, with a new leader, or in another process. The position is written once a second,
+    so the last items may be repeated: delivery is at least once, in order. `acknowledge` writes the position at once.
 
-    A feed has one consumer at a time: opening it takes it over, and the previous consumer gets FeedTaken within a
-    second of work. The iteration ends within a second after the node was stopped, or `close` was called in any thread.
-    Neither the app nor the cluster waits for a consumer. Use a Feed in one thread or greenlet at a time.
+    A feed has one consumer at a time: a consumer that opens it takes it over. The previous consumer gets FeedTaken
+    within a second, if it keeps iterating. The iteration ends within a second after the node was stopped, or `close`
+    was called in any thread. Neither the app nor the cluster waits for a consumer. Use a Feed in one thread or greenlet
+    at a time.
 
-    A feed without a name starts with the commands applied after its creation. The cluster keeps neither its position
-    nor the log for it.
+    A feed without a name starts with the commands applied after its creation. The cluster does not store its position,
+    and keeps no log entries for it.
     """
 
     def __init__(
@@ -131,7 +132,8 @@ class Feed(Iterator[FeedItem | Compacted]):
     def acknowledge(self, timeout_seconds: float = 5.0) -> None:
         """Confirm all items returned so far, and block until the position is committed.
 
-        Raises FeedTaken, NothingHappened errors, and OutcomeUnknown: then the last items may be repeated.
+        Raises FeedTaken, a subclass of NothingHappened, or OutcomeUnknown. After an error the last items may be
+        delivered again.
         """
         self._mark_given_done()
         if self._reader and self._has_unsaved_position:

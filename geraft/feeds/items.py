@@ -14,9 +14,9 @@ class FeedItem(NamedTuple):
     """A committed and applied command.
 
     index, term: those of its entry; indexes ascend, with gaps for geraft's own entries. time: log time, when the leader
-    appended it. command: the bytes that the app got. result: the app's reply; Refused if the app refused the command,
-    which then changed nothing; None if unknown: a node keeps only the results of the newest entries, and none from
-    before its start or from before the first feed.
+    appended it. command: the bytes that the app got. result: the app's reply. It is a Refused if the app refused the
+    command, which then changed nothing. It is None if the result is unknown: a node keeps only the results of the
+    newest entries, and none from before its start or from before the first feed.
     """
 
     index: int  # type: ignore[assignment]  # hides tuple.index, which nobody needs here
@@ -36,18 +36,19 @@ class AdminAct(FeedItem):
 
     @property
     def who(self) -> str:
-        """A description of the client that did it."""
+        """A description of the client that performed the operation."""
         return pb.AdminAct.FromString(self.command).who
 
     @property
     def did(self) -> str:
-        """A description of what was done."""
+        """A description of the operation."""
         return pb.AdminAct.FromString(self.command).did
 
 
 class Compacted:
-    """The next entries have been removed from the log: rebuild from the app's state, then continue with the following
-    items.
+    """Item that reports a gap: the next entries have been removed from the log.
+
+    Rebuild your data from the app's state, and then continue with the following items.
 
     index: the following items come after this entry. Queries from now on return a state that includes all entries up to
     it, and perhaps later ones: the first items may then repeat changes that you have seen. `snapshot` returns the state
@@ -65,8 +66,8 @@ class Compacted:
         """Return the newest snapshot of the app in chunks, as from its open_snapshot. The following items continue
         right after it.
 
-        Moves `index` to the snapshot. Only if the node runs in this process, else raises SnapshotFailed: query the app
-        then.
+        Sets `index` to the index of the snapshot. Raises SnapshotFailed if the node runs in another process. In that
+        case, read the state with queries.
         """
         if self._read is None:
             raise SnapshotFailed("the node runs in another process: read the state by queries, or take a backup")
@@ -93,7 +94,7 @@ class FeedRequest(NamedTuple):
 
 
 Ask = FeedRequest
-"""The name that released plugins import."""
+"""The earlier name of FeedRequest, which released plugins import."""
 
 
 class FeedPage(NamedTuple):

@@ -2,7 +2,7 @@
 
 Positions are written through the log, so after a change of the leader or the consumer, a feed continues where it was.
 The mark of a feed that belongs to a node contains the id of its store, which never recurs: a node whose data was
-deleted starts from the beginning, as does everything that it feeds.
+deleted starts its feeds from the beginning.
 """
 
 from __future__ import annotations
@@ -33,15 +33,15 @@ class FeedMarks:
         return sorted(self._marks.copy().values(), key=lambda one: (one.name, one.store_id))
 
     def clear(self) -> None:
-        """Delete all marks, as a new cluster begins, whose indexes recur."""
+        """Delete all marks, because a new cluster begins, which uses the same indexes again."""
         self._marks = {}
         self.changes += 1
 
     def take(self, mark: pb.FeedMark, index_max: int | None = None) -> pb.FeedMark | GeraftError:
         """Apply the mark of a consumer; return the resulting mark, or the reason why it was refused.
 
-        index_max: the last existing entry, where that matters. A higher position would skip entries that are yet to be
-        written.
+        index_max: the highest valid position, which is the last existing entry; None for no limit. A higher position
+        would skip entries that are yet to be written.
         """
         key = mark.name, mark.store_id
         known = self._marks.get(key)

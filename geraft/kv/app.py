@@ -29,9 +29,9 @@ log = Logger(__name__)
 CHANGES = "kv"
 """The topic that is notified of changed keys."""
 CHANGES_AT_ONCE = 1000
-"""Added and deleted keys that a list query may process while writes wait."""
+"""Maximum number of added and deleted keys that a list query processes while writes wait."""
 CHANGES_MERGED_AT_ONCE = 2000
-"""Changes beside a snapshot that are merged in one step; it takes less than a millisecond."""
+"""Number of changes made during a snapshot that are merged in one step, which takes less than a millisecond."""
 _parse = pb.Command.FromString
 _DONE = pb.CommandReply(done=True).SerializeToString()
 _NOT_DONE = pb.CommandReply().SerializeToString()
@@ -77,7 +77,7 @@ class KeyValueApp(SimpleRaftApp):
         self._values: dict[str, bytes] | LayeredDict[str, bytes] = {}
         self._hash = IncrementalStateHash(_hash_in(self._values), lambda: self._values)
         self._frozen: ref[FrozenValues] | None = None
-        """The values that a snapshot reads; they can change when nothing refers to this object."""
+        """The frozen values that a snapshot reads. They may be changed again once nothing refers to this object."""
         self._lock = _new_lock()
         """Held by each write, and by a list query while it copies a page, so that its result is consistent."""
         self.index = 0
@@ -221,7 +221,8 @@ class KeyValueApp(SimpleRaftApp):
         self._hash.read_from(_hash_in(values))
 
     def _hash_anew(self) -> None:
-        """A value was changed outside of commands: the next hash is computed from all values, and reveals it."""
+        """Compute the next hash from all values. Called if a value was changed outside of commands, so that the hash
+        reveals it."""
         with self._lock:
             self._hash.forget()
 

@@ -118,8 +118,9 @@ def decode_pairs(reply: bytes) -> list[tuple[str, bytes]]:
 
 
 def decode_page(reply: bytes) -> tuple[list[tuple[str, bytes]], bool | None]:
-    """Return the pairs from the reply to list_pairs with bytes_max, and whether more keys follow; None from a member of
-    an earlier release, which ignores bytes_max.
+    """Decode the reply to list_pairs with bytes_max. Return the pairs, and whether more keys follow.
+
+    The second value is None if the reply comes from a member of an earlier release, which ignores bytes_max.
     """
     record = pb.QueryReply.FromString(reply)
     return [(pair.key, pair.value) for pair in record.pairs], record.more if record.HasField("more") else None

@@ -12,12 +12,14 @@ from geraft.kv.sorting import sorted_parts
 from geraft.replicated.background_work import BackgroundWork
 
 CHANGES_LEAST = 100_000
-"""An index records at least this many changes, or as many as there are keys. Beyond that it has to be replaced."""
+"""An index records up to this many changes, or as many changes as it has keys if that is more. After further changes it
+has to be rebuilt."""
 
 
 class KeyIndex:
-    """Writes only record the keys that they add and delete, which takes no time worth mentioning. Queries update the
-    index.
+    """The sorted keys of a store.
+
+    Writes only record the keys that they add and delete, which is very fast. List queries then update the index.
     """
 
     def __init__(self, keys_count: int) -> None:
@@ -37,7 +39,7 @@ class KeyIndex:
         return len(self._changed) >= self._changes_max
 
     def take_changes(self) -> list[str]:
-        """Return the recorded keys for `update`, and forget them."""
+        """Return the recorded keys for `update`, and clear the record."""
         changed, self._changed = self._changed, []
         return changed
 

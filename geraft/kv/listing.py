@@ -53,8 +53,9 @@ def read_pairs(
 
         for key, value in read_pairs(client, "users/"): ...
 
-    Keys that exist throughout come exactly once; added and deleted ones may come. cluster: a node or client. after:
-    begin after this key. limit: the maximum number of keys; 0 for all. options: for each query, as of Client.read.
+    A key that exists during the whole iteration is returned exactly once. Keys that are added or deleted meanwhile may
+    or may not be returned. cluster: a node or client. after: begin after this key. limit: the maximum number of keys; 0
+    for all. options: for each query, as in Client.read.
     """
     read = partial(cluster.read, **options)
     count = 0

@@ -1,4 +1,4 @@
-"""Snapshots of the key-value store, encoded and decoded in pieces beside other threads.
+"""Snapshots of the key-value store. They are encoded and decoded in pieces, so that other threads keep running.
 
 FrozenValues  the values after one entry, encoded while later commands change them
 decode_pairs  the pairs of a snapshot
@@ -27,7 +27,7 @@ class FrozenValues:
 
     values: must not change as long as this object exists and is_over is False. hash_of: returns the hash of a key and
     its value. expected_hash: computes the sum of these hashes, as the commands update it; None if it is not known.
-    differs: called if the sum is another one.
+    differs: called if the actual sum differs from the expected one.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""Sorting of millions of keys in short steps, beside the threads that serve writes."""
+"""Sorts millions of keys in short steps, so that the threads that serve writes keep running."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from geraft.replicated.background_work import BackgroundWork
 SORTED_AT_A_TIME = 2_000
 """Average number of keys in a part. To sort a million in one step would block the interpreter for a second."""
 KEYS_PER_SAMPLE = 100
-"""The samples determine where the parts begin."""
+"""One in this many keys is taken as a sample. The samples determine where the parts begin."""
 KEYS_IN_A_TUPLE = 250
-"""Keys wait for their step in tuples. The garbage collector visits a tuple of strings only once, but the items of
-a list in every collection, which blocks all threads for 12 ms per million. Smaller tuples would be so many that they
-cause a collection of all objects of the process."""
+"""Size of the tuples that hold the keys until they are sorted. The garbage collector visits a tuple of strings only
+once, but the items of a list in every collection, which blocks all threads for 12 ms per million. Smaller tuples would
+be so many that they cause a collection of all objects of the process."""
 
 
 def sorted_parts(keys: Collection[str], work: BackgroundWork) -> Iterator[list[str]]:

@@ -1,4 +1,4 @@
-"""AppWithFiles: what a node asks of an app that keeps a part of its state in files across restarts."""
+"""AppWithFiles: the interface of an app that keeps a part of its state in files across restarts."""
 
 from __future__ import annotations
 
@@ -21,5 +21,5 @@ class AppWithFiles(Protocol):
 
 
 def databases_in(app: object) -> tuple[Any, ...]:
-    """Return the DatabaseStatus of each database of a RaftApp; none for an app that can't have any. Any thread."""
+    """Return the DatabaseStatus of each database of a RaftApp; empty if the app supports no databases. Any thread."""
     return tuple(getattr(app, "_geraft_databases", tuple)())

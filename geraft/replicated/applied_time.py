@@ -10,7 +10,7 @@ from geraft.pb import geraft_pb2 as pb
 
 
 class AppliedTime:
-    """The log time after an entry. Part of the replicated state: the session table holds it."""
+    """The log time after an entry. Part of the replicated state: ClusterState holds it."""
 
     def __init__(self) -> None:
         self.entry = NO_TIME
@@ -33,7 +33,7 @@ class AppliedTime:
     def begin_generation(self, generation: int) -> None:
         """Start a generation, because the cluster was recovered or restored.
 
-        generation: Unix time in seconds, so that each one differs.
+        generation: the present Unix time in seconds, so that no two generations are equal.
         """
         self.generation = max(self.generation + 1, generation)
         self._begins = False
@@ -61,7 +61,8 @@ class AppliedTime:
 
 
 def log_time_of(time: EntryTime, generation: int) -> LogTime:
-    """Convert to seconds. Only this function does so, so that all nodes compute equal values."""
+    """Convert an EntryTime to a LogTime in seconds. Use only this function for that, so that all nodes compute equal
+    values."""
     return LogTime(time.elapsed_us / 1_000_000, time.wall_us / 1_000_000, generation)
 
 

@@ -1,4 +1,4 @@
-"""BackgroundWork: paces long work on a thread beside the writes."""
+"""BackgroundWork: inserts pauses into long work on a background thread, so that the work does not delay writes."""
 
 from __future__ import annotations
 
@@ -19,7 +19,8 @@ class BackgroundWork:
         self._pause_at = time.perf_counter() + STEP_SECONDS
 
     def pause_if_due(self) -> None:
-        """Pause if the last pause is STEP_SECONDS ago. Call between two small steps, without a lock."""
+        """Pause if STEP_SECONDS have passed since the last pause. Call it between two small steps, while holding no
+        lock."""
         if time.perf_counter() >= self._pause_at:
             time.sleep(PAUSE_SECONDS)  # in a process patched by gevent, other greenlets run
             self._pause_at = time.perf_counter() + STEP_SECONDS

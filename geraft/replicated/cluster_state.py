@@ -82,11 +82,12 @@ class ClusterState:
         self.access: AccessRules | None = None
         """Access rules of clients; None if there are none. Any thread."""
         self.state_hashes: tuple[StateHash, ...] = ()
-        """Hashes of the app's state at the last checks, computed here or taken over with a snapshot."""
+        """Hashes of the app's state at the last checks. They were computed on this node, or came with a snapshot."""
         self.feature_level = 0
         """The cluster's feature level (geraft/common/versions.py). Never falls. Any thread.
 
-        No entry raises it to 1: the first entry that needs level 1 shows that all members support it.
+        There is no LEVEL entry for level 1. The first entry that needs level 1 sets it, as that entry shows that all
+        members support the level.
         """
         self.identity = ""
         """The cluster's random identity; "" below feature level 3. Never changes once it is set. Any thread."""
@@ -148,7 +149,7 @@ class ClusterState:
         self.refused = (*self.refused, index)[-REFUSED_MAX:]
 
     def encode(self) -> bytes:
-        """Encode the state for a snapshot. Equal tables give equal bytes."""
+        """Encode the state for a snapshot. Equal states give equal bytes."""
         return b"".join(
             (
                 self._encoded_time(),
@@ -160,15 +161,15 @@ class ClusterState:
         )
 
     def track_changes(self) -> None:
-        """Track changes for changes(). Its first call returns the whole state."""
+        """Begin to track changes. The next call of changes() returns the whole state."""
         self.sessions.track_changes()
         self._returned = ()
 
     def changes(self) -> dict[str, bytes | None]:
         """Return the parts of the encoded state that changed since the last call, by name; None for a removed part.
 
-        For apps that store the state in a place that can be updated. Call track_changes before the state is first used.
-        All current parts, joined in any order, can be passed to decode.
+        This is for apps that store the state on their own disk, and update it part by part. Call track_changes before
+        the state is first used. All current parts, joined in any order, can be passed to decode.
         """
         parts: dict[str, bytes | None] = {"": self._encoded_time()}
         current = self.feeds.changes, (self.sessions.skipped, self.refused), self.access
@@ -225,13 +226,14 @@ class ClusterState:
 
 
 def _needs_level_1(record: pb.SessionCommand) -> bool:
-    """Whether members of level 0 misread the command, which is no write. Some of them would end their sessions."""
+    """Whether members of level 0 would misread this command, which is not a write. They might end sessions because of
+    it."""
     opens_by_name = record.HasField("limits") and record.session != 0
     return opens_by_name or record.expire_all or record.HasField("feed") or record.HasField("act")
 
 
 def need_higher_level(batches: Iterable[EntryBatch], level: int) -> bool:
-    """Whether a member that supports no higher feature level would misread one of the entries."""
+    """Whether a member that supports feature levels only up to `level` would misread one of the entries."""
     for batch in batches:
         if batch.kind is EntryKind.LEVEL:
             if any(decode_level(command) > level for command in batch.commands):
@@ -256,10 +258,11 @@ def _level_shown_by(record: pb.SessionTable) -> int:
 
 
 def commands_for_app(state: ClusterState, batches: Iterable[EntryBatch]) -> list[bytes]:
-    """Return the commands of the batches that the app is given: without repeated writes and geraft's own commands.
+    """Return the commands in the batches that are passed to the app. Repeated writes and geraft's own commands are
+    omitted.
 
-    The batches must follow the state's last entry. Updates the state, but without the app's replies: afterwards it can
-    filter further batches and not answer clients.
+    The batches must follow the last entry that the state has applied. The state is updated, but without the app's
+    replies. So afterwards it can filter further batches, but must not be used to answer clients.
     """
     applied: list[bytes] = []
 

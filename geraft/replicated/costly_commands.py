@@ -1,19 +1,19 @@
-"""Costly commands: the leader applies them first, and the log tells the other nodes to follow or to refuse.
+"""Costly commands: the leader applies them first, and then decides in the log whether the other nodes apply them.
 
 A command may need more time or memory than any node has, which shows only while it is applied. If each node tried, all
 of them would stop at its entry, again after each restart. So an app applies a command up to a small cost and then
-raises CostlyCommand, with which the applier does this:
+raises CostlyCommand. The applier then follows these steps:
 
 1. Every node waits at the entry for a verdict in the log.
 2. The leader applies the command. Before the effect counts, it appends the verdict that the command is accepted. If it
    runs out of time or memory, it appends that the command is refused.
 3. The first verdict in the log counts, for every node and on replay.
-4. A node that waits asks the leader how far it has applied the log. An entry that the leader has applied without a
+4. A waiting node asks the leader how far it has applied the log. An entry that the leader has applied without a
    verdict is accepted.
 
-The counts of the cost may differ a little between nodes. A leader therefore refuses only what costs more than twice the
-limit, which no node has applied by itself. It appends a verdict from half of the limit on, as members of release 0.2.0
-do not ask.
+The measured cost may differ a little between nodes. A leader therefore refuses only commands that cost more than twice
+the limit, as no node can have applied these without a verdict. It appends a verdict for every command above half of the
+limit, because members of release 0.2.0 do not take step 4.
 """
 
 from __future__ import annotations
@@ -23,14 +23,18 @@ from typing import Any, Protocol
 
 
 class LeaderFirst(Protocol):
-    """The applier's side. It sets the attribute `leader_first` of an app that has one, which is None without a node."""
+    """The methods of the applier that an app calls for a costly command.
+
+    If the app has an attribute `leader_first`, the applier sets it to this interface. Without a node it stays None.
+    """
 
     @property
     def leads(self) -> bool:
         """Whether this node is the leader."""
 
     def accept(self, index: int) -> bool:
-        """Append the verdict that the entry is accepted, and return the one that counts.
+        """Append the verdict that the entry is accepted. Return the first verdict in the log, which is the one that
+        counts.
 
         Called by the app of a leader that has applied the command but can still undo it. Blocks until the log has a
         verdict; raises if the node stops.
@@ -46,10 +50,12 @@ class LeaderFirst(Protocol):
 class CostlyCommand(Exception):
     """Raised by process_write instead of applying a command that may exhaust the nodes. It has had no effect.
 
-    is_certain: whether it costs more than twice the limit, so that every node raises this for it. The functions return
-    the answer that process_write would return. attempt: for the leader; applies the command, calls LeaderFirst.accept,
-    and raises Exhausted if time or memory do not suffice. apply: applies it without a limit of this node. refuse: gives
-    the answer to a refused command.
+    is_certain: whether it costs more than twice the limit, so that every node raises this for it.
+
+    The following functions return the answer that process_write would return. attempt: for the leader; applies the
+    command, calls LeaderFirst.accept, and raises Exhausted if time or memory do not suffice.
+    apply: applies the command without this node's limits.
+    refuse: returns the answer to a refused command.
     """
 
     def __init__(

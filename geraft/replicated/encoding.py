@@ -30,17 +30,19 @@ from geraft.names import check_id, split_address
 from geraft.pb import geraft_pb2 as pb
 
 LARGE_BYTES = 128 * 1024
-"""Size of a message from which on its large fields are encoded and decoded here. protobuf copies them several times."""
+"""From this message size on, this module encodes and decodes large fields itself. protobuf would copy them several
+times."""
 BUFFER_BYTES = 16 * 1024
-"""Mean size of buffers from which on they stay separate. Joining smaller ones costs less than handling each."""
+"""Buffers stay separate if their mean size is at least this. For smaller buffers, joining costs less than handling
+each."""
 OTHER_FIELDS_MAX = 32
-"""Fields of a large message beside its large ones."""
+"""Maximum number of small fields in a message that split_bytes_field decodes itself."""
 
 
 STATE_HASH_BYTES_MAX = 128
 
 _check_address = lru_cache(1024)(split_address)
-"""Cached, because nearly all configurations name the same members."""
+"""Check an address. The result is cached, because nearly all configurations have the same members."""
 
 
 class BadRecord(ValueError):
@@ -48,7 +50,7 @@ class BadRecord(ValueError):
 
 
 def encode_bytes_field(number: int, values: Iterable[bytes | Pieces]) -> list[bytes]:
-    """Encode a repeated bytes field as protobuf does, in buffers to be sent or joined. For values too large for copies.
+    """Encode a repeated bytes field as protobuf does, but into separate buffers, so that large values are not copied.
 
     Copying holds the interpreter lock, which delays heartbeats.
     """
@@ -142,7 +144,7 @@ def encode_batch(batch: EntryBatch) -> bytes:
 
 
 def encode_in_pieces(batch: EntryBatch) -> bytes | Pieces:
-    """Encode the batch. The result is kept in the batch; in it, large commands are those of the batch itself."""
+    """Encode the batch, and cache the result in it. Large commands are referenced by the result, not copied."""
     encoded = batch.encoded
     if encoded is None:
         large = sum(map(len, batch.commands)) >= LARGE_BYTES
@@ -230,7 +232,7 @@ def decode_batch(received: bytes | memoryview) -> EntryBatch:
 def encode_level(level: int, identity: str = "") -> bytes:
     """Encode the command of a LEVEL entry, which raises the cluster's feature level.
 
-    identity: becomes that of the cluster, if the level has identities and the cluster has none yet.
+    identity: becomes the cluster's identity, if the level supports identities and the cluster has none yet.
     """
     return pb.LevelCommand(level=level, identity=identity if level >= IDENTITY_LEVEL else "").SerializeToString()
 
@@ -296,7 +298,7 @@ def decode_state_hash(record: pb.StateHash) -> StateHash:
 
 
 def _check_session_commands(commands: Iterable[bytes]) -> None:
-    """Raise BadRecord for an undecodable command now, before it is written, instead of when it is applied."""
+    """Raise BadRecord for a command that can't be decoded, so that it is rejected before it is written to the log."""
     for command in commands:
         if not _command_start(command):
             try:
@@ -337,7 +339,8 @@ def decode_session_write(encoded: bytes) -> tuple[int, int, int, bytes] | None:
 
 
 def _command_start(encoded: bytes) -> int:
-    """Return the offset of the command, which extends to the end; 0 if this is no result of encode_session_write."""
+    """Return the offset of the app's command, which fills the rest of the bytes. 0 if encode_session_write did not make
+    them."""
     size = len(encoded)
     place = _LONG_WRITE.size
     if size <= place or (encoded[0], encoded[9], encoded[18], encoded[27]) != _TAGS:
@@ -388,12 +391,12 @@ def encode_snapshot(snapshot: Snapshot) -> pb.Snapshot:
 
 
 def time_in_session_table(encoded: bytes) -> pb.AppliedTime:
-    """Return the log time in an encoded session table. Raises DecodeError."""
+    """Return the log time in an encoded ClusterState. Raises DecodeError."""
     return pb.SessionTable.FromString(encoded).time
 
 
 def level_in_session_table(encoded: bytes) -> int:
-    """Return the feature level in an encoded session table; 0 if it can't be decoded."""
+    """Return the feature level in an encoded ClusterState; 0 if it can't be decoded."""
     try:
         return pb.SessionTable.FromString(encoded).feature_level
     except DecodeError:  # reported when the snapshot is restored
@@ -401,7 +404,7 @@ def level_in_session_table(encoded: bytes) -> int:
 
 
 def decode_snapshot(record: pb.Snapshot) -> Snapshot:
-    """Decode a snapshot record without its session table, which is sent separately. Raises BadRecord."""
+    """Decode a snapshot record without its ClusterState, which is sent separately. Raises BadRecord."""
     term, index = record.last_entry.term, record.last_entry.index
     if not (1 <= term <= INDEX_MAX and 1 <= index <= INDEX_MAX and record.size_bytes <= INDEX_MAX):
         raise BadRecord(f"a snapshot of term {term}, index {index} and {record.size_bytes} bytes")

@@ -24,14 +24,15 @@ MISSING: Any = object()
 
 
 _seeded: Any = SeededDict
-"""For the type checker, to which a SeededDict is no dict."""
+"""SeededDict under a type that the type checker accepts as a dict."""
 
 
 class LayeredDict(MutableMapping[K, V]):
-    """Behaves like a dict, also in the order of its keys, as each node uses it at other times.
+    """Behaves like a dict, including the order of its keys. This matters, as nodes make their snapshots at different
+    times.
 
     frozen: its initial content, a dict or SeededDict. Nothing else may change it, and `merge` may only be called when
-    nothing reads it any more. For one thread at a time; `get` and `in` may run beside it.
+    nothing reads it any more. For one thread at a time; `get` and `in` may also run on other threads.
     """
 
     __slots__ = ("_added", "_backwards", "_changed", "_first", "_forwards", "_gone", "frozen")
@@ -135,14 +136,16 @@ class LayeredDict(MutableMapping[K, V]):
         return type(self._added)(self.items())
 
     def seed(self) -> None:
-        """Prepare for keys that could make a plain dict slow."""
+        """Keep the changes in SeededDicts from now on, as keys follow that could make a plain dict slow."""
         if type(self._added) is dict:
             self._gone, self._changed, self._added = _seeded(self._gone), _seeded(self._changed), _seeded(self._added)
 
     def merge(self, changes_max: int) -> bool:
-        """Move changes into `frozen`, at most this many; return whether none is left, so that `frozen` is the content.
+        """Move a limited number of changes into `frozen`. Return whether none are left, so that `frozen` has the whole
+        content.
 
-        For `get` on other threads a key is always in one place before it leaves the other.
+        A key is added to its new place before it is removed from its old place, so `get` on other threads always finds
+        it.
         """
         self._forget_ends()
         if type(self.frozen) is dict and type(self._added) is not dict:
@@ -179,14 +182,15 @@ class _Values(ValuesView[V]):
 
 
 class _EqualHash:
-    """Looked up in place of a key, it is compared with all keys of the same hash, and equals none of them."""
+    """A probe for hash collisions. A dict compares it with all keys that have its hash, and it equals none of them."""
 
     __slots__ = ("_hash", "compared")
 
     def __init__(self, key: object) -> None:
         self._hash = hash(key)
         self.compared: set[int] = set()
-        """The ids of those keys. A look-up may pass a key twice, depending on the size and history of the table."""
+        """The ids of the keys that it was compared with. A look-up may compare a key twice, depending on the dict's
+        size and history."""
 
     def __hash__(self) -> int:
         return self._hash
@@ -206,7 +210,8 @@ def count_equal_hashes(items: Collection[Any], key: object) -> int:
 
 
 def seeded(items: Any, key: object) -> Any:
-    """Return what has to replace a large dict before this key is added: a SeededDict, or the dict itself for text."""
+    """Return the dict to use before this key is added to a large dict: a SeededDict, or the same dict if the key is
+    text."""
     if type(key) in RANDOMISED or len(items) < UNSEEDED_MAX:
         return items
     if type(items) is dict:

@@ -1,8 +1,8 @@
 """SeededDict: a dict for keys that clients choose, such as numbers.
 
 Python randomises the hashes of text, but not those of numbers. A client can therefore choose numbers as keys of a dict
-so that each look-up passes most other keys, which takes milliseconds in a dict of a million. A SeededDict hashes each
-key together with a random number of the process.
+so that each look-up has to probe most other keys, which takes milliseconds in a dict of a million. A SeededDict hashes
+each key together with a random number of the process.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ V = TypeVar("V")
 RANDOMISED = frozenset({str, bytes, date, datetime, time})
 """Types whose hashes Python randomises itself."""
 UNSEEDED_MAX = 1000
-"""A plain dict of this size is fast for all keys: a look-up passes at most this many others."""
+"""A plain dict up to this size is fast with any keys, as a look-up probes at most this many other keys."""
 
 _SEED = secrets.randbits(60)
 

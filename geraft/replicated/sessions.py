@@ -1,8 +1,8 @@
 """The session table: client sessions, and the answers to their writes.
 
-A client opens a session through the log, numbers its writes, and repeats a write that was not answered. The table knows
-which numbers were applied and with what answer, so a repeated write is not applied again and gets its first answer
-(Raft dissertation 6.3).
+A client opens a session through the log, numbers its writes, and repeats a write that was not answered. The table
+records which numbers were applied and with what answer, so a repeated write is not applied again and gets its first
+answer (Raft dissertation 6.3).
 
 The table is part of the ClusterState: every node computes the same table from the same log. Nothing here may depend on
 a clock, on chance, or on a node's own settings.
@@ -18,13 +18,13 @@ from geraft.pb import geraft_pb2 as pb
 
 ANSWER_BYTES = 64
 SESSION_BYTES = 128
-"""Size that each answer and each session counts in the table, in addition to the replies."""
+"""Bytes that are counted towards the table's size for each answer and each session, in addition to the replies."""
 NOT_APPLIED_MAX = 10_000
 """Number of skipped writes that the table remembers, for readers of the log."""
 
 
 class SessionLimits(NamedTuple):
-    """Limits as in Config. The leader writes its own into the entry that opens a session."""
+    """Limits of sessions, as in Config. The leader writes its limits into the entry that opens a session."""
 
     sessions_max: int = 1000
     writes_max: int = 1000
@@ -35,7 +35,8 @@ class SessionLimits(NamedTuple):
 class SessionAnswer(NamedTuple):
     """The result of a session command. index: of the entry that was applied.
 
-    reply: the app's reply, or None if there was none or it is no longer kept; for an opening, an OpenSessionRep.
+    reply: the app's reply, or None if there was none or it is no longer kept; an OpenSessionRep if the command opened a
+    session.
     refusal: the message with which the app refused.
     """
 
@@ -51,9 +52,10 @@ class SessionAnswer(NamedTuple):
 def open_session_command(limits: SessionLimits, name: int = 0) -> bytes:
     """Encode the command that opens a session.
 
-    name: a random number that the leader draws for this entry. The index of the entry would not do, because a recovered
-    cluster uses indexes again. Nor would a name chosen by the client: a delayed attempt to open could begin an expired
-    session anew, and its writes would be applied again. 0 stands for the index, in logs that are never recovered.
+    name: the session's name, a random number that the leader draws for this entry. With 0 the index of the entry
+    becomes the name, which is safe only in logs that are never recovered, as a recovered cluster uses indexes again.
+    The client can't choose the name either: a delayed request could then reopen an expired session, whose writes would
+    be applied again.
     """
     return pb.SessionCommand(session=name, limits=pb.SessionLimits(**limits._asdict())).SerializeToString()
 
@@ -72,7 +74,10 @@ def expire_sessions_command(generation: int = 0) -> bytes:
 
 
 class _Session:
-    """One session. answers: by write number, of the applied writes from answered_below on, in the order of the log."""
+    """One client session.
+
+    answers: the answers to its applied writes from number answered_below on, by write number and in log order.
+    """
 
     __slots__ = ("answer_bytes", "answer_bytes_max", "answered_below", "answers", "used_index", "writes_max")
 
@@ -86,7 +91,8 @@ class _Session:
 
     @property
     def writes(self) -> int:
-        """Number of its applied writes, as far as the client's acknowledgements show."""
+        """Number of the session's applied writes: those whose answers the client has acknowledged, and those with a
+        stored answer."""
         return self.answered_below - 1 + len(self.answers)
 
     def drop_answers_below(self, number: int) -> None:
@@ -258,10 +264,10 @@ class SessionTable:
             self._add_to_totals(largest, 1)
 
     def _expire_oldest(self, feature_level: int) -> None:
-        """Expire the least recently used session, but protect sessions that write from those that are only opened.
+        """Expire the least recently used session, but prefer sessions that have written little or nothing.
 
-        Sessions with no write, one write and more writes form three groups. The first group with more than a quarter of
-        all sessions loses one. At feature level 0 there are no groups.
+        Sessions with no write, one write and more writes form three groups. The session is taken from the first group
+        that has more than a quarter of all sessions. At feature level 0 there are no groups.
         """
         if not feature_level:
             self.expire(min(self._sessions, key=lambda name: self._sessions[name].used_index))

@@ -9,7 +9,7 @@ from typing import Any
 from geraft.replicated.layered_dict import seeded
 
 CHANGED_MAX = 100_000
-"""Number of changed parts above which the hash is computed from all parts when it is next asked for."""
+"""If more parts than this have changed, the next hash is computed from all parts."""
 HASHED_AT_ONCE = 500
 """Number of parts that are hashed in one step, which takes less than a millisecond."""
 HASHED_WITHOUT_STEPS_MAX = 5000
@@ -20,8 +20,8 @@ class IncrementalStateHash:
     """The sum of the hashes of all parts of a state. A change costs only the changed parts, however large the state is,
     and the order of the parts does not matter.
 
-    hash_of: returns the present hash of a part by its name, 0 if there is no such part. names: returns the names of all
-    parts. For one thread at a time.
+    hash_of: takes the name of a part and returns its present hash, 0 if there is no such part. names: returns the names
+    of all parts. For one thread at a time.
     """
 
     __slots__ = ("_before", "_gradual", "_hash_of", "_names", "_sum")
@@ -33,7 +33,7 @@ class IncrementalStateHash:
         self._before: dict[Hashable, int] | None = None
         """Hashes of changed parts before their change; None until the hash is first asked for."""
         self._gradual: GradualHash | None = None
-        """Computes _sum, while that is not known."""
+        """The computation of _sum in steps, while it is in progress."""
 
     def changes(self, name: Hashable) -> None:
         """Note that the part is about to change, appear or disappear. Must be called before the change."""
@@ -46,9 +46,9 @@ class IncrementalStateHash:
                 self._before = None
 
     def later(self) -> Callable[[Callable[[Hashable], int]], int] | None:
-        """Return a function that computes the present hash later, by the hashes of the parts as they are now.
+        """Return a function that computes the hash of the present state later; None if that needs hashing all parts.
 
-        None if the hash has to be computed from all parts.
+        The returned function takes a function that hashes the parts as they are now, for example from a frozen copy.
         """
         if self._before is None or self._gradual is not None:
             return None
@@ -60,17 +60,19 @@ class IncrementalStateHash:
         self._hash_of = hash_of
 
     def forget(self) -> None:
-        """Have the next hash computed from all parts."""
+        """Discard the incremental hash, so that the next hash is computed from all parts."""
         self._complete()
         self._before = None
 
     @property
     def is_gradual(self) -> bool:
-        """Whether the hash is being computed in steps. Until then `value` takes time for each part."""
+        """Whether the hash is being computed in steps. Until that has finished, `value` has to hash the remaining parts
+        itself."""
         return self._gradual is not None
 
     def begin(self, parts_count: int, *, anew: bool) -> GradualHash | None:
-        """Begin to compute the present hash in steps; None if `value` takes little time. anew: as for `value`."""
+        """Begin to compute the present hash in steps. Return None if `value` would be fast anyway. full: as for
+        `value`."""
         if parts_count <= HASHED_WITHOUT_STEPS_MAX or (self._before is not None and not anew):
             return None
         self._complete()
@@ -83,7 +85,7 @@ class IncrementalStateHash:
             self._gradual.step()
 
     def value(self, *, anew: bool = False) -> int:
-        """Return the hash of the present state. anew: compute it from all parts, not only from changed ones."""
+        """Return the hash of the present state. full: compute it from all parts, not only from the changed parts."""
         self._complete()
         hash_of = self._hash_of
         if anew or self._before is None:
@@ -123,7 +125,8 @@ class GradualHash:
         return not self._left
 
     def complete(self, guard: AbstractContextManager[Any], pause: Callable[[], None]) -> int:
-        """Compute the hash beside commands. guard: the lock that they run under. pause: called between two steps."""
+        """Compute the hash while commands go on. guard: the lock under which commands run. pause: called between two
+        steps."""
         while True:
             with guard:
                 if self.step():

@@ -36,9 +36,11 @@ class LogWriter(WorkerThread):
     """The only thread that opens, writes and closes the log store. A failed write or sync stops the node.
 
     It takes all Persist effects that wait and makes them durable with one sync. Then it sends the messages that depend
-    on them directly, which saves a turn of the hub: they stay true whatever has happened since.
+    on them directly, which saves a turn of the hub. That is safe, as their content stays true whatever has happened
+    since.
 
-    persisted, changed: called after each kind of write; any thread. on_crash: gets the error of a failed write.
+    persisted: called after a Persist is durable. changed: called after any other write. Both may be called on any
+    thread. on_crash: gets the error of a failed write.
     """
 
     _transport: PeerTransport
@@ -60,7 +62,7 @@ class LogWriter(WorkerThread):
         self._began = 0.0  # the last write
         self.traced: TraceSpans | None = None
         self.latency: LatencyHistogram | None = None
-        """Of writes; None until measurements are asked for."""
+        """Latency of writes; None until measurements are requested."""
 
     def connect(self, transport: PeerTransport) -> None:
         """Set the transport, before the first Persist. The thread starts earlier, as it opens the store."""
@@ -72,7 +74,7 @@ class LogWriter(WorkerThread):
         return self._writes_bytes
 
     def busy_since(self) -> float | None:
-        """When (monotonic()) the current write began; None if there is none. Any thread."""
+        """The time by monotonic() at which the current write began; None if there is none. Any thread."""
         return self._busy_since
 
     @property
@@ -119,7 +121,7 @@ class LogWriter(WorkerThread):
         return found is not None and self._take(found)
 
     def _change(self, item: Any) -> None:
-        """Carry out an effect that changes more than the end of the log, and so has a write of its own."""
+        """Carry out an effect other than Persist. Each such effect gets a write of its own."""
         storage = self._storage
         match item:
             case RecordSnapshot(snapshot=snapshot):
@@ -176,7 +178,7 @@ class LogReader(WorkerThread):
 
 
 def read_log(storage: RaftStorage, first_index: int, last_index: int, bytes_max: int) -> list[EntryBatch]:
-    """storage.read for threads that also run user code: a slow disk does not block other greenlets of the caller."""
+    """Call storage.read so that a slow disk does not block other greenlets. For threads that also run user code."""
     if not storage.native:
         return storage.read(first_index, last_index, bytes_max)
     batches: list[EntryBatch] = run_off_hub(storage.read, first_index, last_index, bytes_max)

@@ -56,10 +56,10 @@ RESOLVE_SECONDS = 10.0
 
 
 class NodeRuntime:
-    """Everything that runs below a RaftNode.
+    """The threads, greenlets and transport of one RaftNode.
 
     sender: the sender of the node's signals. pages: WSGI application on the node's port. hosted_handler: registers the
-    node with a gRPC server of the user. shared: what the nodes of a RaftHost share.
+    node with a gRPC server of the user. shared: the runtime that the nodes of a RaftHost share.
     """
 
     hub: HubThread
@@ -171,7 +171,8 @@ class NodeRuntime:
             hub.spawn(admission.complete_membership, self._mark)
 
     def _prepare_store(self, found: StoredState, start: StartDeadline) -> StoredState:
-        """Check the store against the settings, or give an empty one its identity. Return what it holds then."""
+        """Check the store against the settings, or initialise an empty store with its identity. Return the resulting
+        state."""
         spec, parts, admission = self.spec, self.parts, self._admission
         writer, too_long = parts.log_writer, start.too_long("preparing the log store")
         self._check_listen((spec.bootstrap or {}).get(spec.id, "") if found.took_no_part else "")
@@ -190,7 +191,8 @@ class NodeRuntime:
         return state
 
     def _look_for_moved(self, state: StoredState) -> None:
-        """Use the addresses of the list of members that are newer than those of the log. Raises BootstrapRefused."""
+        """Use the addresses in the list of members where they are newer than the addresses in the log. Raises
+        BootstrapRefused."""
         spec, admission = self.spec, self._admission
         moved = self._moved = MovedMembers(spec, state)
         if moved.is_whole_cluster and state.identity is not None:
@@ -204,7 +206,7 @@ class NodeRuntime:
             self._check_listen(moved.own_address)
 
     def _check_listen(self, listed: str) -> None:
-        """Check before the store gets any state that the node can listen on its address.
+        """Check that the node can listen on its address, before any state is written to the store.
 
         Raises AddressInUse, or ConfigError if the address is not one of this machine. listed: this node's address in
         the list of members, "" if the store has state: then the address in the log takes precedence.
@@ -279,7 +281,10 @@ class NodeRuntime:
             )
 
     def _find(self, peers: Mapping[str, str]) -> dict[str, str]:
-        """The address to use for each peer. peers: according to the log, which may end before this node's admission."""
+        """Return the address to use for each peer.
+
+        peers: the addresses in the log, which may end before the entry that added this node.
+        """
         return self._moved.find(peers if self.parts.raft.was_member else {**peers, **self._admission.addresses})
 
     def _set_addresses(self, addresses: dict[str, str]) -> None:

@@ -54,7 +54,7 @@ REPLIES = (AppendEntriesReply, HeartbeatReply, RequestVoteReply)
 
 
 class NodeServices(Services):
-    """The services of one node. users_threads: the kind of threads on which user code runs."""
+    """The methods of one node that the transport calls. users_threads: the kind of threads on which user code runs."""
 
     def __init__(
         self,
@@ -199,7 +199,8 @@ class NodeServices(Services):
         return self._local_reads.read_soon(request, consistency, min_index)
 
     def resubmit(self, calls: list[Call]) -> None:
-        """Park forwarded calls that had no effect until the next leader is known, if they accept to wait."""
+        """Park forwarded calls that had no effect until the next leader is known, if their callers chose to wait for a
+        leader."""
         now = monotonic()
         waiting = [call for call in calls if call.wait_for_leader and call.deadline > now]
         rest = [call for call in calls if not (call.wait_for_leader and call.deadline > now)]

@@ -23,8 +23,8 @@ LOG_NAMES = {"sqlite": "log.db", "file": "log", "rocksdb": "log.rocksdb"}
 class Identity(NamedTuple):
     """The cluster and node whose state a store holds.
 
-    store_id: drawn at random when the store is initialised. Members know each other's store ids, so a node that has
-    lost its state can't return under its old id (Raft dissertation 3.8).
+    store_id: drawn at random when the store is initialised. Members record each other's store ids, so a node that has
+    lost its state can't pass for the old member with its id (Raft dissertation 3.8).
     """
 
     cluster_id: str
@@ -33,7 +33,10 @@ class Identity(NamedTuple):
 
 
 def new_store_id(cluster_name: str | None) -> str:
-    """Draw a store id. It ends with a hash of the cluster name, for checks after the log has lost the founders.
+    """Return a new random store id.
+
+    It ends with a hash of the cluster name, so the name can still be checked after the first configuration was
+    compacted.
 
     cluster_name: None if it is not known.
     """
@@ -42,7 +45,7 @@ def new_store_id(cluster_name: str | None) -> str:
 
 
 def is_store_of(store_id: str, cluster_name: str) -> bool | None:
-    """Whether the store was initialised under this cluster name; None if its id does not tell."""
+    """Whether the store was initialised under this cluster name; None if its id contains no hash of a name."""
     _, _, hashed = store_id.partition("-")
     return hashed == _hash_of_name(cluster_name) if hashed else None
 
@@ -88,7 +91,7 @@ class StoredState:
 
 
 def _taking_batches(recover: Callable[..., None]) -> Callable[..., None]:
-    """Adapt a method written for commit 32fb3bf, whose `recover` takes a single batch."""
+    """Adapt a `recover` method that takes a single batch, as stores did in the first release, before 0.1.0."""
 
     def adapted(self: RaftStorage, identity: Identity, ballot: Ballot, batches: Sequence[EntryBatch]) -> None:
         if len(batches) != 1:
@@ -104,12 +107,12 @@ class RaftStorage(ABC):
     durable: whether the contents outlive the process. path: location on the disk, "" if there is none.
 
     One thread at a time calls the methods, except for `read`: several threads may call it at any time between open and
-    close. Every method raises StorageFailed if the device does not do what it is asked to.
+    close. Every method raises StorageFailed if the device fails.
 
-    native: whether all methods avoid what gevent patches: files and C libraries are fine, locks of `threading`, logging
-    and sockets are not. In a monkey-patched process a native store runs on native threads, any other one in greenlets
-    of the hub in which the node was started. Each class states it for itself, because a subclass may do what its parent
-    does not.
+    native: whether the methods use nothing that gevent patches. Files and C libraries are fine; locks of `threading`,
+    logging and sockets are not. In a monkey-patched process a native store runs on native threads, any other one in
+    greenlets of the hub in which the node was started. The attribute is not inherited, because a subclass may use
+    patched modules although its parent does not.
     """
 
     durable: bool = True
@@ -135,7 +138,8 @@ class RaftStorage(ABC):
         return self.path and f"{self.path}-snapshots"
 
     def keep_for_itself(self, directory: str) -> None:
-        """Reserve the directory of the node's snapshots for this node; "" if it has none. Called before open.
+        """Reserve the directory of the node's snapshots for this node. Called before open, with "" if there is no such
+        directory.
 
         While the store is open, no node with another store may use the directory. A store without a lock of its own
         does nothing.
@@ -144,7 +148,7 @@ class RaftStorage(ABC):
 
     @abstractmethod
     def open(self) -> StoredState:
-        """Lock the store, check it and return what it holds. Creates an empty store if there is none.
+        """Lock the store, check it and return its state. Creates an empty store if there is none.
 
         Raises StorageLocked, StorageCorrupt, StorageForeign or StorageFormatTooNew, each with the file and what to do.
         An open that raises changes nothing.
@@ -162,8 +166,8 @@ class RaftStorage(ABC):
         """Store ballot and batches in one atomic step that is durable on return.
 
         Each batch in turn replaces all entries stored at or after its first index. ballot: None leaves it as it is. Its
-        voted_for may be any text, also entries.NO_VOTE, which marks a store that has lost acknowledged state. Raises
-        LogGap, and changes nothing, if a batch starts after last_index + 1 or at or before base.
+        voted_for may be any text, also entries.VOTING_DISABLED, which marks a store that has lost acknowledged state.
+        Raises LogGap, and changes nothing, if a batch starts after last_index + 1 or at or before base.
         """
 
     @abstractmethod
@@ -192,8 +196,8 @@ class RaftStorage(ABC):
     def compact(self, index: int, bytes_max: int) -> EntryId:
         """Drop whole batches that end at or before index, oldest first, in one atomic durable step. Return the base.
 
-        Drops about bytes_max at most, but at least one batch if any may go: call it until base no longer moves. Raises
-        CompactionRefused, and changes nothing, if no snapshot of the catalogue covers index.
+        Drops about bytes_max at most, but at least one batch if any batch may be dropped. Call it again until the base
+        no longer changes. Raises CompactionRefused, and changes nothing, if no snapshot of the catalogue covers index.
         """
 
     @abstractmethod
@@ -208,14 +212,14 @@ class RaftStorage(ABC):
     def recover(self, identity: Identity, ballot: Ballot, batches: Sequence[EntryBatch]) -> None:
         """Write a new identity, the ballot and the batches, as `write` does, in one atomic durable step.
 
-        For recovery after the loss of a quorum, and for a store that took no part yet. All stores of geraft support it;
-        a store of your own that does not raises StorageError.
+        Used for recovery after the loss of a quorum, and for a store that has not taken part in a cluster yet. All
+        stores of geraft implement it. The default implementation raises StorageError.
         """
         raise StorageError(f"{type(self).__name__} can't take another identity, as it lacks the method recover")
 
     @property
     def warning(self) -> str:
-        """A problem of the store that an operator should solve, as a sentence; "" if there is none.
+        """A message about a problem of the store that an operator should solve; "" if there is none.
 
         Any thread, at any time; must not block. The node's status shows it.
         """

@@ -34,7 +34,7 @@ NO_PERMISSION_ERRNOS: Final = frozenset({errno.EROFS, errno.EACCES, errno.EPERM}
 
 
 def advice_for(error: OSError) -> str:
-    """Return what to do about an error of the device or the system."""
+    """Return advice for the operator about an error of the device or the operating system."""
     if error.errno in NO_SPACE_ERRNOS:
         return "Free space on the disk"
     if error.errno in NO_DESCRIPTOR:
@@ -76,7 +76,7 @@ class DiskStorage(RaftStorage):
 
     @abstractmethod
     def _check_place(self) -> None:
-        """Raise StorageError unless there is a store at path, or room for one. Changes nothing.
+        """Raise StorageError unless path is a store, or a place where a store can be created. Changes nothing.
 
         Called before the lock is taken, because that creates a file, possibly beside other people's data.
         """
@@ -93,7 +93,8 @@ class DiskStorage(RaftStorage):
 
     @abstractmethod
     def _select(self, first_index: int, last_index: int, bytes_max: int) -> tuple[list[EntryBatch], bool]:
-        """Return the selected batches, and whether they are complete except for what bytes_max cut off."""
+        """Return the selected batches, and whether none is missing. Batches that were omitted because of bytes_max do
+        not count."""
 
     @abstractmethod
     def _write_closing_hint(self, state: StoredState) -> None:
@@ -105,7 +106,8 @@ class DiskStorage(RaftStorage):
 
     @abstractmethod
     def _required_files(self) -> Iterable[str]:
-        """The files that must stay in place, so that the next start finds what is written now."""
+        """Return the files that must not be deleted or replaced, as the next start reads from them the data that is
+        written now."""
 
     @abstractmethod
     def _as_storage_error(self, doing: str, error: BaseException) -> BaseException:
@@ -143,7 +145,9 @@ class DiskStorage(RaftStorage):
         self._snapshots_directory = directory
 
     def claim(self) -> None:
-        """Lock the store now, for the next store object that this process opens, until drop_claim(lock_path).
+        """Lock the store in advance. The next store object that this process opens at this path takes the lock over.
+
+        The claim lasts until drop_claim(lock_path).
 
         Raises as `open` does, and NodeForked if the store was open when this process was forked.
         """
@@ -163,7 +167,8 @@ class DiskStorage(RaftStorage):
 
     @property
     def was_open_in_parent(self) -> bool:
-        """Whether the store was open when this process was forked. Its library can't be used for it here."""
+        """Whether the store was open when this process was forked. If so, SQLite or RocksDB can't open it in this
+        process."""
         return self.path in _opened_by_parents
 
     def announce(self, address: str) -> None:
@@ -224,7 +229,8 @@ class DiskStorage(RaftStorage):
         _open_stores.discard(self)
 
     def let_go_after_fork(self) -> None:
-        """In a forked child: release the parent's lock, which would outlive the parent, without touching its files."""
+        """Release the inherited lock in a forked child, without touching the files. Otherwise the lock would outlive
+        the parent."""
         self._release(self._lock)
 
     def _release(self, lock: FileLock | None) -> None:
@@ -300,7 +306,7 @@ class DiskStorage(RaftStorage):
     def _stop_writing(self, error: BaseException) -> NoReturn:
         """Accept no more writes after a failed one, and raise its error.
 
-        After a failed write or sync it is unknown what the disk holds until the store is opened again. The state in
+        After a failed write or sync, the contents of the disk are unknown until the store is opened again. The state in
         memory is unchanged.
         """
         self._failure = self._as_storage_error("writing", error)

@@ -7,8 +7,8 @@ A store is a sequence of steps. Applying all of them, in order, to an empty stor
 store appends one step and syncs once. Truncation and compaction are steps as well: synced bytes never change, so a
 crash can tear only the last step.
 
-Each segment begins with the state before it. So opening reads one segment, however long the log is, and segments
-without live entries are deleted.
+Each segment begins with the state of the store at the time of its creation. So opening reads one segment, however long
+the log is, and segments without live entries are deleted.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ from geraft.storage.transitions import (
 log = Logger(__name__)
 
 SEGMENT_BYTES: Final = 16 * 1024 * 1024
-"""Size from which on steps go to a new segment. Larger segments take longer to open and are deleted later."""
+"""Size at which a new segment is begun. Larger segments take longer to open and are deleted later."""
 SEGMENT_BYTES_MIN: Final = 1024
 LOADED_SEGMENTS_MAX: Final = 32
 """Number of older segments that are kept open, each with its index of steps."""
@@ -103,7 +103,7 @@ class StepIndex:
         return StepIndex(self.first_indexes[:count], self.offsets[:count])
 
     def after(self, step: pb.Step, head: Head, *, cuts: bool) -> StepIndex:
-        """Return the index after the step. cuts: whether the step removes entries."""
+        """Return the StepIndex after the step. cuts: whether the step removes entries."""
         frames = self
         if step.HasField("reset"):
             frames = StepIndex()
@@ -131,9 +131,9 @@ class SegmentRange:
 
 
 class LogView(NamedTuple):
-    """What the store holds at one moment. A reader uses one view, whatever is written meanwhile.
+    """The contents of the store at one moment. A reader keeps using one view, even while the store is written to.
 
-    parts: ascending; the last one is the newest segment, and `frames` is its index.
+    parts: ascending; the last one belongs to `segment`, the newest segment, whose StepIndex is in the view too.
     """
 
     state: StoredState
@@ -153,7 +153,7 @@ class SegmentReplaced(Exception):
 class FileStorage(DiskStorage):
     """A durable store in a directory of its own, created if there is none. Each write is one append and one fdatasync.
 
-    segment_bytes: size from which on a new file is begun.
+    segment_bytes: size at which a new file is begun.
 
     One process at a time, ensured by an flock on PATH/lock: use a local file system. To copy a store, close it first.
     """
@@ -534,10 +534,10 @@ class FileStorage(DiskStorage):
         return view
 
     def _count_torn_bytes(self, window: Window, offset: int, head: Head | None) -> int:
-        """Return the number of bytes that a crash left of a write from offset on.
+        """Return the number of bytes, from offset on, that remain of a write which a crash interrupted.
 
-        Raises StorageCorrupt if it was no crash. Each step is synced before the next one is written, so if a step
-        follows, the one at offset was complete once.
+        Raises StorageCorrupt if a crash can't explain the damage. Each step is synced before the next one is written.
+        So if another step follows, the step at offset was once complete.
         """
         used_bytes = window.used_after(offset)
         if used_bytes:
@@ -617,7 +617,7 @@ def _cut_after(bytes_max: int, batches: Iterator[EntryBatch]) -> list[EntryBatch
 
 
 def _view_after_step(view: LogView, step: pb.Step, head: Head, after: StoredState) -> LogView:
-    """Return what the store holds after the step."""
+    """Return the LogView after the step."""
     parts, current = view.parts, view.parts[-1]
     cuts = bool(step.batches) and step.batches[0].first_index <= view.state.last_entry.index
     if step.HasField("reset"):

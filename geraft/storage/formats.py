@@ -1,7 +1,7 @@
-"""Format versions of stores on disk: which ones this release opens, and what makes earlier releases refuse a store.
+"""Format versions of stores on disk: which formats this release opens, and when a store gets a newer format.
 
 A release without feature levels would misapply the entries of a cluster above level 1. So a store that holds such
-entries, or a snapshot made after them, gets a format that the release does not know.
+entries, or a snapshot made after them, gets a format that such a release refuses to open.
 """
 
 from __future__ import annotations
@@ -15,17 +15,19 @@ from geraft.replicated.encoding import level_in_session_table
 
 
 def contain_level_entry(batches: Iterable[EntryBatch]) -> bool:
-    """Whether one of the entries raises the feature level of the cluster, which no entry does below level 2."""
+    """Whether one of the entries is a LEVEL entry. Such entries exist only for feature levels from 2 on."""
     return any(batch.kind is EntryKind.LEVEL for batch in batches)
 
 
 def follows_level_entry(snapshot: Snapshot) -> bool:
-    """Whether such an entry precedes the snapshot."""
+    """Whether the snapshot was made after a LEVEL entry."""
     return level_in_session_table(snapshot.sessions) > 1
 
 
 def check_format(path: str, found: int, ours: int, oldest: int) -> None:
-    """Raise StorageFormatTooNew, or StorageForeign for a format that does not exist, unless this release can open it.
+    """Check that this release can open the format.
+
+    Raises StorageFormatTooNew for a newer format, and StorageForeign for a format that never existed.
 
     oldest: the first format from which a store can be migrated.
     """

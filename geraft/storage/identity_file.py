@@ -29,7 +29,8 @@ def read_identity(store_path: str) -> Identity | None:
 
 
 def copy_identity(store_path: str, identity: Identity | None) -> None:
-    """Make the file agree with the store, whose lock the caller holds. If that fails, no outdated file stays."""
+    """Update the file to the store's identity. The caller must hold the store's lock. On failure no outdated file
+    remains."""
     path = _path_beside(store_path)
     if identity is not None:
         if identity == read_identity(store_path):

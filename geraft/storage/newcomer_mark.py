@@ -1,4 +1,4 @@
-"""NewcomerMark: records that a store has asked a running cluster to add it, and is no full member yet."""
+"""NewcomerMark: records that a node has asked a running cluster to add it, and is not a full member yet."""
 
 from __future__ import annotations
 

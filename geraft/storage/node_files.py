@@ -31,6 +31,6 @@ def check_no_node_file(path: str | os.PathLike[str]) -> None:
 
 
 def _is_data_directory(directory: Path) -> bool:
-    """Return whether it has a log with its lock or identity file. Other programs use the name "log" too."""
+    """Return whether the directory has a log with its lock or identity file. Other programs use the name "log" too."""
     suffixes = ".lock", "/lock", ".identity"
     return any(os.path.isfile(directory / f"{name}{suffix}") for name in LOG_NAMES.values() for suffix in suffixes)

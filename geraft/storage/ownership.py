@@ -1,7 +1,7 @@
 """Keeps a store usable for its owner while a process of another user, such as root, has it open.
 
-A store belongs to the user who owns its log. Before there is a log, that is the user who creates it, except that root
-creates it for the owner of the directory.
+A store belongs to the user who owns its log. A new store belongs to the user who creates it. But if root creates it, it
+belongs to the owner of the directory.
 """
 
 from __future__ import annotations
@@ -19,7 +19,8 @@ SNAPSHOT_FILE = re.compile(r"snapshot-\d+|applied-code\.json")
 
 
 def other_owner(path: str) -> os.stat_result | None:
-    """Return the status of a file of the user who owns the store at path; None if that is this user, or root."""
+    """Return os.stat of the store at path, or of its directory, if another user owns it. None if this user or root owns
+    it."""
     user = os.geteuid()
     try:
         is_made = os.path.isfile(path) or (os.path.isdir(path) and bool(os.listdir(path)))
@@ -42,7 +43,10 @@ def keep_owner(path: str, snapshots_directory: str = "") -> os.stat_result | Non
 
 
 def give_back(owner: os.stat_result | None, path: str, snapshots_path: str) -> None:
-    """Make the files of this user in the store usable for its owner: those of libraries, and of earlier releases."""
+    """Make files in the store that belong to this user usable for the store's owner.
+
+    Such files are created by libraries, and by earlier releases.
+    """
     if owner is not None:
         for file, directory in _files_of(path, snapshots_path):
             give_to_owner(owner, file if directory is None else os.path.basename(file), directory)

@@ -7,8 +7,8 @@
     s INDEX     session table of the snapshot with that index
 
 Each call is one synced WriteBatch. RocksDB's own checksums cover its files. Each value has another checksum, seeded
-with that of its key, so that no value passes for that of another key. The number in each write tells a damaged WAL from
-a torn one (write_numbers.py). PATH.lock names the process that holds the store.
+with that of its key, so a value is valid only under its own key. The number in each write distinguishes a damaged WAL
+from one that a crash has torn (write_numbers.py). PATH.lock names the process that holds the store.
 """
 
 from __future__ import annotations
@@ -412,7 +412,7 @@ class RocksdbStorage(DiskStorage):
 
 
 def _stored_state(state: StoredState) -> StoredState:
-    """Return what is stored under STATE_KEY: all but the ballot, the last entry and the session tables of snapshots.
+    """Return the value for STATE_KEY: the state without the ballot, the last entry and the session tables of snapshots.
 
     The last batch shows the last entry. Session tables may be large, and this value is rewritten at each truncation.
     """

@@ -6,7 +6,8 @@
     zeros    space for the next steps, so that a sync need not allocate any
 
 A head contains its own offset and the checksum of the previous head, and its checksum is seeded with that of the
-header. So a step is valid only in its place: neither a step of another file nor a leftover of an earlier write passes.
+header. So a step is valid only in its place: neither a step of another file nor a leftover of an earlier write is
+accepted.
 
 Checksums are CRC-32 (IEEE 802.3). They detect any change within 32 consecutive bits, and any two changed bits within
 512 MiB; one in 4 billion other changes goes undetected.
@@ -32,7 +33,8 @@ from geraft.storage.disk import RESTORE_ADVICE
 from geraft.storage.formats import check_format
 
 FORMAT_VERSION: Final = 2
-"""Format of new segments. Format 1 has the same layout, but releases that write it misread entries of later ones."""
+"""Format of new segments. Format 1 has the same layout, but releases that write format 1 misread the entries of later
+releases."""
 OLDEST_FORMAT: Final = 1
 MAGIC: Final = b"geraftlg"
 HEADER: Final = struct.Struct("<8sIIQ16s")
@@ -127,7 +129,7 @@ class Segment:
     def write(self, pieces: list[bytes], offset: int, room_end: int) -> None:
         """Write the pieces in a row from offset on. Raises OSError.
 
-        room_end: limit up to which space for later steps is allocated when it runs out.
+        room_end: if the allocated space runs out, more is allocated for later steps, up to this offset.
         """
         end = offset + sum(map(len, pieces))
         write_all(self.descriptor, pieces, offset)
@@ -141,7 +143,7 @@ class Segment:
     def _make_room(self, end: int, room_bytes: int) -> None:
         """Append zeros behind `end`: a sync that need not allocate space is twice as fast.
 
-        Errors are ignored here; the next step meets them.
+        Errors are ignored here, as the write of the next step will raise them.
         """
         self._room = end
         if room_bytes > 0:
@@ -264,7 +266,7 @@ class Window:
         """Whether a crash during a write of the bytes [start, end) could have left the present contents.
 
         A sector that was not fully written still ends with zeros. A complete one may end with zeros as well, so False
-        is certain and True is not.
+        is certain, while True only means that a torn write is possible.
         """
         position = start
         while position < end:
@@ -279,7 +281,7 @@ class Window:
 
 
 def create_segment(directory: str, sequence: int, log_id: bytes, first_step: store_pb.Step) -> tuple[Segment, Head]:
-    """Create the file of a segment that begins with the step: complete and durable, or not at all. Raises OSError."""
+    """Create a segment file that begins with the step, atomically and durably. Raises OSError."""
     path = os.path.join(directory, file_name(sequence))
     with new_file(path, path + ".new") as descriptor:
         segment = Segment(path, sequence, log_id, descriptor, FORMAT_VERSION)

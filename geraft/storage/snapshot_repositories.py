@@ -25,7 +25,8 @@ the log wait, and so do all writes."""
 class SnapshotRepository(ABC):
     """Stores snapshots by index. Several threads may use it at once, but only one thread per index.
 
-    durable: whether saved snapshots survive the end of the process. If False, it fits a log in memory only.
+    durable: whether saved snapshots survive the end of the process. If False, the repository suits only a log in
+    memory.
     local_directory: directory of its files on this machine, "" if it has none. Two running nodes can't share one.
     """
 
@@ -305,7 +306,7 @@ def _blocks(pieces: Iterable[bytes]) -> Iterator[bytes]:
 
 
 def _with_syncs(pieces: Iterable[bytes], path: str) -> Iterator[bytes]:
-    """Pass the pieces on to the writer of a file, and sync the file each time it has taken UNSYNCED_BYTES_MAX."""
+    """Pass the pieces on to the code that writes the file, and sync the file after each UNSYNCED_BYTES_MAX."""
     unsynced_bytes = 0
     for piece in pieces:
         yield piece

@@ -16,8 +16,8 @@ The views `batches` and `entries` (sqlite_schema.py) are for people; geraft does
 
 Every row has a checksum, so damaged data is refused and never served. SQLite checks its WAL itself, but takes a damaged
 frame for the torn end that a crash leaves, and drops all that follows. The stamp that each write leaves in `log` or
-`checkpoint` tells the two apart (write_numbers.py). A B-tree page that has lost its last rows looks like a shorter log;
-the checkpoint row reveals it.
+`checkpoint` distinguishes the two cases (write_numbers.py). A B-tree page that has lost its last rows looks like a
+shorter log; the checkpoint row reveals it.
 """
 
 from __future__ import annotations
@@ -97,8 +97,8 @@ the write that starts it. With a smaller one, pages that change often are moved 
 AHEAD_BYTES: Final = 512 * 1024
 """Zeros appended to the WAL at a time: a sync that need not allocate space is twice as fast."""
 BACKLOG_BYTES_MAX: Final = 4 * WAL_BYTES_MAX
-"""Backlog above which pages are moved in a thread of their own, and not between two writes. The WAL grows as long as a
-SQL tool reads, and afterwards all of it must be moved."""
+"""If more bytes than this wait in the WAL, a background thread moves them into the file, so that writes go on. The WAL
+grows as long as a SQL tool reads, and afterwards all of it must be moved."""
 WAL_BYTES_KEPT: Final = 16 * 1024 * 1024
 """Size to which SQLite truncates a WAL that one huge entry has enlarged."""
 TOOL_SECONDS_MAX: Final = 60.0
@@ -129,11 +129,12 @@ INSERT_BATCH: Final = (
     "INSERT INTO log (first_index, last_index, term, kind, checksum, stamp, entries) VALUES (?, ?, ?, ?, ?, ?, ?)"
 )
 INSERT_LARGE_BATCH: Final = INSERT_BATCH.removesuffix("?)") + "zeroblob(?))"
-"""Its entries are written afterwards, in pieces. SQLite would copy them twice as a parameter."""
+"""Inserts the row of a large batch without its entries, which are then written in pieces. As a parameter of the
+statement, SQLite would copy them twice."""
 INSERT_CONFIGURATION: Final = "INSERT INTO configurations (entry_index, checksum, configuration) VALUES (?, ?, ?)"
 CHECKPOINTING: Final = "moving the WAL into the file"
 UPDATE_STAMP: Final = "UPDATE checkpoint SET stamp = ?"
-"""For a write without a row in `log`."""
+"""Stores the stamp of a write that adds no row to `log`."""
 UPDATE_BALLOT: Final = "UPDATE ballot SET term = ?, voted_for = ?, silent_seconds = ?, checksum = ?"
 UPDATE_BASE: Final = "UPDATE base SET term = ?, entry_index = ?, snapshots = ?, checksum = ?"
 INSERT_SNAPSHOT: Final = (
@@ -156,7 +157,7 @@ class SqliteStorage(DiskStorage):
 
     synchronous: "FULL" waits for the disk in every write, as Raft requires. With "NORMAL" and "OFF" the store survives
     a crash of the process but not one of the machine: the node may then lose a vote or an acknowledged entry, and must
-    not return under its old id.
+    not be started with this store again.
 
     One process at a time, ensured by an flock on PATH.lock: use a local file system. To copy a store, close it first or
     use SQLite's backup.
@@ -187,8 +188,10 @@ class SqliteStorage(DiskStorage):
         self._format = INITIAL_FORMAT
 
     def peek_node_id(self) -> str:
-        """Return the id of the store's node, also while another process has it open; "" if it has none or can't be
-        read. Reads as a SQL tool does, and leaves all checks to `open`."""
+        """Return the id of the store's node; "" if it has none or can't be read.
+
+        Works while another process has the store open. Reads as a SQL tool does, and leaves all checks to `open`.
+        """
         if self.was_open_in_parent:
             return ""
         try:
@@ -404,7 +407,8 @@ class SqliteStorage(DiskStorage):
         return True
 
     def _raise_format(self, writer: sqlite3.Connection, due: bool) -> None:
-        """If due, have releases refuse the store that could not apply the entries of this transaction."""
+        """Raise the store's format if necessary, so that releases which could not apply this transaction's entries
+        refuse the store."""
         if due:
             raise_format(writer)
             # No rollback needed: after a failed transaction the store accepts no more writes.
@@ -498,7 +502,8 @@ class SqliteStorage(DiskStorage):
     def _execute_patiently(
         self, writer: sqlite3.Connection, statement: str, values: Sequence[object] = ()
     ) -> sqlite3.Cursor:
-        """Execute a statement of a write. The first one may have to wait for a SQL tool that writes."""
+        """Execute a statement of a write, and wait if a SQL tool holds the write lock. Only a write's first statement
+        may wait."""
         while True:
             try:
                 cursor = writer.execute(statement, values)
@@ -514,7 +519,7 @@ class SqliteStorage(DiskStorage):
     def _checkpoint(self, writer: sqlite3.Connection, last_index: int) -> None:
         """Move the pages of the WAL into the file, so that the WAL starts over. Does not wait for readers or SQL tools.
 
-        The last write is durable, so an error is raised by the next one.
+        The last write is durable already, so an error here is raised by the next write.
         """
         if self._background_move is not None:
             return
@@ -573,7 +578,8 @@ class SqliteStorage(DiskStorage):
     # Reading ---------------------------------------------------------------------------------------------------------
 
     def _select(self, first_index: int, last_index: int, bytes_max: int) -> tuple[list[EntryBatch], bool]:
-        """Return the selected batches, and whether they are complete except for what bytes_max cut off.
+        """Return the selected batches, and whether none is missing. Batches that were omitted because of bytes_max do
+        not count.
 
         All rows come from one snapshot of the file.
         """
@@ -788,7 +794,8 @@ class SqliteStorage(DiskStorage):
                 raise self._corrupt("the header of its WAL is damaged, so the newest entries are lost")
 
     def _check_wal(self, end: int) -> None:
-        """Raise StorageCorrupt if SQLite dropped synced writes from the WAL. end: of the part that SQLite accepted.
+        """Raise StorageCorrupt if SQLite dropped synced writes from the WAL. end: the end of the part that SQLite
+        accepted.
 
         The last write is taken from that part, not from the tables: newer pages may have been moved into the file
         already, and older ones in the WAL hide them.

@@ -125,8 +125,10 @@ class WalGuard:
             lock_open_file(descriptor, kind, start, length)
 
     def release_locks(self) -> None:
-        """Release the locks, so that SQLite can delete the WAL. The descriptors stay open: closing them would drop
-        SQLite's own locks, which it needs for that."""
+        """Release the locks, so that SQLite can delete the WAL.
+
+        The descriptors stay open. Closing them would drop SQLite's own locks, which SQLite needs to delete the WAL.
+        """
         with contextlib.suppress(OSError):
             self._set(fcntl.F_UNLCK)
 

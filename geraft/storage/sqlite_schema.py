@@ -40,7 +40,8 @@ class Table(NamedTuple):
 
 
 def _tables(stamp: bytes) -> dict[str, Table]:
-    """Entries are the last column, so that SQLite need not read them for queries on the others."""
+    """Return the tables of a store. The entries are the last column, so that queries on other columns need not read
+    them."""
     return {
         "meta": Table(
             {"id": int, "format_version": int, "cluster_id": str, "node_id": str, "store_id": str, "checksum": int},
@@ -139,7 +140,8 @@ def _finish(connection: sqlite3.Connection) -> None:
 
 
 def raise_format(connection: sqlite3.Connection) -> None:
-    """Have earlier releases refuse the store. Called within the transaction that makes this necessary."""
+    """Raise the format version, so that earlier releases refuse the store. Call it in the transaction that needs the
+    new format."""
     _set_format(connection, FORMAT_VERSION)
 
 
@@ -196,7 +198,7 @@ def _damaged(connection: sqlite3.Connection) -> str:
 def _copy(
     connection: sqlite3.Connection, name: str, table: Table, columns: list[str], missing: dict[str, object]
 ) -> None:
-    """Copy the rows of the table's earlier form, and drop that."""
+    """Copy the rows from the table of the earlier format, and drop that table."""
     chosen = ", ".join(column if column in columns else f":{column}" for column in table.columns)
     connection.execute(f"INSERT INTO {name} ({', '.join(table.columns)}) SELECT {chosen} FROM earlier_{name}", missing)
     connection.execute(f"DROP TABLE earlier_{name}")
@@ -234,7 +236,7 @@ def _varint_bytes(number: str) -> str:
 
 
 def _byte(number: int) -> str:
-    """SQL for the number-th byte, from 1, of the hexadecimal digits in `length_hex`."""
+    """Return SQL for byte `number`, counted from 1, of the hexadecimal digits in `length_hex`."""
     digits = [f"instr('0123456789ABCDEF', substr(length_hex, {2 * number - half}, 1)) - 1" for half in (1, 0)]
     return f"(({digits[0]}) * 16 + {digits[1]})"
 

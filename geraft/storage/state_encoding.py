@@ -24,7 +24,7 @@ from geraft.storage.transitions import (
 
 
 class StoredBatchInfo(NamedTuple):
-    """What a store keeps in memory of a stored batch: all but its commands."""
+    """The data that a store keeps in memory about a stored batch: everything except its commands."""
 
     term: int
     first_index: int

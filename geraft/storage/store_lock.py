@@ -1,4 +1,5 @@
-"""Locks of stores: lock files that name their holder, and claims that outlast a single open."""
+"""Locks of stores: lock files that name their holder, and claims, which keep a store locked before and between
+opens."""
 
 from __future__ import annotations
 
@@ -20,7 +21,7 @@ class FileLock:
         self._shared: FileLock | None = None
 
     def share(self) -> FileLock | None:
-        """Return a second lock on the file, which stays locked until both are released. None if there is one
+        """Return a second FileLock on the file, which stays locked until both are released. None if it is shared
         already."""
         if self._descriptor is None or (self._shared is not None and self._shared._descriptor is not None):
             return None
@@ -139,7 +140,10 @@ def holder_of(name: str) -> tuple[int, str]:
 
 
 def is_held(name: str) -> bool:
-    """Whether a process holds the lock file. If none does, a process that tries to lock it at this moment fails."""
+    """Whether a process holds the lock file.
+
+    The test takes the lock for a moment. Another process that tries to lock the file at that moment fails.
+    """
     try:
         descriptor = open_file(name, os.O_RDONLY)
     except OSError:
@@ -161,11 +165,12 @@ _claims: dict[str, FileLock] = {}
 """Path of a lock file -> the lock for the store that this process opens next."""
 
 _locks_without_store: weakref.WeakSet[FileLock] = weakref.WeakSet()
-"""Locks that a forked child must release, or it would hold them as long as it lives. Stores release their own."""
+"""Locks that belong to no store. A forked child must release them, or it would hold them for its whole life. Stores
+release their own locks."""
 
 
 def release_in_children(lock: FileLock) -> FileLock:
-    """Have each forked child release its copy of the lock. Returns the lock."""
+    """Register the lock, so that each forked child releases its copy. Returns the lock."""
     _locks_without_store.add(lock)
     return lock
 

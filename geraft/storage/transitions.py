@@ -127,7 +127,7 @@ def check_compaction(state: StoredState, index: int, *, path: str = "") -> None:
 
 
 def after_compact(state: StoredState, base: EntryId) -> StoredState:
-    """Return the state after the entries up to base, which is one of them, were dropped."""
+    """Return the state after compaction has dropped all entries up to and including base."""
     if base == state.base:
         return state
     first_index = base.index + 1

@@ -1,4 +1,4 @@
-"""Numbers in all that is written to a write-ahead log (WAL). They show whether a write was lost.
+"""Sequence numbers for the writes to a write-ahead log (WAL). They reveal a lost write.
 
 SQLite and RocksDB take damaged bytes in their WAL for the torn end that a crash leaves, and silently drop all that
 follows. But geraft syncs each write before the next one begins, so a crash can tear only the last one. If the WAL
@@ -18,7 +18,8 @@ CHUNK_BYTES: Final = 1024 * 1024
 
 
 class WriteNumber(NamedTuple):
-    """The number of a write. series: random bytes that mark the store, so that no other bytes pass for a stamp."""
+    """The number of a write. series: random bytes that identify the store, so that no other bytes are mistaken for a
+    stamp."""
 
     series: bytes
     number: int
@@ -29,7 +30,7 @@ class WriteNumber(NamedTuple):
 
     @classmethod
     def of(cls, stamp: object) -> Self | None:
-        """Decode a stamp; None if it is none."""
+        """Decode a stamp; None if the bytes are not a stamp."""
         if not isinstance(stamp, bytes) or len(stamp) != STAMP_BYTES or crc32(stamp[:-4]) != _number(stamp[-4:]):
             return None
         return cls(stamp[:SERIES_BYTES], _number(stamp[SERIES_BYTES:-4]))

@@ -1,7 +1,7 @@
 """How callers wait for changes: of the keys of a dict or the key-value store, or of their place in a queue.
 
 topics         topics and their encoding; the notifications of a batch of entries, for the leader
-notifications  wait_for, which polls a condition, and notify, which lets the callers waiting for it poll at once
+notifications  wait_for, which polls a condition, and notify, which makes waiting callers poll at once
 listener       TopicListener: wakes the callers of a topic when the leader runs in another process
 applied        AppliedEntryListener: wakes all callers after each entry, for leaders of earlier releases
 changes        KeyChanges: the recently changed keys, recorded by a node

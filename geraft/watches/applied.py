@@ -1,7 +1,7 @@
 """AppliedEntryListener: wakes all waiting callers whenever the leader has applied an entry.
 
-It stands in for TopicListener where the leader rejects requests for topics, as releases before 0.3.0 do. One thread of
-each process asks the leader to answer when the next entry is applied.
+It replaces TopicListener where the leader rejects requests for topics, as releases before 0.3.0 do. One thread of each
+process asks the leader to answer when the next entry is applied.
 """
 
 from __future__ import annotations
@@ -16,23 +16,23 @@ from geraft.watches.notifications import waiting_count, wake_all
 QUESTION_SECONDS = 20.0
 """How long one request waits for the next entry."""
 IN_USE_SECONDS = 30.0
-"""After this time the leader is asked for topics again, as it may have been upgraded."""
+"""How long this listener is used. After that, requests for topics are tried again, as the leader may have been
+upgraded."""
 IDLE_SECONDS = 5.0
 """How long the thread continues without waiting callers."""
 RETRY_SECONDS = 0.25
 """Pause after the leader could not be asked."""
 WAKE_UPS_PER_SECOND = 50.0
 CALLERS_AT_ONCE = 10
-"""While entries are applied continuously, up to this many callers are notified WAKE_UPS_PER_SECOND times a second; more
-callers less often.
-"""
+"""While entries are applied continuously, up to this many callers are notified WAKE_UPS_PER_SECOND times a second. If
+more callers wait, they are notified less often."""
 
 
 class AppliedEntryListener:
     """Notifies all waiting callers of this process when the leader has applied an entry. Any thread.
 
-    While entries are applied continuously, notifications are rarer, the more so the more callers wait: a busy cluster
-    must not keep processes busy that wait for something else.
+    While entries are applied continuously, the rate of notifications is limited, and falls with the number of waiting
+    callers. Otherwise a busy cluster would load processes that wait for unrelated changes.
     """
 
     def __init__(self, link: Any) -> None:
@@ -43,7 +43,7 @@ class AppliedEntryListener:
         self._runs = False
 
     def use(self) -> None:
-        """Be in use for IN_USE_SECONDS from now."""
+        """Mark this listener as in use for the next IN_USE_SECONDS."""
         self._used_until = monotonic() + IN_USE_SECONDS
 
     @property

@@ -13,9 +13,9 @@ from geraft.watches.notifications import notify
 CHANGES_MAX = 10_000
 """How many changes are kept."""
 UNASKED_MAX = 10 * CHANGES_MAX
-"""After this many changes without a query, there is no watch any more."""
+"""After this many changes without a query, all watches are assumed to have ended."""
 INDEX_UNKNOWN = 2**63
-"""The start index of a record whose state was just restored, so that its entry is not known."""
+"""The start index of a KeyChanges whose state was just restored, so that the index of its last entry is unknown."""
 
 
 class AppliedIndex(Protocol):
@@ -57,7 +57,7 @@ class KeyChanges:
 
     @property
     def is_over(self) -> bool:
-        """Whether there is no watch any more, so that this object can be dropped."""
+        """Whether all watches have ended, so that this object can be dropped."""
         return self._unasked > UNASKED_MAX
 
     def note(self, key: Any) -> None:

@@ -1,8 +1,8 @@
 """TopicListener: wakes waiting callers when a command notifies one of their topics on a leader in another process.
 
 Notifications reach only the process whose node applies the change, and a follower applies it some milliseconds later
-than the leader. So a caller that has found nothing leaves a request with the leader, which needs no thread on either
-side (runtime/reads/topic_waits.py).
+than the leader. So a caller whose condition is not met yet sends a request that waits on the leader. Such a request
+occupies no thread in either process (runtime/reads/topic_waits.py).
 """
 
 from __future__ import annotations
@@ -24,7 +24,8 @@ LINGER_SECONDS = 5.0
 LOST_SECONDS = 2.0
 """A request that has no answer this long after its time limit is sent again."""
 REQUESTS_MAX = 2000
-"""Limit for open requests, which count among the unanswered calls of a connection. Further callers poll."""
+"""Maximum number of open requests, which count as unanswered calls of the connection. Beyond it, callers have to
+poll."""
 RETRY_SECONDS = 0.25
 """Callers poll for this long after a request has failed."""
 
@@ -47,7 +48,8 @@ class TopicListener:
         self._by_entry = AppliedEntryListener(link)
 
     def listen(self, topics: frozenset[Hashable], after: int, seconds: float) -> bool:
-        """Have wake(topics) called once an entry after this index has notified one of the topics, or earlier.
+        """Arrange a call of wake(topics) once an entry after this index has notified one of the topics. It may come
+        earlier.
 
         Returns False if that is not possible now, so that the caller has to poll. seconds: how long the caller waits.
         Blocks for a moment if the leader is not known.
@@ -93,7 +95,7 @@ class TopicListener:
 def listener_of(store: Any) -> TopicListener | None:
     """Return the listener of this process for the store's cluster; None if the leader runs in this process.
 
-    store: a stand-in for a replicated object.
+    store: a proxy of a replicated object.
     """
     link = store._geraft_link_or_none()
     if link is None or link.leader_elsewhere() is None:

@@ -24,14 +24,16 @@ PAUSE_SECONDS_MAX = 0.25
 PAUSE_SECONDS_FAR = 5.0
 """Longest pause of callers that a leader in another process wakes, as each of their polls is a call to it."""
 LOOKS_PER_SECOND = 500.0
-"""Callers that the leader wakes again and again in vain share about this many polls, so that they don't occupy it."""
+"""Total polls per second of all callers that the leader wakes repeatedly without result. This limits the leader's
+load."""
 
 _waiting: dict[Hashable, set[_Wait]] = {}
-"""The waits by topic. It has no lock, as signal handlers notify: a thread that removes a set wakes all its waits."""
+"""The waits by topic. It has no lock, because signal handlers may notify. To be safe without one, a thread that removes
+a set wakes all waits in it."""
 
 
 class _Wait:
-    """One pause of a caller, which the first notification of any of its topics ends.
+    """One pause of a caller. It ends with the first notification of any of its topics.
 
     prefixes: for each topic the prefixes of the wanted keys; None for all keys.
     """
@@ -61,7 +63,7 @@ class _Wait:
         return any(prefix is None or key[: len(prefix)] == prefix for prefix in self.prefixes[topic])
 
     def take_waiter(self) -> Waiter | None:
-        """Return the waiter to the first caller only, as it may be answered only once."""
+        """Return the waiter on the first call and None afterwards, as the waiter may be answered only once."""
         try:
             return self._unanswered.pop()
         except IndexError:
@@ -69,10 +71,10 @@ class _Wait:
 
 
 def notify(what: Hashable, key: str | bytes | None = None) -> None:
-    """Let the callers that wait for this topic poll at once. Any thread, never blocks, nearly free without waiters.
+    """Make the callers that wait for this topic poll at once. Any thread; never blocks; very cheap if no caller waits.
 
-    In a command it reaches callers in all processes, elsewhere those of this process. key: the changed key, for
-    callers that wait for a Prefixed topic; None for any key.
+    Called within a command, it reaches callers in all processes. Called elsewhere, it reaches only the callers in this
+    process. key: the changed key, for callers that wait for a Prefixed topic; None for any key.
     """
     if (batch := current_batch.get()) is not None:
         batch.add(what, key)
@@ -124,13 +126,15 @@ def _prefixes_by_topic(topics: Iterable[Hashable]) -> dict[Hashable, list[KeySta
 def wait_for(
     look: Callable[[], T | None], what: Hashable, deadline: float | None, store: Any = None, *, answered: bool = True
 ) -> T | None:
-    """Call look() until it returns something other than None, and return that; None after the deadline (None: no
-    limit).
+    """Call look() until it returns something other than None, and return that result.
+
+    Returns None after the deadline. A deadline of None means no limit.
 
     what: the topic of notify that announces changes, or a frozenset of such topics (watches/topics.py). The deletion of
     a structure that a topic names counts as a change. store: the object that look() queries, whose node may run in
-    another process; look() must not read with a weaker consistency than the store's. answered: False for callers that
-    have to know whether the cluster was reached: if it never was, this raises the last error.
+    another process; look() must not read with a weaker consistency than the store's.
+    answered: pass False to get an error if the cluster was never reached. The last error is then raised at the
+    deadline.
 
     Blocks the calling thread or greenlet. Continues while the cluster can't be reached; other errors of look() are
     raised.

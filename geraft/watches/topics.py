@@ -1,4 +1,4 @@
-"""Topics: what commands notify and callers wait for; their encoding, and the notifications of one batch of entries.
+"""Topics, which commands notify and callers wait for: their encoding, and the notifications of one batch of entries.
 
 A topic that crosses processes is text, or a tuple of text, bytes and integers whose second item is the name of a
 structure. Any other hashable value is a topic within one process.
@@ -22,14 +22,14 @@ REQUEST_TOPICS_MAX = 256
 BATCH_TOPICS_MAX = 10_000
 """A batch that notifies more topics counts as notifying all topics."""
 BATCH_KEYS_MAX = 1000
-"""Further keys of a batch count as any key of their topic."""
+"""Maximum number of keys that are recorded for a batch. A further key counts as a change of all keys of its topic."""
 
 _ITEM_TYPES = frozenset({str, bytes, int})
 
 
 @dataclass(frozen=True, slots=True)
 class Prefixed:
-    """For waiting: the notifications of the topic that name a key with this prefix, or no key."""
+    """A topic to wait for, limited to keys with a prefix. Notifications without a key match it too."""
 
     topic: Hashable
     prefix: str | bytes
@@ -52,7 +52,7 @@ def _is_plain(topic: Any) -> bool:
 
 
 def encode_topics(topics: Iterable[Hashable]) -> bytes:
-    """Encode those topics that cross processes. Raises ValueError if they don't fit into a request."""
+    """Encode the topics that can be sent to another process. Raises ValueError if they don't fit into a request."""
     import msgpack  # here, as nodes and clients of other apps never need it
 
     pairs = [pair for pair in map(split_prefix, topics) if _is_plain(pair[0])]
@@ -112,5 +112,5 @@ class NotifiedBatch:
 
 
 current_batch: ContextVar[NotifiedBatch | None] = ContextVar("geraft_notified_batch", default=None)
-"""Set by the applier of a leader while callers in other processes wait. So each node of a process sees only the
-notifications of its own app."""
+"""The batch that collects notifications. A leader's applier sets it while callers in other processes wait. So each node
+of a process collects only the notifications of its own app."""

@@ -23,8 +23,7 @@ class KeyChange(NamedTuple, Generic[K, V]):
 
 
 class FellBehind:
-    """Some changes are lost, as the nodes no longer keep them: read all keys now, and continue with the following
-    changes.
+    """Item that reports lost changes, which the nodes no longer keep. Read all keys now, and then continue to iterate.
 
     Only watches that start with `after` return it. Other watches have a copy of the items, and find the changes
     themselves.
@@ -35,19 +34,22 @@ class FellBehind:
 
 
 ReadChanges = Callable[[WatchPosition | None], tuple[WatchPosition, Iterable[tuple[Any, ...]] | None]]
-"""Reads the changes since a position, or None for the first call. Returns the present position, and (key, value) or
-(key,) for each changed key; None if some changes are lost.
+"""A function that reads the changes since a position; the position is None in the first call.
+
+It returns the present position and the changes: (key, value) for each changed key, and (key,) for each deleted key. The
+changes are None if some of them are lost.
 """
 
 
 class Watch(Iterator[KeyChange[K, V]]):
-    """An iterator over changes. It waits for more, and ends after timeout_seconds without a change; None: never.
+    """An iterator over changes. It waits for more changes, and ends after timeout_seconds without one (never, if that
+    is None).
 
     If the cluster could not be reached in that time, it raises the errors of a read. It returns the newest value of
     each changed key; intermediate values may be skipped.
 
-    index: pass it as `after` to another watch, in another process or later. That one misses nothing; the last changes
-    may be repeated.
+    index: pass it as `after` to another watch, in another process or later. That watch misses no change, but may repeat
+    the last changes.
     """
 
     def __init__(
@@ -124,7 +126,7 @@ class Watch(Iterator[KeyChange[K, V]]):
         return found or None
 
     def _differences(self, now: dict[K, V]) -> list[KeyChange[K, V]]:
-        """Return the differences to the known items, and replace these."""
+        """Return the differences between these items and the known items, and store these items as the known ones."""
         known = self._known or {}
         gone: list[KeyChange[K, V]] = [KeyChange(key, None, True) for key in known if key not in now]
         others = [KeyChange(key, value) for key, value in now.items() if key not in known or known[key] != value]

@@ -21,11 +21,11 @@ log = Logger(__name__)
 
 POSITION = "position"
 SESSIONS = "sessions/"
-"""Names of the records that the app stores for the node: its position, and the parts of the session table."""
+"""Names of the records that the app stores for the node: the last applied entry, and the parts of the ClusterState."""
 
 
 class AppDiskState(NamedTuple):
-    """State of the app as found on its disk, after last_entry. sessions: the encoded session table."""
+    """State of the app as found on its disk, after last_entry. sessions: the encoded ClusterState."""
 
     last_entry: EntryId
     sessions: bytes
@@ -35,7 +35,8 @@ class AppDisk:
     """Stores the node's records together with the state of a DiskRaftApp. For the applier's thread.
 
     The log and its snapshots can always rebuild the state. So the state on disk is used only if it certainly belongs to
-    this log: it was written with the same store, and the log has its last entry. label: name of the node in the log.
+    this log: it was written with the same store, and the log has its last entry. label: the node's name in log
+    messages.
     """
 
     def __init__(self, app: DiskRaftApp, label: str) -> None:
@@ -45,7 +46,8 @@ class AppDisk:
         self._opened = False
 
     def open(self, state: StoredState) -> AppDiskState | None:
-        """The app's state if the log continues it; None if the app needs a snapshot or the whole log.
+        """Return the state on the app's disk if the log continues it; None if the app needs a snapshot or the whole
+        log.
 
         Raises StorageForeign for the state of another log. Raises StorageCorrupt if the state has entries that the log
         has lost and no other voter holds: to go on without them would silently lose acknowledged writes.
@@ -78,7 +80,8 @@ class AppDisk:
         return AppDiskState(reached, b"".join(parts))
 
     def writing(self, last_entry: EntryId, cluster_state: ClusterState) -> Callable[[], None]:
-        """A function that has the app store its state after last_entry; it may be called again if it raises."""
+        """Return a function that calls the app's commit for the state after last_entry. If it raises, it may be called
+        again."""
         position = pb.AppPosition(
             last_entry=pb.EntryId(term=last_entry.term, index=last_entry.index), store_id=self._store_id
         )
@@ -87,7 +90,7 @@ class AppDisk:
         return partial(self._write, records, last_entry.index)
 
     def commit(self, last_entry: EntryId, cluster_state: ClusterState) -> None:
-        """Have the app store its state. Raises what the app raises."""
+        """Call the app's commit for the state after last_entry. Exceptions of the app propagate."""
         self.writing(last_entry, cluster_state)()
 
     def _write(self, records: Mapping[str, bytes | None], index: int) -> None:
@@ -110,7 +113,7 @@ def _decoded(records: Mapping[str, bytes]) -> pb.AppPosition:
 
 
 def _why_not(reached: EntryId, held: Log, state: StoredState) -> str:
-    """Why the log does not continue the state after `reached`; "" if it does."""
+    """Return the reason why the log does not continue the state after `reached`; "" if it does."""
     if reached.index > held.last_entry.index:
         return (
             f"but the log ends at {held.last_entry.index}: the app returns to the state of the log, and gets the rest"

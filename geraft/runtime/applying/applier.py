@@ -42,7 +42,7 @@ log = Logger(__name__)
 
 
 class ApplyWork(NamedTuple):
-    """Apply entries [first_index, last_index]. batches: the newest of them; the store holds the older ones.
+    """Apply entries [first_index, last_index]. batches: the newest of these entries; the rest are in the store.
 
     proposals: the callers' writes among these entries.
     """
@@ -61,21 +61,21 @@ class InstallWork(NamedTuple):
 
 
 class FetchWork(NamedTuple):
-    """Have the app store a snapshot while it arrives from the leader."""
+    """Pass a snapshot to the app's save_snapshot while it is being received from the leader."""
 
     fetch: SnapshotFetch
 
 
 class AppliedStateRequest(NamedTuple):
-    """Call `answer` with the index of the last applied entry and the encoded session table after it."""
+    """Call `answer` with the index of the last applied entry and the encoded ClusterState after it."""
 
     answer: Callable[[int, bytes], None]
 
 
 class ApplierEvents:
-    """What the applier reports, on its thread; must not block for long.
+    """Callbacks through which the applier reports its progress. They run on its thread, and must not block for long.
 
-    This class ignores everything, for an app that is replayed without a node. A node has NodeApplierEvents.
+    This base class does nothing, and is used when an app is replayed without a node. A node uses NodeApplierEvents.
     """
 
     quarantines = False
@@ -88,7 +88,10 @@ class ApplierEvents:
         """The app has raised an exception, and will be called again."""
 
     def deadline_changed(self, time: EntryTime, due_us: int) -> None:
-        """The app wants time_passed to be called at another elapsed_us: due_us, 0 for never. time: the log time."""
+        """The app's next deadline has changed.
+
+        due_us: the elapsed_us at which time_passed must be called; 0 for never. time: the present log time.
+        """
 
     def wants_topics(self) -> bool:
         """Whether topics_notified is to be called for the next entries."""
@@ -101,7 +104,7 @@ class ApplierEvents:
         """A hash of the state was computed."""
 
     def state_diverged(self, index: int, sound_index: int, error: str) -> None:
-        """The state after index differs from the majority's. sound_index: of the last check that matched."""
+        """The state after index differs from the majority's. sound_index: the index of the last check that matched."""
 
     def fetched(self, fetch: SnapshotFetch, snapshot: Snapshot | None) -> None:
         """The app has stored the snapshot; None: the fetch failed."""
@@ -120,7 +123,11 @@ class SnapshotMaker:
         """The app is about to apply a batch of this size."""
 
     def copied(self, index: int, sessions: bytes, store: Callable[[], None] | None) -> None:
-        """The app has copied its state. store: makes the copy durable, on another thread; None if it already is."""
+        """The app has copied its state.
+
+        store: a function that makes the copy durable, to be called on another thread; None if the copy is durable
+        already.
+        """
 
     def failed(self, index: int, error: Exception) -> None:
         """The app could not copy its state."""
@@ -132,7 +139,7 @@ class SnapshotMaker:
         """The app is about to store a snapshot of the leader."""
 
     def discard(self, index: int, *, fetched: bool) -> None:
-        """What the app has stored of the snapshot is useless."""
+        """The fetched snapshot will not be used, so the part that the app has stored can be deleted."""
 
     def run_in_background(self, run: Callable[[], None]) -> None:
         """Run something slow on another thread, while the applier goes on."""
@@ -147,17 +154,18 @@ REST_SECONDS = 0.025
 the thread, and are applied together: waking it for one entry costs several times as much as the entry itself."""
 
 APP_ERRORS = (Exception, gevent.Timeout, gevent.GreenletExit)
-"""Errors after which the same entry is retried. gevent.Timeout and GreenletExit are no subclasses of Exception."""
+"""Errors after which the same entry is retried. gevent.Timeout and GreenletExit are not subclasses of Exception."""
 
 INITIAL_LEVEL = 1
-"""Feature level by whose rules apps start; feature_level_raised announces higher ones. Level 0 has the same rules."""
+"""The feature level whose rules an app follows at first. feature_level_raised announces higher levels. Level 0 has the
+same rules as this one."""
 
 REFUSAL_CHARACTERS_MAX = 2000
 """Maximum length of an app's refusal: sessions store it, and it is sent over the network."""
 
 
 def _refusal(raised: Refused) -> tuple[Refused, MakeSnapshot]:
-    """The refusal as every node stores and returns it, whatever subclass of Refused the app has raised."""
+    """Convert the app's exception to a plain Refused, so that every node stores and returns the same refusal."""
     sentence = str(raised)[:REFUSAL_CHARACTERS_MAX].encode(errors="replace").decode()
     return Refused(sentence), MakeSnapshot.NONE
 
@@ -167,7 +175,10 @@ class _Stopped(Exception):
 
 
 class _LogReplaced(Exception):
-    """A snapshot that was fetched at a costly entry has replaced the entries from index on, and is installed next."""
+    """Raised if a snapshot, fetched while the applier waited at a costly entry, has replaced the entries from index on.
+
+    That snapshot is installed next.
+    """
 
     def __init__(self, index: int) -> None:
         super().__init__()
@@ -191,12 +202,13 @@ class StateHashReady(NamedTuple):
 
 
 class Applier(WorkerThread):
-    """The only thread that changes the replicated state: the app's state and the session table.
+    """The only thread that changes the replicated state: the app's state and the ClusterState.
 
     Retries a process_write that raises, with growing pauses, while the rest of the node goes on. apply_error: the last
     such error, "" if there is none. state_error: why the state is in quarantine, "" if it is not.
 
-    Until `connect` it reports nothing and makes no snapshots, as in a replay. label: name of the node in the log.
+    Until `connect` is called, it reports nothing and makes no snapshots, as in a replay.
+    label: the node's name in log messages.
     """
 
     def __init__(
@@ -216,7 +228,7 @@ class Applier(WorkerThread):
         self._snapshots = SnapshotMaker()
         self._applied_index = 0
         self.applied_bytes = 0
-        """Size of the batches that the app has got since the start."""
+        """Total size of the batches that were passed to the app since the start."""
         self._app = app
         self._storage = storage
         self.hash_checker = StateHashChecker(
@@ -256,7 +268,8 @@ class Applier(WorkerThread):
             app.leader_first = self._costly
 
     def connect(self, events: ApplierEvents, snapshots: SnapshotMaker, cluster: ClusterView | None = None) -> None:
-        """Set the components that need this applier themselves, before its first entry.
+        """Connect the components that could only be created after this applier. Call it before the first entry is
+        applied.
 
         cluster: for verdicts about costly commands; None for a replay.
         """
@@ -275,13 +288,13 @@ class Applier(WorkerThread):
 
     @property
     def way_out(self) -> str:
-        """What an operator can do if all nodes hang at this entry; "" if the app does not know. Any thread."""
+        """Advice for an operator in case all nodes hang at this entry; "" if the app has none. Any thread."""
         explain: Callable[[], str] | None = getattr(self._app, "_geraft_way_out", None)
         return "" if explain is None else explain()
 
     @property
     def done_index(self) -> int:
-        """Index of the last entry that the app has applied, also within the current work. Any thread."""
+        """Index of the last entry that the app has applied, even if its work item is not complete yet. Any thread."""
         return self.position - self._at_work
 
     @property
@@ -291,7 +304,8 @@ class Applier(WorkerThread):
 
     @property
     def last_whole_index(self) -> int:
-        """Index of the entry after which the state and the session table are; 0 if unknown, or if the state is wrong.
+        """Index of the entry to which both the app's state and the ClusterState belong; 0 if unknown, or if the state
+        is wrong.
 
         On the applier's thread, between two items of work.
         """
@@ -301,7 +315,7 @@ class Applier(WorkerThread):
 
     @property
     def cluster_state(self) -> ClusterState:
-        """Session table after the last applied entry. Other threads may use only its members marked "any thread"."""
+        """The ClusterState after the last applied entry. Other threads may use only its members marked "any thread"."""
         return self._cluster_state
 
     def start(
@@ -311,7 +325,8 @@ class Applier(WorkerThread):
         super().start(threads, queue)
 
     def allow_rest(self, is_allowed: bool) -> None:
-        """Set whether entries may wait for up to REST_SECONDS. If not, a rest ends at once. Any thread."""
+        """Set whether committed entries may wait for up to REST_SECONDS. If not, a running pause ends at once. Any
+        thread."""
         self._may_rest = is_allowed
         if not is_allowed and self._is_resting:
             self._is_resting = False
@@ -360,7 +375,7 @@ class Applier(WorkerThread):
     def resume_from_app_disk(self, state: StoredState) -> bool:
         """Resume from the state on the app's own disk; False if there is none that this log continues.
 
-        state: what the log store holds. Call on the applier's thread before any work. Raises as AppDisk.open.
+        state: the state of the log store. Call on the applier's thread before any work. Raises as AppDisk.open.
         """
         found = self._disk.open(state) if self._disk is not None else None
         if found is None:
@@ -382,18 +397,18 @@ class Applier(WorkerThread):
                 self._disk.commit(snapshot.last_entry, self._cluster_state)
 
     def _encoded_cluster_state(self) -> bytes:
-        """The session table after the last applied entry, encoded."""
+        """Return the encoded ClusterState after the last applied entry."""
         return self._cluster_state.encode()
 
     def _restore_cluster_state(self, encoded: bytes) -> None:
-        """Take over an encoded session table, of a snapshot or of the app's disk."""
+        """Replace the ClusterState with an encoded one, from a snapshot or from the app's disk."""
         self._cluster_state = ClusterState.decode(encoded)
         self._time_came_last = False
         if self._disk is not None:
             self._cluster_state.track_changes()
 
     def _notify_feature_level(self) -> None:
-        """Tell the app the feature level by whose rules the next entries are applied."""
+        """Call the app's feature_level_raised with the level that applies to the next entries."""
         if self._cluster_state.feature_level > INITIAL_LEVEL:
             self._app.feature_level_raised(self._cluster_state.feature_level)
 
@@ -632,7 +647,7 @@ class Applier(WorkerThread):
         self._events.state_diverged(index, self.hash_checker.sound_index, self.state_error)
 
     def _apply_sessions(self, batch: EntryBatch, replies: list[Any] | None) -> None:
-        """Apply commands of client sessions: the session table passes each write to the app once."""
+        """Apply a batch of session commands. Each write is passed to the app only once."""
         snapshot_request = MakeSnapshot.NONE
         process = self._yield_timer.yielding(self._process)
 
@@ -652,7 +667,7 @@ class Applier(WorkerThread):
                 replies.append(outcome)
 
     def _process(self, command: bytes, index: int) -> tuple[bytes | GeraftError, MakeSnapshot]:
-        """Have the app apply a command, and retry only what process_write itself raises.
+        """Pass a command to the app's process_write. Retry only after exceptions that process_write itself raises.
 
         Returns the app's reply, or the error that the caller gets instead. In both cases the entry counts as applied.
         """
@@ -681,7 +696,10 @@ class Applier(WorkerThread):
         return AnswerLost(sentence), MakeSnapshot.NONE
 
     def _process_again(self, command: bytes, index: int, error: BaseException) -> Any:
-        """Apply a command for which process_write has raised: a costly one as the log says, others with retries."""
+        """Handle a command for which process_write has raised an exception.
+
+        A costly command follows its verdict in the log. Any other command is retried.
+        """
         self._commit_preceding(index)
 
         def process() -> Any:
@@ -712,7 +730,8 @@ class Applier(WorkerThread):
         return answer
 
     def _pause_for_verdict(self, seconds: float) -> Snapshot | None:
-        """Pause at a costly entry. Of the queued items only a fetch of a snapshot runs; the others wait."""
+        """Pause at a costly entry. Meanwhile a queued fetch of a snapshot is carried out; all other queued items
+        wait."""
         self._pause(seconds)
         while (item := self.take_more()) is not None:
             if isinstance(item, FetchWork):
@@ -735,7 +754,8 @@ class Applier(WorkerThread):
         self._cluster_state.track_changes()  # the retried entry will change the table again
 
     def _notify_time_passed(self, index: int) -> None:
-        """Have the app expire what is due, before the batch that begins at index."""
+        """Call the app's time_passed before the batch that begins at index, so that the app expires the items that are
+        due."""
         time = self._cluster_state.time.log_time
         try:
             self._retry_until_done("time_passed", lambda: self._app.time_passed(time, index), index)
@@ -743,7 +763,7 @@ class Applier(WorkerThread):
             pass  # a refusal changes nothing, on any node
 
     def _commit(self, last_entry: EntryId) -> None:
-        """Have the app store its state up to last_entry on its own disk, atomically. Raises _Stopped."""
+        """Commit the app's state up to last_entry to its own disk, atomically. Raises _Stopped."""
         assert self._disk is not None
         write = self._disk.writing(last_entry, self._cluster_state)
         self._retry_until_done("commit", write, last_entry.index)
@@ -784,7 +804,7 @@ class Applier(WorkerThread):
             self._events.deadline_changed(time, due_us)
 
     def _snapshot_request(self, snapshot_request: MakeSnapshot, index: int) -> None:
-        """Start the snapshot that process_write asked for. The entry counts as applied, whatever fails here."""
+        """Start the snapshot that process_write asked for. The entry counts as applied even if this fails."""
         if snapshot_request is not MakeSnapshot.COPY:
             self._snapshots.fold()
         elif self._disk is not None:

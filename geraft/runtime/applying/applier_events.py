@@ -1,4 +1,4 @@
-"""What follows in a node from the applier's progress: events for the core, signals and measurements."""
+"""Turns the applier's progress into events for the core, signals and measurements."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from geraft.watches.topics import NotifiedBatch
 
 
 class NodeApplierEvents(ApplierEvents):
-    """Called on the applier's thread. applying: the spans of traced writes."""
+    """The ApplierEvents of a running node, called on the applier's thread. applying: the spans of traced writes."""
 
     quarantines = True
 

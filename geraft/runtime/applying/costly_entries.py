@@ -1,4 +1,7 @@
-"""CostlyEntries: finds and makes the verdicts about costly commands (replicated/costly_commands.py)."""
+"""CostlyEntries: finds verdicts about costly commands in the log, and proposes them on the leader.
+
+replicated/costly_commands.py describes the protocol.
+"""
 
 from __future__ import annotations
 
@@ -29,11 +32,12 @@ ASK_SECONDS = 0.1
 
 
 class ClusterView(NamedTuple):
-    """What CostlyEntries needs of its node. Any thread.
+    """The functions of its node that CostlyEntries calls. Any thread.
 
     committed_index: returns the last committed entry that the log store holds. is_leader: whether this node leads.
-    propose: appends a verdict if this node leads. ask_leader: has its argument called with the indexes of the leader's
-    last applied entry and last entry, if the leader answers.
+    propose: appends a verdict if this node leads.
+    ask_leader: takes a callback. If the leader answers, the callback receives the index of the leader's last applied
+    entry and the index of its last log entry.
     """
 
     committed_index: Callable[[], int]
@@ -43,7 +47,7 @@ class ClusterView(NamedTuple):
 
 
 class CostlyEntries(LeaderFirst):
-    """Applies costly commands as the log's verdicts say. For the applier's thread.
+    """Applies or refuses costly commands according to their verdicts in the log. For the applier's thread.
 
     cluster: None for a replay, which accepts commands without a verdict. pause: waits for some seconds, and returns a
     snapshot of the leader if one was fetched meanwhile. Raises if the node stops.
@@ -68,7 +72,7 @@ class CostlyEntries(LeaderFirst):
         return self.cluster is not None and self.cluster.is_leader()
 
     def is_refused(self, index: int) -> bool:
-        """Whether the log refuses the entry that was applied last."""
+        """Whether the verdict in the log refuses the entry that was processed last."""
         return self._index == index and self._verdict is False
 
     def accept(self, index: int) -> bool:
@@ -99,7 +103,8 @@ class CostlyEntries(LeaderFirst):
         return costly.apply() if verdict else costly.refuse()
 
     def _decide(self, proposed: Verdict) -> bool:
-        """Have the log decide about an entry: propose a verdict while this node leads, and return the first one."""
+        """Wait for a verdict about the entry, and return the first one in the log. Propose a verdict while this node
+        leads."""
         proposed_at, seconds = -REPEAT_SECONDS, POLL_SECONDS
         while (verdict := self._find(proposed.entry_index)) is None:
             assert self.cluster is not None, "a replay finds a verdict"
@@ -141,11 +146,11 @@ class CostlyEntries(LeaderFirst):
         return self._found.get(index)
 
     def _infer(self, index: int) -> bool | None:
-        """Return whether an entry is accepted about which the searched part of the log has no verdict.
+        """Return whether an entry is accepted, although the searched part of the log has no verdict about it.
 
-        A snapshot of the leader lists the refused entries, as it may have replaced their verdicts. A leader passes a
-        refused entry only after the verdict is committed, and its log has all committed entries. So an entry that the
-        leader has applied is accepted if the leader's log had no verdict about it then.
+        A snapshot of the leader lists the refused entries, as it may have replaced their verdicts. A leader moves past
+        a refused entry only after the verdict is committed, and its log has all committed entries. So if the leader has
+        applied an entry while its log had no verdict about it, the entry is accepted.
         """
         if index <= self.snapshot_index:
             return index not in self._refused_in_snapshot

@@ -1,4 +1,4 @@
-"""StateHashChecker: has the app compute hashes of its state, and compares them with the majority's."""
+"""StateHashChecker: requests hashes of the app's state, and compares them with the hash of the majority."""
 
 from __future__ import annotations
 
@@ -20,14 +20,18 @@ HASH_BYTES = 16
 
 
 class StateHashChecker:
-    """For the applier's thread.
+    """Requests hashes of the app's state, and detects a state that differs from the majority's. For the applier's
+    thread.
 
-    The session table stores the hashes, and each snapshot includes it. So a node that starts from a snapshot of a wrong
-    state detects that, too.
+    The ClusterState stores the hashes, and each snapshot includes it. So a node that starts from a snapshot of a wrong
+    state detects the difference, too.
 
-    beside: runs a function on another thread, while the applier goes on. made: gets each hash that was computed there.
-    sound_index: the last check at which the state matched the majority's. differing: the checks at which it did not.
-    is_newest_check: returns whether no later check is in the log. seconds: the duration of the last advisory hash.
+    beside: runs a function on another thread, while the applier goes on.
+    made: receives each hash that was computed on that thread.
+    sound_index: the last check at which the state matched the majority's.
+    differing: the checks at which it did not match.
+    is_newest_check: returns whether no later check is in the log.
+    seconds: the time that the last advisory hash took.
     """
 
     def __init__(
@@ -45,7 +49,8 @@ class StateHashChecker:
         """The majority's hash of a whole state, while this node's own hash is still being computed."""
         self._error = ""
         self.states = 0
-        """How often the app has taken over another state. Hashes begun before that are discarded."""
+        """Number of times that the app's state was replaced. A hash that was begun before the last replacement is
+        discarded."""
         self.sound_index = 0
         self.differing: list[int] = []
 
@@ -83,7 +88,8 @@ class StateHashChecker:
         return proved is not None and proved.index == made.index and self.is_wrong(cluster_state, proved)
 
     def make(self, index: int, anew: bool) -> StateHash | None:
-        """Have the app hash its state after the entry at index. None if the hash comes later or the app has none."""
+        """Return the hash of the app's state after the entry at index; None if it is computed in the background or
+        unavailable."""
         try:
             if not self._makes:
                 return self._make_advisory(index)
@@ -97,7 +103,7 @@ class StateHashChecker:
             return None
 
     def _make_advisory(self, index: int) -> StateHash | None:
-        """Hash the whole state, unless the node catches up: its log may have thousands of checks."""
+        """Hash the whole state. Skipped while the node catches up, as its log may have thousands of checks."""
         if self._default_hash is None or not self.is_newest_check(index):
             return None
         began = thread_time()

@@ -1,4 +1,4 @@
-"""Admin requests, such as a change of members: the leader passes them to Raft; others forward them or park them."""
+"""Admin requests, such as a change of members. The leader passes them to Raft; other nodes forward or park them."""
 
 from __future__ import annotations
 
@@ -33,7 +33,8 @@ CHANGE_MARGIN_SECONDS = 2 * ANSWER_GRACE_SECONDS
 class AdminRequestHandler:
     """Handles admin requests and callers that wait for a leader. For the node loop only.
 
-    why_refused: for a peer's id, why the connection to it is refused, as the end of a sentence.
+    why_refused: takes a peer's id, and returns the reason why the connection to it is refused, as text to append to an
+    error message.
     """
 
     def __init__(
@@ -91,7 +92,7 @@ class AdminRequestHandler:
         return True
 
     def take_parked(self) -> None:
-        """At each tick: retry parked requests, as a leader may be known."""
+        """Retry the parked requests, as a leader may be known by now. Called at each tick."""
         callers = self._callers
         if callers.parked_admin_requests:
             parked, callers.parked_admin_requests = callers.parked_admin_requests, []

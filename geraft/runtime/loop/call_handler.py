@@ -53,15 +53,15 @@ from geraft.threads.waiters import Waiter, fail, finish
 from geraft.tracing import followed
 
 COMMAND_BYTES = 40
-"""Most bytes that a command takes in a batch beside its own: its length, and the numbers of its session."""
+"""Maximum overhead of a command in a batch, in bytes: its length, and the numbers of its session."""
 INLINE_READS_MAX = 8
-"""Up to so many reads that become ready together run in their callers' threads, which saves waking a reader thread.
-Beyond that, one reader thread for all of them is faster."""
+"""If at most this many reads become ready together, they run in their callers' threads, which saves waking a reader
+thread. For more reads, one reader thread for all of them is faster."""
 LEVEL_1_KINDS = frozenset({CallKind.MARK_FEED, CallKind.RECORD_ACT})
 """Calls whose log entries members of feature level 0 misread."""
 LARGE_COMMAND_BYTES = 64 * 1024
 LARGE_UNCOMMITTED_BYTES = 4 * 1024 * 1024
-"""While so many bytes are uncommitted, commands of more than LARGE_COMMAND_BYTES wait; small ones do not."""
+"""While this many bytes are uncommitted, commands of more than LARGE_COMMAND_BYTES wait; small ones do not."""
 
 
 class CallHandler:
@@ -127,7 +127,7 @@ class CallHandler:
         )
 
     def start(self) -> None:
-        """Start all writes and reads that the current turn of the loop has brought."""
+        """Start all writes and reads that arrived in the current turn of the loop."""
         callers = self._callers
         if self.levels.became_leader:
             self.levels.start_leadership()
@@ -177,12 +177,15 @@ class CallHandler:
 
     @property
     def _knows_rules(self) -> bool:
-        """Whether this leader's app has applied everything committed before its term, and so every access rule."""
+        """Whether this leader's app has applied all entries of earlier terms, and with them all access rules."""
         leadership = self._raft.leadership
         return leadership is not None and self._raft.last_applied >= leadership.noop_index
 
     def _allowed(self, calls: list[Call], rules: AccessRules | None) -> list[Call]:
-        """The writes that their callers may do; fails the others. Clients' writes wait while _knows_rules is False."""
+        """Return the writes that the access rules permit, and fail the others.
+
+        The writes of clients wait until this leader has applied all access rules.
+        """
         knows_all = self._knows_rules
         allowed: list[Call] = []
         for call in calls:
@@ -196,9 +199,9 @@ class CallHandler:
         return allowed
 
     def _readable_by_members(self, calls: list[Call], waiting: list[Call]) -> list[Call]:
-        """The calls whose entries every member can read; fails the others.
+        """Return the calls whose entries every member can read, and fail the others.
 
-        waiting: gets the calls that wait until the feature level of each member is known.
+        waiting: receives the calls that must wait until the feature level of each member is known.
         """
         readable: list[Call] = []
         for call in calls:
@@ -220,7 +223,7 @@ class CallHandler:
         self._propose_own(EntryKind.VERDICT, encode_verdict(verdict))
 
     def _propose_own(self, kind: EntryKind, command: bytes) -> int:
-        """Append an entry of this leader itself; returns its index, or 0 if Raft refused it."""
+        """Append an entry that no caller has requested. Return its index, or 0 if Raft refused it."""
         before = self._raft.log.last_entry.index
         token = next(self._driver.tokens)
         self._callers.proposed[token] = []
@@ -230,7 +233,8 @@ class CallHandler:
         return last_index if last_index > before else 0
 
     def _release_large(self) -> None:
-        """Retry held-back writes, before newer ones. Those that are still too large are held back again."""
+        """Retry the large writes that were held back, before newer writes. They are held back again if there is still
+        no room."""
         callers = self._callers
         self.holds_client_writes = False
         large, callers.large_writes = callers.large_writes, []
@@ -308,7 +312,8 @@ class CallHandler:
         return False
 
     def _fail_impatient(self, calls: list[Call]) -> list[Call]:
-        """Fail calls that need the app and do not want to wait while it is stuck; return the others."""
+        """While the app is stuck, fail the calls that need the app and whose callers chose not to wait. Return the
+        others."""
         patient: list[Call] = []
         impatient: list[Call] = []
         for call in calls:
@@ -318,7 +323,10 @@ class CallHandler:
         return patient
 
     def _redirect(self, calls: list[Call]) -> None:
-        """Forward calls to the leader, once. Without a leader, park those that accept to wait and fail the others."""
+        """Forward calls to the leader; a call is forwarded only once.
+
+        If no leader is known, park the calls that may wait for one, and fail the others.
+        """
         leader_id = self._raft.leader_id
         if leader_id == self._raft.id:
             leader_id = ""
@@ -347,7 +355,7 @@ class CallHandler:
         )
 
     def resume_parked(self) -> None:
-        """Put parked calls back into the inbox: a leader is known, or this node was removed and will never know one."""
+        """Put parked calls back into the inbox, because a leader is known now, or because this node was removed."""
         callers = self._callers
         self._drop_parked(0.0)
         parked: list[Waiter] = [*callers.parked, *callers.parked_admin_requests]
@@ -356,7 +364,8 @@ class CallHandler:
             self._inbox.put(waiter)
 
     def sweep_parked(self) -> None:
-        """At each tick: fail held calls whose deadline is near, and resume parked ones if a leader is known."""
+        """Fail waiting calls whose deadline is near, and resume parked calls if a leader is known. Called at each
+        tick."""
         callers = self._callers
         if not (callers.parked or callers.large_writes):
             return
@@ -433,7 +442,8 @@ class CallHandler:
         self.run_ready_reads()
 
     def _answer_index_calls(self, token: int, read_index: int) -> None:
-        """Answer followers that asked for the read index: only their own apps have to reach it."""
+        """Answer followers that asked for the read index. This node's app need not reach it, as the followers run the
+        reads."""
         asked = [call for call in self._callers.reads.waiting_for(token) if call.kind is CallKind.READ_INDEX]
         if asked:
             self._callers.reads.leave(token, asked)
@@ -463,7 +473,7 @@ class CallHandler:
             self._readers.read(calls)
 
     def take_index_call(self, call: Call) -> None:
-        """Answer with the applied index, once it is as high as the call needs."""
+        """Answer the call with the applied index, once that has reached the index that the call needs."""
         self._index_calls += 1
         if call.consistency in LOCAL_CONSISTENCIES:
             self.follower_reads.wait_for_entry(call)
@@ -472,7 +482,7 @@ class CallHandler:
             self._callers.new_reads.append(call)
 
     def take_wait(self, call: Call) -> None:
-        """Have the leader answer once one of the call's topics is notified."""
+        """Handle a call that waits for topics. The leader answers it once one of its topics is notified."""
         if self._raft.role is Role.LEADER:
             self.topic_waits.take(call)
         else:
@@ -486,7 +496,10 @@ class CallHandler:
 
 
 def _in_time(calls: list[Call], end: float) -> tuple[list[Call], list[Call]]:
-    """Split calls into those whose deadline lies after `end` and whose caller is connected, and the others."""
+    """Split the calls into two lists: the calls that may still wait, and the others.
+
+    A call may still wait if its deadline lies after `end` and its caller is connected.
+    """
     kept: list[Call] = []
     late: list[Call] = []
     for call in calls:

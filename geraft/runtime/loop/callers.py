@@ -28,7 +28,7 @@ class Proposal(NamedTuple):
 
     @property
     def waiting_for_app(self) -> list[Call]:
-        """The calls that are answered once the app has applied their entries."""
+        """Return the calls that are answered only once the app has applied their entries."""
         return [call for call in self.calls if call.kind is not CallKind.COMMIT] if self.wait_for_commit else self.calls
 
     @property
@@ -70,7 +70,7 @@ class PendingWrites:
         return taken
 
     def give_up(self, before: float, error: BaseException) -> None:
-        """Fail committed writes whose deadlines all lie before that time: the app is stuck or slow."""
+        """Fail committed writes whose deadlines have all passed by that time, because the app is stuck or slow."""
         late = [proposal for proposal in self._unapplied if max(call.deadline for call in proposal.calls) < before]
         if late:
             gone = {proposal.first_index for proposal in late}
@@ -86,11 +86,11 @@ class PendingWrites:
 
     @property
     def count(self) -> int:
-        """Number of writes that the applier has not got yet. Any thread."""
+        """Number of writes that have not been passed to the applier yet. Any thread."""
         return sum(len(proposal.calls) for proposal in [*self._uncommitted, *self._unapplied])
 
     def take_all(self) -> list[Call]:
-        """Remove and return all waiting calls; the function that calls this answers them."""
+        """Remove and return all waiting calls. The caller of this method must answer them."""
         waiting = [call for proposal in self._uncommitted for call in proposal.calls]
         waiting += [call for proposal in self._unapplied for call in proposal.waiting_for_app]
         self._uncommitted.clear()
@@ -131,11 +131,11 @@ class PendingReads:
         return self._unconfirmed.pop(token)
 
     def waiting_for(self, token: int) -> list[Call]:
-        """The calls that the token confirms."""
+        """Return the calls that were registered under the token."""
         return self._unconfirmed[token]
 
     def leave(self, token: int, answered: Sequence[Call]) -> None:
-        """Remove calls that need only the confirmation."""
+        """Remove calls that needed only the confirmation by Raft, and do not wait for the app."""
         self._unconfirmed[token] = [call for call in self._unconfirmed[token] if call not in answered]
 
     def confirmed(self, token: int, read_index: int) -> None:
@@ -151,7 +151,7 @@ class PendingReads:
         return calls
 
     def give_up(self, before: float, error: BaseException) -> None:
-        """Fail confirmed reads whose deadlines all lie before that time: the app is stuck or slow."""
+        """Fail confirmed reads whose deadlines have all passed by that time, because the app is stuck or slow."""
         late = [wait for wait in self._confirmed if max(call.deadline for call in wait[2]) < before]
         if late:
             gone = {token for _, token, _ in late}
@@ -161,7 +161,7 @@ class PendingReads:
                 fail(calls, error)
 
     def take_all(self) -> list[Call]:
-        """Remove and return all waiting calls; the function that calls this answers them."""
+        """Remove and return all waiting calls. The caller of this method must answer them."""
         waiting = [call for calls in self._unconfirmed.values() for call in calls]
         waiting += [call for _, _, calls in self._confirmed for call in calls]
         self._unconfirmed.clear()
@@ -170,8 +170,11 @@ class PendingReads:
 
 
 NO_EFFECT, MAYBE_APPLIED, CHECK_MEMBERS = ({"ending": ending} for ending in ("none", "unknown", "members"))
-"""What a stopping node answers to waiting calls: without effect; may still take effect; or may have taken effect, which
-the list of members shows."""
+"""Field metadata that selects the error for waiting calls when the node stops.
+
+NO_EFFECT: the call had no effect. MAYBE_APPLIED: it may still take effect. CHECK_MEMBERS: it may have taken effect, and
+the list of members shows whether it did.
+"""
 
 
 class LeaderRequest(Waiter):
@@ -186,14 +189,18 @@ class LeaderRequest(Waiter):
 
 @dataclass(slots=True, eq=False)
 class WaitingCallers:
-    """All waiting calls by what they wait for, each kind with its answer if the node stops. For the node loop only.
+    """All waiting calls, grouped by the event that they wait for. For the node loop only.
 
-    An answered call is removed, so each gets exactly one answer.
+    The metadata of each field selects the error that its calls get if the node stops. An answered call is removed, so
+    each call gets exactly one answer.
 
-    changes, transfers: by the token that Raft got with them. proposed: likewise, until Raft reports their log position.
-    parked, parked_admin_requests: until a leader is known. awaiting_read_index: a follower's reads, by token, until the
-    leader has sent their read index. large_writes: until more of the log is committed; also writes of clients whose
-    access rules this leader has not applied yet. unprocessed: items taken from the inbox and not yet handled.
+    changes, transfers: admin requests in progress, by the token that was passed to Raft.
+    proposed: writes by token, until Raft reports their log position.
+    parked, parked_admin_requests: calls that wait until a leader is known.
+    awaiting_read_index: a follower's reads, by token, until the leader has sent their read index.
+    large_writes: writes that wait until more of the log is committed. Also writes of clients that wait until this
+    leader has applied all access rules.
+    unprocessed: items taken from the inbox and not yet handled.
     awaiting_topics: the calls of TopicWaits, by their id().
     """
 
@@ -224,7 +231,7 @@ class WaitingCallers:
         return WaitingCounts(self.writes.count + len(self.large_writes), self.reads.count, len(self.parked))
 
     def end(self, unknown: BaseException, no_effect: BaseException, unprocessed: Iterable[Any]) -> None:
-        """Fail all waiting calls, as the node ends. unprocessed: what is left in the inbox.
+        """Fail all waiting calls, as the node ends. unprocessed: the items left in the inbox.
 
         unknown: the error for calls that may still take effect. no_effect: the error for all others.
         """
@@ -239,7 +246,8 @@ class WaitingCallers:
 
 
 _containers = attrgetter(*(each.name for each in fields(WaitingCallers) if each.default_factory in (list, dict)))
-"""The fields that are plain lists and dicts. any_waiting runs at each tick of each group that is not quiescent."""
+"""The fields that are plain lists and dicts. They are listed once for speed, as any_waiting runs at each tick of each
+group that is not quiescent."""
 
 
 def _take_all(waiting: Any) -> list[Waiter]:
@@ -258,7 +266,7 @@ def _take_all(waiting: Any) -> list[Waiter]:
 
 
 def answer_calls(proposal: Proposal, replies: list[Any], first_index: int, *, some_failed: bool) -> None:
-    """Answer the calls of a proposal that the app has applied. replies: those to all entries from first_index on.
+    """Answer the calls of a proposal that the app has applied. replies: one for each entry from first_index on.
 
     some_failed: whether replies may contain errors.
     """
@@ -277,7 +285,7 @@ def answer_calls(proposal: Proposal, replies: list[Any], first_index: int, *, so
 
 
 def _answer_in_session(call: Call, outcome: SessionAnswer | GeraftError) -> Any:
-    """The answer of the session table to a call: the value that the call asked for, or an error."""
+    """Convert the session table's answer to the result of the call: the value that the call asked for, or an error."""
     if isinstance(outcome, GeraftError):
         return outcome
     if outcome.refusal is not None:

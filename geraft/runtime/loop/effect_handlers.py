@@ -67,7 +67,7 @@ class CommitHandler:
 
 
 class PeerHandler:
-    """Sends the core's messages, and reports another leader or other members to the components that depend on them."""
+    """Sends the core's messages, and notifies other components when the leader or the members change."""
 
     def __init__(
         self,

@@ -1,4 +1,4 @@
-"""Feature levels that the members support, and what a leader may send them.
+"""The feature levels that the members support, and the entries that a leader may send to each member.
 
 The leader appends the entry that raises the cluster's level, withholds entries from members that could not apply them,
 and writes nothing that a member of level 0 would misread. docs/upgrades.md explains feature levels.
@@ -24,8 +24,8 @@ log = Logger(__name__)
 ASK_SECONDS = 1.0
 """Interval at which a member of an earlier release is asked for its status until it answers."""
 SILENT_SECONDS = 3.0
-"""How long an entry that needs level 1 waits for members whose level is unknown. After that they count as down, and get
-no entries if they come back with a lower level than the log needs."""
+"""How long an entry that needs level 1 waits for members whose level is unknown. After that time they count as down. If
+such a member returns with a lower level than the log needs, it gets no entries."""
 FOUNDING_ENTRIES_MAX = 100
 """A cluster whose log has more entries than this is not being founded any more."""
 
@@ -75,13 +75,14 @@ class FeatureLevels:
     def raised_index(self) -> int:
         """Index of the entry with which this leader raised the level in its term; 0 if it has not.
 
-        Linearizable reads wait for it, so a caller that asks a new cluster gets the level that its write will have.
+        Linearizable reads wait for it, so a caller that reads the level of a new cluster gets the level at which its
+        next write will be applied.
         """
         term, index, _ = self._appended
         return index if term == self._raft.term else 0
 
     def heard(self, support: MemberSupport) -> None:
-        """Record what a member supports."""
+        """Record the feature level that a member supports."""
         id, known = support.sender, self._members.get(support.sender)
         if known is not None:
             if support.level == known.level and not support.allowed:
@@ -96,7 +97,7 @@ class FeatureLevels:
         self._exclude()
 
     def connected(self, member: str) -> None:
-        """Forget what the member supports: after a reconnect it may run another release."""
+        """Discard the recorded feature level of the member, as it may run another release after a reconnect."""
         for known in (self._members, self._asked_at, self._asked_since):
             known.pop(member, None)
 
@@ -126,7 +127,8 @@ class FeatureLevels:
             self._raise_to(self._agreed(heard | leader.elected_by - {self._raft.id}))
 
     def _holds_no_writes(self, noop_index: int) -> bool:
-        """Whether the log before this leader's first entry has only configurations and first entries of leaders."""
+        """Whether the log before this leader's first entry has only configurations and the no-ops of earlier
+        leaders."""
         held = self._raft.log
         if held.base.index or noop_index > FOUNDING_ENTRIES_MAX:
             return False
@@ -136,7 +138,8 @@ class FeatureLevels:
         )
 
     def tick(self) -> None:
-        """Ask members whose level is unknown, and raise the cluster's level once all members allow it."""
+        """Request the level of each member whose level is unknown, and raise the cluster's level once all members allow
+        it."""
         self._raft.clock.may_step_back = self._cluster_level() > 1
         if self._raft.role is not Role.LEADER:
             return
@@ -152,7 +155,7 @@ class FeatureLevels:
             self._raise_to(self._agreed(self._others))
 
     def _agreed(self, ids: set[str]) -> int:
-        """The highest level that all these members allow; 0 if that of one is unknown."""
+        """Return the highest level that all these members allow; 0 if the level of any of them is unknown."""
         supports = [self._members.get(id) for id in ids]
         return min((support.allowed if support is not None else 0 for support in supports), default=self.allowed)
 
@@ -190,8 +193,8 @@ class FeatureLevels:
     def must_withhold(self, to: str, message: PeerMessage) -> bool:
         """Whether the message has entries or a snapshot that the member would apply by other rules than the rest.
 
-        Entries are sent only after an answer of the member, so its release is known by then; a snapshot may be offered
-        before. The log may end with entries of a higher level that an earlier leader appended and this node has not
+        Entries are sent only after the member has answered, so its release is known by then. A snapshot may be offered
+        earlier. The log may end with entries of a higher level that an earlier leader appended and this node has not
         applied, so the entries themselves are checked, too.
         """
         if not isinstance(message, AppendEntries | OfferSnapshot):
@@ -207,10 +210,11 @@ class FeatureLevels:
 
     @property
     def can_name_sessions(self) -> bool:
-        """Whether sessions are opened with names. A member of level 0 takes such a command for the end of a session.
+        """Whether new sessions get random names. A member of level 0 would misread such a command as the end of a
+        session.
 
-        Members of level 1 apply all entries by the rules of that level, and a name makes other members do so, too. So
-        this does not wait for members that are down.
+        Members that support only level 1 apply all entries by the rules of that level, and the first named session
+        raises the other members to level 1 too. So the decision does not wait for members that are down.
         """
         if self.level >= 1:
             return True

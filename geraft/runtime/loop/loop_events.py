@@ -11,7 +11,7 @@ from geraft.core.replication import agreed_index
 from geraft.threads.inbox import Inbox
 
 ACKS_TO_WAIT_MAX = 8
-"""Acknowledgements of a peer may be processed late while no more messages than this are in flight to it."""
+"""A peer's acknowledgement need not wake the loop while at most this many messages to that peer are in flight."""
 
 
 class TickDue:
@@ -29,10 +29,10 @@ WAKE_UP = WakeUp()
 
 
 class LoopEvents:
-    """The way of events into the node loop's inbox. Any thread; never blocks.
+    """Puts events into the node loop's inbox. Any thread; never blocks.
 
-    The threads of a node start before its core and its inbox exist, and end after the loop. Their events are dropped
-    unless is_open is true, which it is while the node runs.
+    The threads of a node start before its core and its inbox exist, and end after the loop. So is_open is true only
+    while the node runs, and events at other times are dropped.
     """
 
     inbox: Inbox
@@ -52,7 +52,8 @@ class LoopEvents:
             self.inbox.put(event)
 
     def put_without_waking(self, event: object) -> None:
-        """Add an event that can wait for the next one, at the latest for the next tick."""
+        """Add an event without waking the loop. It is handled with the next event that wakes the loop, or at the next
+        tick."""
         if self.is_open:
             self.inbox.put_without_waking(event)
 
@@ -66,7 +67,7 @@ class LoopEvents:
     def persisted(self, event: Persisted) -> None:
         """The log writer has made entries durable.
 
-        Wakes the loop only if something depends on it: an election, or a commit that lacks only this node's disk.
+        Wakes the loop only if something depends on it: an election, or a commit that waits only for this node's write.
         """
         if not self.is_open:
             return

@@ -47,7 +47,8 @@ SOON_SECONDS = 0.05
 SWEEP_SECONDS = 1.0
 """Interval at which calls are removed whose callers have stopped waiting."""
 RESTING_ENTRIES_MAX = 32
-"""Committed entries that may wait while a follower's applier rests. The next read waits until they are applied."""
+"""Maximum number of committed entries that may wait while a follower's applier pauses (see REST_SECONDS). The next read
+has to wait until they are applied."""
 
 
 class NodeLoop:
@@ -232,7 +233,7 @@ class NodeLoop:
         """Answer all waiting calls, as the loop has ended. Later calls have no effect. Hub only.
 
         unknown: the error for writes that may still be committed. why_ended: returns the error for all other calls.
-        unprocessed: what is left in the inbox.
+        unprocessed: the items left in the inbox.
         """
         if self._why_ended is not None:
             return

@@ -1,14 +1,14 @@
 """Quiescence: an idle group causes no ticks and no heartbeats until something happens. For processes with many groups.
 
-A leader that has been idle for a while offers its followers to quiesce, and quiesces once all reachable ones have
-accepted. From then on the keep-alives between the processes replace the heartbeats between their nodes: each keep-alive
-of the leader's process counts as a heartbeat of the leader, each answer as the follower's reply.
+A leader that has been idle for a while sends its followers an offer to quiesce. It quiesces once all reachable
+followers have accepted. From then on the keep-alives between the processes replace the heartbeats between their nodes:
+each keep-alive of the leader's process counts as a heartbeat of the leader, each answer as the follower's reply.
 
-Any item in the inbox of a quiescent node wakes it. Before the core gets that item, it gets the heartbeat that the last
-keep-alive stands for, with its time. So the core sees what it would have seen without quiescence, except for the
+Any item in the inbox of a quiescent node wakes it. Before that item, the core receives a heartbeat in place of the last
+keep-alive, with the time of that keep-alive. So the core receives the same events as without quiescence, except for the
 heartbeats in between. A waking leader first notifies its followers, on the stream that carries the keep-alives, and a
-waking follower its leader. If the stream breaks or goes silent, all nodes that are quiescent under it wake. So no
-keep-alive ever counts as the heartbeat of a leader that is not quiescent.
+waking follower notifies its leader. If the stream breaks or goes silent, all quiescent nodes that depend on it wake. So
+no keep-alive ever counts as the heartbeat of a leader that is not quiescent.
 
 The core does not learn that a quorum answered in between. So a lease ends when quiescence begins, and the first read
 that needs one causes a round of heartbeats.
@@ -46,18 +46,19 @@ OFFER_SECONDS = 0.3
 """How long a leader waits for its followers to accept. Meanwhile it sends them no heartbeats, only keep-alives."""
 OFFER_PAUSE_SECONDS = 0.5
 OFFER_PAUSE_SECONDS_MAX = 5.0
-"""Pause after an offer that was not accepted by all. It doubles with each. An offer costs less than the heartbeats of a
-second, so a longer pause would only keep a group awake after its machine was busy."""
+"""Longest pause after an offer that not all followers accepted. The pause doubles with each such offer. An offer costs
+less than a second of heartbeats, so a longer pause would only keep a group awake after its machine was busy."""
 PATIENCE = 0.75
-"""Part of the election timeout after which a silent process wakes the nodes that are quiescent under its keep-alive.
-Their own failure detectors then count from the last keep-alive, and so detect a failure as early as without
-quiescence."""
+"""Fraction of the election timeout after which missing keep-alives wake the quiescent nodes that depend on them. Their
+failure detectors then count from the last keep-alive, and so detect a failure as early as without quiescence."""
 KEEPALIVES_MIN = 4
-"""A node quiesces only if at least so many keep-alives are sent in that time."""
+"""A node quiesces only if at least this many keep-alives are sent within PATIENCE of an election timeout."""
 CATCH_UP_PART = 0.8
-"""A waking node passes the time since the last keep-alive to the core in several steps, or the core would take that
-time for a pause of the process. Each step is this part of the longest one that does not count as a pause. A node that
-is woken far too late passes it in one step, as its process did pause."""
+"""Length of each step in which a waking node advances the core's clock, as a fraction of the longest normal step.
+
+The core would take one large step for a pause of the process. A node that is woken far too late does use a single step,
+as its process did pause.
+"""
 
 
 def _is_tick(item: object) -> bool:
@@ -85,8 +86,8 @@ class Quiescence:
 
     For the greenlet of the node loop, except where a method says "any thread".
     idle_seconds: how long a leader is idle before it offers to quiesce; 0 for never. keepalive_seconds: interval of the
-    keep-alives. pause, resume: stop and restart the ticks. wake_in: puts WAKE_UP into the inbox after so many seconds,
-    unless the ticks resume before.
+    keep-alives. pause, resume: stop and restart the ticks. wake_in: puts WAKE_UP into the inbox after the given number
+    of seconds, unless the ticks resume before.
     """
 
     def __init__(
@@ -134,7 +135,8 @@ class Quiescence:
     # Called by the node loop
 
     def take(self, items: list[Any]) -> list[Any]:
-        """The items that the loop has to handle, which wake the node. Others concern only quiescence."""
+        """Handle the items that concern only quiescence. Return the other items, which wake the node and go to the
+        loop."""
         if self.state is QuiescenceState.AWAKE:
             return items
         for item in sorted(items, key=_is_tick):  # if this process has paused, answers wait behind the tick
@@ -155,9 +157,9 @@ class Quiescence:
         return True
 
     def tick(self) -> None:
-        """At a tick of a node that is awake: offer to quiesce if this leader has been idle for long enough.
+        """Offer to quiesce if this leader has been idle for long enough. Called at each tick while the node is awake.
 
-        Not while a lease is needed, as that depends on heartbeats.
+        No offer is made while a lease is needed, as leases depend on heartbeats.
         """
         now, raft = self._clock(), self._raft
         if not self._idle_seconds or raft.role is not Role.LEADER or raft.wants_lease or not self._is_idle():
@@ -202,7 +204,7 @@ class Quiescence:
         return False
 
     def _quiesce_if_all_do(self) -> bool:
-        """Quiesce once all have accepted. False if this node can't quiesce after all."""
+        """Quiesce once all followers have accepted the offer. Return False if this node can no longer quiesce."""
         if len(self._quiescent) < len(self._asked):
             return True
         if not self._is_idle():
@@ -222,7 +224,7 @@ class Quiescence:
     # Follower
 
     def offered(self, offer: QuiesceOffer) -> None:
-        """Answer an offer, awake: quiesce if this follower is idle, too."""
+        """Answer the leader's offer, and quiesce if this follower is idle too. The node must be awake."""
         raft = self._raft
         self._step(Tick(now_seconds=self._clock()))  # a granted lease counts from now, not from the time of waking
         if not offer.number or offer.sender != raft.leader_id or offer.term != raft.term:
@@ -255,7 +257,7 @@ class Quiescence:
     def _is_idle(self) -> bool:
         """Whether nothing is in progress on this node and no call waits.
 
-        A receiver of a signal that is running needs ticks, which detect that it blocks others.
+        The node is not idle while a signal receiver runs, as ticks are needed to detect a receiver that blocks others.
         """
         if self._readiness.needs_checks:
             return False
@@ -275,7 +277,8 @@ class Quiescence:
             self._transport.answer_quiesce(raft.leader_id, raft.term, self._accepted, False)
 
     def wake(self) -> None:
-        """End quiescence: notify the other side, and pass to the core what the keep-alives stand for."""
+        """End quiescence: notify the leader or the followers, and pass the core the messages that the keep-alives
+        replaced."""
         was, self.state = self.state, QuiescenceState.AWAKE
         now = self._clock()
         self._idle_since = None
@@ -316,11 +319,12 @@ class Quiescence:
 
     @property
     def quiescent(self) -> bool:
-        """Any thread."""
+        """Whether the node is quiescent. Any thread."""
         return self.state is QuiescenceState.QUIESCENT
 
     def seen_at(self, peer: str) -> float:
-        """Time of the last sign of life of the peer's process, if it replaces heartbeats; otherwise 0. Any thread."""
+        """Time of the last keep-alive from the peer's process, while keep-alives replace heartbeats; otherwise 0. Any
+        thread."""
         keepalive = self._asked.get(peer)
         if keepalive is None and peer == self._raft.leader_id:
             keepalive = self._keepalive

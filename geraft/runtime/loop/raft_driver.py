@@ -24,8 +24,11 @@ from geraft.transport.services import SnapshotSink
 
 
 class LeaseView(NamedTuple):
-    """What the core guarantees after a step: no other node leads before sole_until_seconds (of the node's clock), and
-    every write that was ever acknowledged has an index up to commit_index."""
+    """Two guarantees of the core after a step, on which lease reads depend.
+
+    sole_until_seconds: no other node leads before this time of the node's clock.
+    commit_index: every write that was ever acknowledged has at most this index.
+    """
 
     sole_until_seconds: float
     commit_index: int
@@ -37,8 +40,8 @@ AnyRaft = TypeVar("AnyRaft", bound=Raft)
 class RaftDriver:
     """Passes events to Raft and each effect to its handler. For the node loop's greenlet only.
 
-    handlers: one for each kind of effect; none may block. clock: the one of the calls' deadlines. wall_clock: Unix time
-    in seconds. tokens: unique numbers for requests to Raft.
+    handlers: one for each kind of effect; none may block. clock: the monotonic clock that the deadlines of calls refer
+    to. wall_clock: Unix time in seconds. tokens: unique numbers for requests to Raft.
     """
 
     def __init__(self, raft: Raft, clock: Callable[[], float], wall_clock: Callable[[], float] = time.time) -> None:
@@ -48,9 +51,9 @@ class RaftDriver:
         self.tokens = count(1)
         self.handlers: dict[type[Any], Callable[[Any], None]] = {}
         self.timings: Timings | None = None
-        """None until measurements are asked for."""
+        """Time measurements of the driver; None until measurements are requested."""
         self.lease_view = LeaseView(-math.inf, raft.commit_index)
-        """Replaced as a whole, so any thread may read it."""
+        """The LeaseView after the last step. It is replaced as a whole, so any thread may read it."""
         # Replies before the first tick carry the time of day, too: without it a leader would take its own clock for
         # right, which may be the wrong one.
         raft.clock.read_clocks(raft.now, to_microseconds(wall_clock()))
@@ -88,7 +91,8 @@ def raft_from(
     log_time: EntryTime = NO_TIME,
     applied_index: int = 0,
 ) -> AnyRaft:
-    """Create a Raft core that resumes from what a store holds. snapshots: those from which the app can resume.
+    """Create a Raft core that resumes from the state of a store. snapshots: the snapshots from which the app can
+    resume.
 
     log_time: of the last entry or the last snapshot, whichever is later. applied_index: last entry in the app's state,
     if that is newer than the snapshots.
@@ -142,7 +146,8 @@ class PeerTransport(Protocol):
         return False
 
     def ask_read_index(self, leader_id: str, term: int, answered: OnReadIndex) -> None:
-        """Ask the leader of the term what is committed. answered: called once. Any thread."""
+        """Ask the leader of the term for its read index and commit index. answered: called once, with the result. Any
+        thread."""
         answered(None)
 
     def request_feature_level(self, member: str) -> None:

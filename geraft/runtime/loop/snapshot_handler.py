@@ -17,7 +17,10 @@ log = Logger(__name__)
 
 
 class SnapshotHandler:
-    """For the node loop only. fetch: the snapshot that is being fetched from the leader, if any."""
+    """Carries out the core's effects about snapshots. For the node loop only.
+
+    fetch: the snapshot that is being fetched from the leader, if any.
+    """
 
     def __init__(
         self,
@@ -80,7 +83,10 @@ class SnapshotHandler:
         self._applier.queue.put(InstallWork(effect.snapshot, proposals))
 
     def report_fetch_progress(self) -> None:
-        """Send snapshot_fetch: at each tick, and when a fetch begins, as it may end before the next tick."""
+        """Send the signal snapshot_fetch.
+
+        Called at each tick, and also when a fetch begins, as the fetch may end before the next tick.
+        """
         fetch = self.fetch
         # The previous one may have received its last bytes since the last report.
         for one in (self._reported_fetch, fetch):

@@ -18,12 +18,12 @@ from geraft.runtime.loop.snapshot_handler import SnapshotHandler
 from geraft.threads.inbox import Inbox
 
 EARLY_TICK_SECONDS = 0.006
-"""Delay of a tick that was asked for by tick_now. So frequent requests cause one tick per interval."""
+"""Delay of a tick that tick_now requests. Frequent requests thus cause only one tick in each such interval."""
 COMMIT_NOTICE_SECONDS = 0.003
 """If no append follows a commit within this time, the followers get a notice."""
 SERIES_SECONDS = 0.025
-"""Commits at shorter intervals are a series of writes, in which the next append is likely to carry the commit index.
-Then the notice waits this long, so that a series causes none on a busy machine either."""
+"""Commits that follow each other within this time are a series of writes, in which the next append will probably carry
+the commit index. In a series the commit notice is delayed by this time, so that even a busy machine sends none."""
 FOLLOWER_TICK_HEARTBEATS = 5
 """An idle follower without heartbeats ticks after this many heartbeat intervals."""
 
@@ -43,7 +43,8 @@ class TickSchedule:
         """Time of an idle leader's next tick, as last estimated."""
         self._waiter: Any = None  # set while the ticker sleeps
         self.restart_notice_timer: Callable[[float], None] = lambda seconds: None
-        """Causes one CommitNoticeDue after this time. Groups have no such timer: it would double their messages."""
+        """Schedules one CommitNoticeDue after the given time. Groups of a RaftHost have no such timer, as it would
+        double their messages."""
         self._committed_at = -math.inf
 
     def due_seconds(self) -> float:
@@ -95,18 +96,19 @@ class TickSchedule:
             self._waiter.hub.loop.run_callback(self._waiter.switch, True)
 
     def delay_commit_notice(self) -> None:
-        """Schedule the notice of a commit after which no entry waits, in place of the notice of an earlier one."""
+        """Schedule the commit notice for a commit that left no entry uncommitted. It replaces a notice scheduled
+        earlier."""
         before, self._committed_at = self._committed_at, self._driver.clock()
         is_series = self._committed_at - before < SERIES_SECONDS
         self.restart_notice_timer(SERIES_SECONDS if is_series else COMMIT_NOTICE_SECONDS)
 
     def end_idle_pause(self) -> None:
-        """Have an idle leader tick before expected_at."""
+        """Make an idle leader tick before expected_at."""
         self.expected_at = -math.inf
         self.tick_now()
 
     def tick_with_heartbeat(self) -> None:
-        """Add a tick to the turn of the loop that an arriving heartbeat causes, unless the last tick was recent."""
+        """Add a tick to the turn of the loop in which a heartbeat is handled, unless the last tick was recent."""
         if (
             not self.may_quiesce
             and self._driver.clock() - self.ticked_at >= self._raft.settings.heartbeat_interval_seconds / 2
@@ -114,7 +116,7 @@ class TickSchedule:
             self._inbox.put_without_waking(TICK_DUE)
 
     def tick_soon(self) -> None:
-        """Cause a tick soon, which looks at the parked calls. A quiescent node has to be woken for that."""
+        """Cause a tick soon, so that parked calls are checked. This wakes a quiescent node."""
         if self.may_quiesce:
             self._inbox.put(WAKE_UP)
         else:

@@ -22,7 +22,8 @@ LATE_SECONDS = 0.5
 """A tick may be late by this much. Longer delays count as a pause of this process, not as a slow disk."""
 
 TIMER_TOLERANCE_SECONDS = 0.001
-"""Added to the time until a tick is due: a timer may end early by so much, and the tick would have no effect."""
+"""Added to the time until a tick is due. A timer may fire this much too early, and the tick would then have no
+effect."""
 SLOWEST_BYTES_PER_SECOND = 1024 * 1024
 """Large writes get additional time, as if the disk wrote at this rate."""
 
@@ -30,7 +31,7 @@ SLOWEST_BYTES_PER_SECOND = 1024 * 1024
 class Ticker:
     """Puts ticks into the node loop's inbox, up to four per heartbeat interval.
 
-    stalled: called once, when a write to the store hangs. pulse: shows the stall detector that the hub runs.
+    stalled: called once, when a write to the store hangs. pulse: signals to the stall detector that the hub is running.
 
     Runs as a greenlet of the node, or is called by a SharedTicker. An idle follower ticks when heartbeats wake its loop
     anyway (TickSchedule.tick_with_heartbeat), so the ticker itself hardly ever has to wake it.
@@ -75,7 +76,8 @@ class Ticker:
             gevent.sleep(0)  # lets the node loop run first, as it determines when the next tick is due
 
     def tick(self) -> bool:
-        """Tick if one is due, and check the current write. False once the store hangs. Hub only.
+        """Tick if a tick is due, and check the current write to the store. Return False once that write hangs. Hub
+        only.
 
         Pauses of this process or its machine do not count as time of the write.
         """
@@ -100,7 +102,7 @@ class Ticker:
         self._inbox.put(WAKE_UP)
 
     def crashed(self, error: BaseException) -> None:
-        """Stop the node, as its ticks have failed: without them it has no notion of time."""
+        """Stop the node because its ticker has failed. Without ticks, time would stand still for the core."""
         self._stalled(error)
 
 
@@ -129,7 +131,7 @@ class SharedTicker:
 
     def __init__(self, interval_seconds: float) -> None:
         self.pulse: WatchedHub | None = None
-        """Shows the stall detector that the hub runs. None before the start."""
+        """Signals to the stall detector that the hub is running. None before the start."""
         self.interval_seconds = interval_seconds
         self._tickers: set[Ticker] = set()
         self._wake_at: dict[Ticker, float] = {}
@@ -141,7 +143,8 @@ class SharedTicker:
         self._wake_at.pop(ticker, None)
 
     def wake_in(self, ticker: Ticker, seconds: float) -> None:
-        """Wake a quiescent node after so many seconds, unless it is added again before."""
+        """Wake a quiescent node after the given number of seconds, unless it is added to this ticker again before
+        then."""
         self._count += 1
         at = self._wake_at[ticker] = monotonic() + seconds
         heapq.heappush(self._alarms, (at, self._count, ticker))

@@ -2,7 +2,7 @@
 
 read_workers      threads that run process_read
 inline_reads      stale and lease reads in the calling thread
-leader_questions  a follower asks its leader what is committed
+leader_questions  a follower asks its leader for the read index
 follower_reads    linearizable reads on followers
 topic_waits       calls that wait on the leader until an entry notifies one of their topics
 key_authorizer    enforces access rules for keys

@@ -14,10 +14,10 @@ ENTRY_BYTES = 200
 
 
 class FeedLogRetention:
-    """Tells the core how much of the log the consumers of feeds still need, whenever that changes.
+    """Reports to the core how much of the log the consumers of feeds still need, whenever that changes.
 
-    update: passes the event to the core. log_bytes_max: most bytes of the log that are kept for feeds, estimated from
-    the average size of the entries applied since the start. For the applier's thread, except `renew`.
+    update: passes the event to the core. log_bytes_max: maximum number of bytes of the log that are kept for feeds,
+    estimated from the average size of the entries applied since the start. For the applier's thread, except `renew`.
     """
 
     def __init__(self, applier: Applier, update: Callable[[LogRetentionChanged], None], log_bytes_max: int) -> None:
@@ -31,10 +31,11 @@ class FeedLogRetention:
         self._stored_index = 0  # last entry in the store at the start; 0 once all of them are applied
 
     def begin(self, store_id: str, stored_index: int) -> LogRetentionChanged | None:
-        """What the feeds in the restored state need; None if there are none. To be called at the start.
+        """Return the log retention that the feeds in the restored state need; None without feeds. Call it at the node's
+        start.
 
-        Feeds opened after that state are known once their entries are applied again. If the log is compacted before,
-        the consumer gets a Compacted page.
+        Feeds that were opened later are known only once their entries are applied again. If the log is compacted before
+        that, the consumer gets a Compacted page.
         """
         self._store_id = store_id
         self._applied_from = self._applier.applied_index
@@ -59,7 +60,8 @@ class FeedLogRetention:
         self._update(self._needed(feeds))
 
     def renew(self) -> None:
-        """Recalculate the byte limit, which moves with the log. Any thread."""
+        """Recalculate the retention, as the number of entries within the byte limit changes with the log. Any
+        thread."""
         feeds = self._applier.cluster_state.feeds
         if feeds:
             self._update(self._needed(feeds))

@@ -26,15 +26,15 @@ from geraft.threads.native import monotonic
 from geraft.threads.waiters import Waiter
 
 _new: Callable[..., FeedItem] = tuple.__new__
-"""Creates an item in 0.4 of the time of FeedItem(...), which took most of the time of a feed."""
+"""Creates an item in 40% of the time of FeedItem(...). Creating items is most of the work of a feed."""
 
 
 class AppliedLog:
     """Reads entries that this node's app has applied: the newest from memory, older ones from the store.
 
-    The store may hold uncommitted entries until their replacements are durable. So only entries that were durable after
-    they had been applied are read from it. durable_index: last entry that is durable in the store. Any thread;
-    blocks while the disk reads.
+    The store may hold uncommitted entries until their replacements are durable. So an entry is read from the store only
+    if it was first found to be applied, and then found to be durable. durable_index: last entry that is durable in the
+    store. Any thread; blocks while the disk reads.
     """
 
     def __init__(
@@ -50,7 +50,8 @@ class AppliedLog:
         self._snapshot_manager = snapshot_manager
 
     def read(self, after: int, bytes_max: int, *, acts: bool = False) -> FeedPage:
-        """The page of about bytes_max bytes after that entry; an empty page that ends there if nothing follows yet.
+        """Return a page of about bytes_max bytes that follows the entry `after`. The page is empty if no entry follows
+        yet.
 
         acts: whether to include admins' actions.
         """
@@ -98,7 +99,10 @@ class AppliedLog:
 def _writes(
     batch: EntryBatch, outcomes: Sequence[Any] | None, after: int, cluster_state: ClusterState, acts: bool
 ) -> Iterator[FeedItem]:
-    """Session writes after that entry, each repeated write only once. acts: also admins' actions, in log order."""
+    """Yield the session writes that follow the entry `after`, each repeated write only once.
+
+    acts: whether to include admins' actions, in log order.
+    """
     time = log_time_of(batch.time, cluster_state.time.generation)
     for position, encoded in enumerate(batch.commands):
         index = batch.first_index + position
@@ -126,10 +130,11 @@ LOOK_SECONDS = 0.02
 
 
 class NodeFeeds:
-    """Answers the consumers of feeds, in their threads or greenlets: the disk and the cluster may take time.
+    """Answers the requests of feed consumers. Runs in the consumer's thread or greenlet, as it may wait for disk or
+    cluster.
 
-    store_id: returns that of this node. put: passes a call to the node loop. check: raises NodeStopped unless the node
-    runs.
+    store_id: returns the id of this node's store. put: passes a call to the node loop. check: raises NodeStopped unless
+    the node runs.
     """
 
     def __init__(
@@ -152,7 +157,8 @@ class NodeFeeds:
         self._check = check
 
     def answer(self, ask: FeedRequest) -> FeedPage:
-        """Answer as feeds.items.Source describes for ask_feed. A failure to save the position delays no entries."""
+        """Answer a request as feeds.items.FeedSource describes. A failure to save the position does not delay the
+        entries."""
         self._check()
         applier = self._applier
         if not ask.bytes_max:
@@ -188,7 +194,7 @@ class NodeFeeds:
         return pb.FeedMark.FromString(call.result(timeout_seconds, lambda: OutcomeUnknown(sentence)))
 
     def _read(self, ask: FeedRequest) -> FeedPage:
-        """Wait until there are entries, at most as long as the consumer asks for."""
+        """Read the next page. Wait for entries if there are none, but no longer than the request allows."""
         applier = self._applier
         deadline = monotonic() + ask.wait_seconds
         after = ask.after

@@ -1,8 +1,8 @@
 """Linearizable reads on followers: the leader sends only the read index, and the follower's app answers.
 
 Raft dissertation 6.4. The leader spends no time on the read itself. If follower and leader are a quorum, the follower's
-question confirms the leader, and the read takes one round trip. Otherwise the follower sends the call READ_INDEX, which
-the leader answers after a round of heartbeats.
+request for the read index (a "question") confirms the leader, and the read takes one round trip. Otherwise the follower
+sends the call READ_INDEX, which the leader answers after a round of heartbeats.
 """
 
 from __future__ import annotations
@@ -30,7 +30,10 @@ LAG_ENTRIES_MAX = 1000
 
 
 class ReadIndexReply(NamedTuple):
-    """The read index for the waiting reads of this token; 0 if the leader is to answer them. error: why they fail."""
+    """The read index for the waiting reads of this token.
+
+    index: 0 if the reads must be forwarded to the leader. error: set if the reads fail.
+    """
 
     token: int
     index: int  # type: ignore[assignment]  # hides tuple.index, which is not used
@@ -41,7 +44,7 @@ class FollowerReads:
     """Requests a read index from the leader, once for all reads of a turn of the node loop.
 
     For the node loop, unless stated otherwise.
-    forward: has the leader answer reads. enabled: whether followers answer reads at all (Config.followers_read).
+    forward: forwards reads to the leader. enabled: whether followers answer reads at all (Config.followers_read).
     """
 
     def __init__(
@@ -63,14 +66,17 @@ class FollowerReads:
         self._questions = LeaderQuestions(transport, "", 0, lambda: 0)
 
     def confirming_questions(self) -> LeaderQuestions | None:
-        """The questions that confirm reads which have arrived by now; None if no question can. Any thread."""
+        """Return the LeaderQuestions through which reads that have arrived by now can be confirmed. Any thread.
+
+        Returns None if a request of this follower is not enough to confirm its leader.
+        """
         term = confirming_term(self._raft)
         return self._questions_in(term) if term else None
 
     def _questions_in(self, term: int) -> LeaderQuestions | None:
-        """The questions to the leader of this term; None if it can't be asked.
+        """Return the LeaderQuestions for the leader of this term; None if that leader can't be asked.
 
-        Each leader has its own, so that no read waits behind a question to a silent former leader.
+        Each leader has its own object, so that no read waits behind a request to a former leader that does not answer.
         """
         leader_id, questions = self._raft.leader_id, self._questions
         if not self.enabled or not self._transport.can_ask_read_index(leader_id):
@@ -110,13 +116,15 @@ class FollowerReads:
         return others
 
     def wait_for_entry(self, call: Call) -> None:
-        """Have the call wait until the app reaches its min_index. If that is not known as committed, ask the leader."""
+        """Keep the call until the app reaches its min_index. Ask the leader if that index is not known to be
+        committed."""
         self._callers.reads.wait_for(call.min_index, call)
         if call.min_index > self._raft.commit_index and (questions := self._questions_in(self._raft.term)) is not None:
             questions.ask(self._pass_commit_index)
 
     def register(self, reads: list[Call]) -> int:
-        """Keep the reads until take_reply gets the token that this returns. On the hub."""
+        """Register the reads, and return a token for them. They wait until take_reply receives that token. On the
+        hub."""
         token = next(self._driver.tokens)
         self._callers.awaiting_read_index[token] = reads
         return token
@@ -136,7 +144,8 @@ class FollowerReads:
             self._inbox.put(ReadIndexReply(question.number, question.value, question.error))
 
     def take_reply(self, reply: ReadIndexReply) -> None:
-        """Wait for the app to reach the read index, or have the leader answer the reads."""
+        """Handle the leader's reply: let the reads wait until the app reaches the read index, or forward them to the
+        leader."""
         reads = self._callers.awaiting_read_index.pop(reply.token, [])
         error = reply.error
         raft = self._raft

@@ -19,7 +19,8 @@ from geraft.threads.signal_handlers import passed_signal_handler
 from geraft.threads.waiters import finish
 
 SOON_SECONDS = 0.1
-"""How long a direct read waits for the leader or for the app. Then its caller asks the cluster over its stream."""
+"""How long a direct read waits for the leader or for the app. After that, its caller sends the read over its usual
+stream."""
 
 
 class InlineReader:
@@ -111,7 +112,10 @@ class InlineReader:
             self._life.post(questions.ask, partial(self._answered, call))
 
     def _answered(self, call: Call, answer: ReadIndexAnswer | None) -> None:
-        """Let the caller read, or leave the call to the node loop. On the hub if there is an answer."""
+        """Handle the leader's reply: let the caller run its read, or pass the call to the node loop.
+
+        Runs on the hub, unless the leader did not answer.
+        """
         applier = self._parts.applier
         if answer is None or not answer.read_index or not self._life.runs_here:
             self._life.put_all([call])
@@ -146,9 +150,10 @@ class InlineReader:
 
 
 def answer_read_question(parts: NodeComponents, life: Lifecycle, sender: str, store: str, term: int) -> ReadIndexAnswer:
-    """Answer a follower's question from the state of the core. On the hub, so between two steps.
+    """Answer a follower's read index request from the state of the core. Runs on the hub, and so between two steps.
 
-    The core of a node that has stopped may still lead, while the next process over its store has voted again.
+    A stopped node confirms nothing. Its core may still be in the role of leader, while the next process that uses its
+    store has already voted for another server.
     """
     if not life.runs_here:
         return ReadIndexAnswer(term)

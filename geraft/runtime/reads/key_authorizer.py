@@ -1,7 +1,7 @@
 """KeyAuthorizer: the only place that enforces the cluster's access rules for keys.
 
 The leader checks writes before it proposes them. The node that answers a read checks it after process_read has run. So
-a new rule takes effect at once: no later write is accepted against it, and no later answer reveals a protected key.
+a new rule takes effect at once: no later write that breaks it is accepted, and no later answer reveals a protected key.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class KeyAuthorizer:
         self._logged_at: dict[tuple[str, str], float] = {}
 
     def refusal(self, rules: AccessRules, call: Call) -> AccessDenied | None:
-        """The error for a call that the rules forbid; None if they permit it."""
+        """Return the error for a call that the rules forbid; None if they permit it."""
         caller = call.caller
         if caller is None or not caller.client:
             return None
@@ -55,7 +55,11 @@ class KeyAuthorizer:
         return refusal
 
     def refusal_to_wait(self, rules: AccessRules | None, call: Call, names: list[str | None]) -> AccessDenied | None:
-        """The error for a wait for changes of keys that the client may not read. names: None stands for any key."""
+        """Return the error for a call that waits for changes of keys that its client may not read; None if it may read
+        them.
+
+        names: None stands for any key.
+        """
         if rules is None or call.caller is None or not call.caller.client:
             return None
         keys = [Key("", begins=True) if name is None else Key(name) for name in names]
@@ -65,7 +69,7 @@ class KeyAuthorizer:
         return refusal
 
     def _tell(self, client: str, did: str) -> None:
-        """Log a refusal without the key, at most once per interval: a program may retry without end."""
+        """Log a refusal, without the key. Logs at most once per interval, as a program may retry without end."""
         now = monotonic()
         if now - self._logged_at.get((client, did), -LOG_INTERVAL_SECONDS) >= LOG_INTERVAL_SECONDS:
             if len(self._logged_at) >= CLIENTS_REMEMBERED_MAX:
@@ -74,7 +78,7 @@ class KeyAuthorizer:
             audit.warning("client %s was not allowed to %s a key, by the rules for keys", printable(client), did)
 
     def visible(self, page: FeedPage, client: str) -> FeedPage:
-        """The page without commands for keys that the client may not read. client: as in RemoteCaller."""
+        """Return the page without the commands for keys that the client may not read. client: as in RemoteCaller."""
         rules = self.rules()
         if rules is None or not client:
             return page

@@ -13,11 +13,13 @@ from geraft.transport.members.read_questions import OnReadIndex
 
 
 class LeaderQuestions:
-    """Questions to the leader of one term. Any thread in which no signal handler runs; never blocks.
+    """Sends read index requests ("questions") to the leader of one term.
 
-    One question is in flight at a time. Callers that arrive meanwhile share the next one: the leader may have answered
-    the one in flight before they began (docs/hazards.md, rule 23). present_term: returns the follower's term; once
-    that has changed, the former leader is not asked, and callers get no answer.
+    Never blocks. May be used on any thread in which no signal handler runs.
+
+    One question is in flight at a time. Callers that arrive meanwhile share the next question, as the leader may have
+    answered the one in flight before their reads began (docs/hazards.md, rule 23). present_term: returns the follower's
+    term; once that has changed, the former leader is not asked, and callers get no answer.
     """
 
     def __init__(self, transport: PeerTransport, leader_id: str, term: int, present_term: Callable[[], int]) -> None:
@@ -29,7 +31,7 @@ class LeaderQuestions:
         self._in_flight = native_lock()  # held from a question until its answer; no thread waits for it
 
     def ask(self, answered: OnReadIndex) -> None:
-        """Have `answered` called once, with the result of a question that is sent after this call began."""
+        """Call `answered` once, with the result of a question that is sent after this call began."""
         self._waiting.append(answered)
         self._send()
 

@@ -18,8 +18,8 @@ from geraft.threads.waiters import fail, finish
 from geraft.threads.worker import END, WorkerThread
 
 AT_A_TIME_BYTES = 1024 * 1024
-"""Answers are sent once they exceed this size, before the next read begins: callers may read them slowly, and the node
-may reject them (waiting_bytes_max)."""
+"""Collected answers are sent once they exceed this size, before the next read begins. This bounds their memory: callers
+may read them slowly, and the node may reject them (waiting_bytes_max)."""
 
 
 class ReadWorkers:
@@ -64,7 +64,7 @@ class ReadWorkers:
 
     @property
     def inside(self) -> bool:
-        """Whether the current thread is one of these."""
+        """Whether the current thread is one of the read workers."""
         return any(worker.inside for worker in self._workers)
 
     def end_soon(self) -> None:
@@ -73,7 +73,8 @@ class ReadWorkers:
             worker.end_soon()
 
     def wait_until_ended(self, timeout_seconds: float) -> bool:
-        """After end_soon: True once all threads have ended. If they do not end in time, queued reads are dropped."""
+        """Wait for the threads after end_soon, and return whether all have ended in time. If not, queued reads are
+        dropped."""
         deadline = monotonic() + timeout_seconds
         ended = [worker.wait_until_ended(max(deadline - monotonic(), 0.0)) for worker in self._workers]
         if not all(ended):
@@ -150,7 +151,7 @@ class _ReadWorker(WorkerThread):
         return False
 
     def _answer(self, answered: list[Call], values: list[bytes], rules: AccessRules | None) -> None:
-        """Send the answers, except those that access rules have forbidden since the reads began."""
+        """Send the answers, except for reads that a change of the access rules has forbidden while they ran."""
         key_authorizer = self._key_authorizer
         if key_authorizer.rules() is not rules:  # the values may have been written after the new rules
             allowed = set(self._allowed(answered, key_authorizer.rules()))
@@ -159,7 +160,7 @@ class _ReadWorker(WorkerThread):
         finish(answered, values)
 
     def _allowed(self, calls: list[Call], rules: AccessRules | None) -> list[Call]:
-        """The reads that the access rules permit; fails the others."""
+        """Return the reads that the access rules permit, and fail the others."""
         if rules is None:
             return calls
         allowed = []

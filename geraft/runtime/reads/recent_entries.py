@@ -15,9 +15,9 @@ from geraft.threads.waiters import Waiter, finish
 RECENT_BYTES_MAX = 8 * 1024 * 1024
 """Maximum size of the batches in memory. The newest batch is kept whatever its size."""
 OUTCOME_BYTES = 64
-"""Approximate memory of a result beside its bytes."""
+"""Approximate memory that a result needs in addition to its bytes."""
 WANTED_SECONDS = 30.0
-"""How long entries are kept after a feed has asked for some, as it will ask for the next ones."""
+"""How long entries are still kept after a feed's last request, as the feed will ask for the next entries."""
 
 
 class AppliedBatch(NamedTuple):
@@ -45,7 +45,8 @@ class RecentEntries:
     # The applier's thread
 
     def add(self, batch: EntryBatch, outcomes: Sequence[Any]) -> None:
-        """Add a batch that was applied. If it does not follow the last one, that and all older ones are removed."""
+        """Add a batch that was applied. If it does not directly follow the last batch, all older batches are
+        removed."""
         size_bytes = batch.size_bytes + len(outcomes) * OUTCOME_BYTES + _bytes_of(outcomes)
         kept, kept_bytes = self._kept, self._kept_bytes
         with self._guard:
@@ -96,9 +97,10 @@ class RecentEntries:
         self.wanted = True
 
     def read(self, after: int, bytes_max: int) -> tuple[list[AppliedBatch], int]:
-        """Batches of about bytes_max bytes that follow the entry `after`, and the oldest index that is kept.
+        """Return batches of about bytes_max bytes that follow the entry `after`, and the oldest index that is kept.
 
-        No batches if the next entry is older than that or not applied yet. The index is 0 if nothing is kept.
+        No batches are returned if the next entry is no longer kept, or not applied yet. The index is 0 if nothing is
+        kept.
         """
         with self._guard:
             kept = self._kept

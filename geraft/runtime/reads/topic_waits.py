@@ -14,7 +14,7 @@ from geraft.threads.waiters import fail, finish
 from geraft.watches.topics import KeyStart, NotifiedBatch, decode_topics, name_in
 
 WAITED_TOPICS_MAX = 100_000
-"""Limit for the topics of all waiting calls. The callers of further calls poll."""
+"""Maximum total number of topics of all waiting calls. Beyond it, further callers have to poll."""
 RECENT_TOPICS_MAX = 10_000
 RECENT_KEYS_MAX = 2000
 """How many notified topics and keys are kept. A call that asks about earlier entries is answered at once."""
@@ -25,9 +25,11 @@ UNASKED_SECONDS = 60.0
 class TopicWaits:
     """Answers a WAIT call once an entry after its min_index has notified one of its topics. For the node loop only.
 
-    The answer is the commit index. A read that begins after it sees all entries up to there, so the caller passes it
-    as min_index of the call that follows that read, also to another leader. An early answer costs only a read; so a
-    call is also answered in case of doubt, at its deadline, and when leadership or access rules change.
+    The answer is the commit index. A read that begins after the answer sees all entries up to that index. So after such
+    a read, the caller passes the index as min_index of its next WAIT call, even to another leader.
+
+    A needless answer costs the caller only one read. So a call is also answered at its deadline, when leadership or
+    access rules change, and whenever a notification may have been missed.
     """
 
     def __init__(self, driver: RaftDriver, callers: WaitingCallers, key_authorizer: KeyAuthorizer) -> None:
@@ -44,14 +46,15 @@ class TopicWaits:
         """Whether the applier has to report notifications. Any thread."""
         self._needed_at = 0.0
         self._recent: OrderedDict[int, tuple[int, int]] = OrderedDict()
-        """By the hash of a topic: the index of its last notification, and of the last one for any key. Oldest first."""
+        """For the hash of each topic: the index of its last notification, and that of its last notification for all
+        keys. Oldest topic first."""
         self._recent_keys: deque[tuple[int, int, KeyStart]] = deque(maxlen=RECENT_KEYS_MAX)
         """Index, hash of the topic, and key."""
         self._known_after = 0
         """_recent lacks notifications up to this index."""
 
     def take(self, call: Call) -> None:
-        """Answer the call or keep it. Only on the leader."""
+        """Answer the call at once, or register it to wait. Only on the leader."""
         try:
             topics = decode_topics(call.message)
         except ValueError as error:
@@ -171,7 +174,7 @@ class TopicWaits:
 
 
 def _matching(prefixes: Collection[KeyStart | None], keys: list[KeyStart]) -> set[KeyStart | None]:
-    """Return the prefixes with which one of the keys begins; None is a prefix of every key."""
+    """Return those prefixes that match one of the keys. None matches every key."""
     lengths = {len(prefix) for prefix in prefixes if prefix is not None}
     starts: set[KeyStart | None] = {None, *(key[:length] for length in lengths for key in keys)}
     return {start for start in starts if start in prefixes}

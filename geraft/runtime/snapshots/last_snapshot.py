@@ -20,7 +20,7 @@ log = Logger(__name__)
 
 
 def make_last_snapshot(parts: NodeComponents) -> None:
-    """Make a snapshot if the user's code has applied entries after the newest one. The last work of the applier."""
+    """Make a snapshot if the user's code has applied entries after the newest one. This is the applier's last task."""
     applier, catalogue = parts.applier, parts.snapshot_manager.catalogue
     index, newest_index = applier.last_whole_index, catalogue.newest_index
     if parts.user_class is None or index <= newest_index or not parts.snapshot_manager.ended:

@@ -29,11 +29,14 @@ SNAPSHOTS_KEPT = 2
 
 
 class SnapshotCatalogue:
-    """The catalogue in the store, including pending changes, and the snapshots that the app holds. Any thread.
+    """Tracks the snapshots in the store's catalogue, including pending changes, and the app's stored snapshots. Any
+    thread.
 
-    forget: removes a snapshot from the store's catalogue, and then calls `forgotten`. found_damaged: called once for
-    each snapshot that turns out to be unreadable; failed: likewise at the start. damaged: errors of unreadable
-    snapshots, by index. unrecorded: indexes of new snapshots that the store is about to record.
+    forget: removes a snapshot from the store's catalogue, and then calls `forgotten`.
+    found_damaged: called once for each snapshot that turns out to be unreadable while the node runs.
+    failed: called for each snapshot that is unreadable at the start.
+    damaged: the errors of unreadable snapshots, by index.
+    unrecorded: the indexes of new snapshots that the store is about to record.
     """
 
     def __init__(
@@ -92,7 +95,11 @@ class SnapshotCatalogue:
             return self.damaged.get(max(self._recorded, default=0), "")
 
     def is_there(self, index: int) -> tuple[bool, bool]:
-        """Whether this or a newer snapshot is recorded and readable, and whether this one is about to be recorded."""
+        """Return two flags about the snapshot of this index.
+
+        The first is whether it or a newer snapshot is recorded and readable. The second is whether it is about to be
+        recorded.
+        """
         with self._guard:
             return max(self._sound(), default=0) >= index, self._may_be_recorded(index)
 
@@ -120,8 +127,10 @@ class SnapshotCatalogue:
             self._arriving[index] += 1
 
     def discard(self, index: int, *, fetched: bool) -> None:
-        """End the protection of a new snapshot that will not be recorded. fetched: whether it comes from the leader,
-        complete or not."""
+        """Allow the deletion of a new snapshot that will not be recorded.
+
+        fetched: whether it was fetched from the leader, completely or in part.
+        """
         with self._guard:
             if fetched:
                 self._end_arrival(index)
@@ -145,7 +154,8 @@ class SnapshotCatalogue:
             self.distrust(distrusted.start - 1, distrusted.stop - 1)
 
     def collect(self) -> None:
-        """Forget all snapshots but the two newest readable ones. Forgets none before there are two."""
+        """Remove all snapshots from the catalogue except the two newest readable ones. Does nothing until two are
+        readable."""
         with self._guard:
             kept = self._sound()[-SNAPSHOTS_KEPT:]
             others = sorted(self._recorded.keys() - set(kept)) if len(kept) == SNAPSHOTS_KEPT else []
@@ -176,7 +186,8 @@ class SnapshotCatalogue:
                 log.exception("snapshot %d could not be deleted; the next start tries again", index)
 
     def distrust(self, sound_index: int, last_index: int) -> None:
-        """Mark snapshots as damaged that were made after sound_index, the last check that matched the majority's."""
+        """Mark all snapshots after sound_index as damaged. sound_index: the last check at which the state matched the
+        majority's."""
         with self._guard:
             self._distrusted = range(sound_index + 1, last_index + 1)
             made_since = [self._recorded[index] for index in self._sound() if index in self._distrusted]
@@ -187,7 +198,8 @@ class SnapshotCatalogue:
 
     @contextlib.contextmanager
     def reading(self, last_entry: EntryId) -> Iterator[tuple[Snapshot, Iterator[bytes]]]:
-        """A snapshot and its bytes, which are checked while they are read. It is not deleted within the context.
+        """Provide a snapshot and its bytes, which are verified while they are read. The snapshot is not deleted
+        meanwhile.
 
         Raises KeyError if there is no such snapshot, StorageCorrupt if it is known to be damaged.
         """
@@ -221,7 +233,11 @@ class SnapshotCatalogue:
             raise
 
     def newest_checked(self, stack: contextlib.ExitStack) -> Snapshot | None:
-        """The newest snapshot that is really readable, kept until the stack ends. A fold must not use a damaged one."""
+        """Verify snapshots, newest first, and return the first readable one. A fold must not start from a damaged
+        snapshot.
+
+        The snapshot is protected from deletion until the ExitStack is closed.
+        """
         while (snapshot := self.newest) is not None:
             with self._guard:
                 self._in_use[snapshot.index] += 1
@@ -300,7 +316,8 @@ class SnapshotCatalogue:
         return chosen
 
     def keep(self, state: StoredState) -> Snapshot | None:
-        """As `recover`, for an app that resumes from newer state on its own disk: installs and checks nothing."""
+        """Like `recover`, but for an app that resumes from newer state on its own disk. No snapshot is installed or
+        verified."""
         self._begin_with(state)
         return state.snapshots[-1] if state.snapshots else None
 

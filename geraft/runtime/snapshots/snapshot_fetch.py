@@ -15,7 +15,7 @@ from geraft.threads.queues import CooperativeQueue
 log = Logger(__name__)
 
 PIPE_BYTES_MAX = 4 * 1024 * 1024
-"""Most bytes between the network and the app. Beyond them, the network waits for the app."""
+"""Maximum number of received bytes that wait for the app. Beyond it, the transport pauses the stream."""
 PROGRESS_SECONDS = 5.0
 """Interval at which the progress of a fetch is logged."""
 
@@ -65,7 +65,10 @@ class SnapshotFetch:
         return self.snapshot is not None and self.offset == self.snapshot.size_bytes
 
     def begin(self, snapshot: Snapshot) -> bool:
-        """Take the record that begins every stream. False if it has changed, so the fetch can't resume."""
+        """Accept the snapshot record with which every stream begins.
+
+        Returns False if it differs from the record of an earlier stream, so that the fetch can't resume.
+        """
         if self.snapshot is None:
             if snapshot.last_entry != self.last_entry:
                 return False
@@ -88,11 +91,11 @@ class SnapshotFetch:
             log.info("snapshot %d.%d: %d of %d bytes", *self.last_entry, self.offset, snapshot.size_bytes)
 
     def finish(self) -> None:
-        """All bytes were put in."""
+        """Mark the snapshot as completely received."""
         self._pipe.put(None)
 
     def fail(self, sentence: str) -> None:
-        """End the fetch, as the rest can't be had."""
+        """End the fetch with an error, as the rest of the snapshot can't be fetched."""
         self.ended = True
         self._pipe.put(FetchFailed(sentence))
 
@@ -104,7 +107,8 @@ class SnapshotFetch:
     # Called by the applier --------------------------------------------------------------------------------------------
 
     def save(self, save_snapshot: Callable[[Iterator[bytes], int], None]) -> Snapshot:
-        """Have the app store the snapshot; returns its record. Blocks until it is complete, or raises the error."""
+        """Pass the snapshot to the app's save_snapshot, and return its record. Blocks until it is complete or the fetch
+        fails."""
         snapshot = self._pipe.get()
         if not isinstance(snapshot, Snapshot):
             assert isinstance(snapshot, Exception), "the record comes first"

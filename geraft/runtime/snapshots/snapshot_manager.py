@@ -1,4 +1,4 @@
-"""SnapshotManager: makes snapshots by copy or fold, has them recorded, and deletes outdated ones."""
+"""SnapshotManager: makes snapshots by copy or fold, reports them to the core, and deletes outdated snapshots."""
 
 from __future__ import annotations
 
@@ -41,7 +41,9 @@ READ_BYTES = 4 * 1024 * 1024
 
 
 class LoggedCommands(Sequence[bytes]):
-    """Commands for a fold: those that the app got after a snapshot (None: from the start) up to the entry last_index.
+    """The commands for a fold: all that the app received after a snapshot, up to the entry last_index.
+
+    If the snapshot is None, they begin at the start of the log.
 
     Each iteration reads them from the store, a few MiB at a time. A command that a client repeated appears once, as
     determined by the session table of the snapshot. Raises StorageFailed if the log has lost some of them.
@@ -89,14 +91,15 @@ class LoggedCommands(Sequence[bytes]):
 PREPARE_SECONDS = 0.002
 """Pause between two steps by which an app prepares a copy."""
 FAILURES_MAX = 10
-"""Maximum number of counted failures. Each doubles the time to the next attempt, and an app may fail very often."""
+"""Limit for the count of failed snapshots. Each failure doubles the time to the next attempt, and an app may fail very
+often."""
 BATCH_BYTES = 256
-"""Approximate size of a batch in the log beside its entries."""
+"""Approximate size of a batch in the log, in addition to its entries."""
 ENDED = "the node ended before the snapshot was made and recorded"
 
 
 class CopiedState(NamedTuple):
-    """A copy of the app's state after snapshot_index. store: makes it durable; None if it already is.
+    """A copy of the app's state after snapshot_index. store: a function that makes it durable; None if it is already.
 
     by_growth: whether only the size of the log caused it, not a request.
     """
@@ -108,7 +111,7 @@ class CopiedState(NamedTuple):
 
 
 class FoldWork(NamedTuple):
-    """Have the app fold an older snapshot and the log into a snapshot of snapshot_index. waiting: callers that asked
+    """Request to fold an older snapshot and the log into a snapshot of snapshot_index. waiting: the callers that asked
     for it.
 
     by_growth: as in CopiedState.
@@ -127,7 +130,7 @@ class DeleteWork(NamedTuple):
 
 
 class SnapshotManager(WorkerThread, SnapshotMaker):
-    """Makes snapshots on its own thread, beside the hub, the log writer and the applier. Any thread may call it.
+    """Makes snapshots on its own thread, so that the hub, the log writer and the applier go on. Any thread may call it.
 
     catalogue: the snapshots that exist.
     """
@@ -195,14 +198,15 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
         return "; ".join(filter(None, [self.catalogue.error, self._failure]))
 
     def tune(self, compaction_log_bytes: int) -> None:
-        """Apply Config.compaction_log_bytes; 0 for no snapshots because of the size of the log."""
+        """Apply Config.compaction_log_bytes. With 0, the growth of the log causes no snapshots."""
         self._log_bytes_min = compaction_log_bytes
         self._set_due()
 
     def _set_due(self) -> None:
-        """Make the next snapshot once the log has grown by the size of the state, later after failures.
+        """Schedule the next snapshot for when the log has grown by the size of the state. After failures, schedule it
+        later.
 
-        So no more is written for snapshots than for the log.
+        So the node writes no more bytes for snapshots than for the log.
         """
         newest = self.newest
         size_bytes = max(self._log_bytes_min, newest.size_bytes if newest is not None else 0)
@@ -215,7 +219,8 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
             self._ask(None, may_copy=True, by_growth=True)
 
     def copied(self, index: int, sessions: bytes, store: Callable[[], None] | None, *, by_growth: bool = False) -> None:
-        """Have a copy of the state stored, unless the app has done that, and recorded. On the applier's thread."""
+        """Queue a copy of the state to be stored and recorded. The app may have stored it already. On the applier's
+        thread."""
         self._grown_bytes = 0
         with self._guard:
             outdated = self._copy
@@ -263,14 +268,15 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
             user_class._geraft_expect_snapshot(index)
 
     def discard(self, index: int, *, fetched: bool) -> None:
-        """Delete a snapshot that will not be recorded. fetched: whether it comes from the leader, complete or not."""
+        """Delete a snapshot that will not be recorded. fetched: whether it was fetched from the leader, completely or
+        in part."""
         self.catalogue.discard(index, fetched=fetched)
         if not self.catalogue.may_be_recorded(index):
             self._answer_waiters(index, discarded=True)
         self.queue.put(DeleteWork(index))
 
     def recorded(self, snapshot: Snapshot) -> None:
-        """The store has recorded the snapshot. Forget all but the two newest."""
+        """Note that the store has recorded the snapshot, and remove all but the two newest snapshots."""
         self.catalogue.recorded(snapshot)
         with self._guard:
             self._failure, self._failures = "", 0
@@ -340,13 +346,14 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
         self._request_applied_state(take_state)
 
     def _request_applied_state(self, take_state: Callable[[int, bytes], None]) -> None:
-        """Call back on the applier's thread between two entries, with the last index and the encoded session table."""
+        """Call back on the applier's thread between two entries, with the last index and the encoded ClusterState."""
         self._applier.queue.put(AppliedStateRequest(take_state))
 
     def _postpone(self, take_state: Callable[[int, bytes], None]) -> bool:
-        """Repeat the request later if a copy would hold up writes now; return whether this is so.
+        """Postpone the request if a copy would delay writes now. Return whether it was postponed.
 
-        Some apps encode their copies beside the writes. For them a second copy at the same time would be expensive.
+        Some apps encode a copy in the background while writes go on. For them, a second copy during that time would be
+        expensive.
         """
         with self._guard:
             is_storing = self._is_storing or self._copy is not None
@@ -361,7 +368,8 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
         return True
 
     def _copy_now(self, index: int, sessions: bytes, waiting: Sequence[Waiter], by_growth: bool) -> bool:
-        """Have the app copy its state if it can and there is no snapshot of it yet. On the applier's thread."""
+        """Ask the app to copy its state, if it supports copies and this state has no snapshot yet. On the applier's
+        thread."""
         if any(self.catalogue.is_there(index)):
             return False
         try:
@@ -383,7 +391,8 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
         self.make()
 
     def _report(self, event: SnapshotCreated | SnapshotDamaged) -> None:
-        """Report a snapshot. Before that, update what feeds need: the core may compact the log behind the snapshot."""
+        """Report a snapshot to the core. First report which entries feeds need, as the core may then compact the
+        log."""
         self._feed_retention.renew()
         self._events.put(event)
 
@@ -460,7 +469,8 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
         self._measure(index, sessions, by_growth)
 
     def _measure(self, index: int, sessions: bytes, by_growth: bool) -> None:
-        """Read the new snapshot as a follower would get it, and have it recorded.
+        """Read the new snapshot to measure its size and checksum as a follower would receive it, and report it to the
+        core.
 
         An empty snapshot is rejected if only the size of the log caused it: such an app was written without snapshots,
         and compacting the log would lose its state.
@@ -506,7 +516,7 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
     def _is_there(self, index: int) -> bool:
         """Whether a snapshot of index is recorded or about to be, so that none has to be made.
 
-        Then its bytes must stay as they are. Answers callers that wait for it, once it is recorded.
+        The bytes of such a snapshot must not be overwritten. Callers that wait for it are answered once it is recorded.
         """
         is_recorded, is_about_to_be = self.catalogue.is_there(index)
         if is_recorded:
@@ -514,7 +524,7 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
         return is_recorded or is_about_to_be
 
     def _assign_index(self, index: int, waiting: Sequence[Waiter]) -> None:
-        """The index of the snapshot is known: its callers wait for that index from now on."""
+        """Register the callers under the index of their snapshot, now that the index is known."""
         if not waiting:
             self._asked = False
             return

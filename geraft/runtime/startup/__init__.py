@@ -1,11 +1,11 @@
 """Start, stop and settings of a node, and its entry into a cluster.
 
 lifecycle        the order in which a node starts, stops and fails
-node_components  creates the components below in the order of their dependencies, for nodes and for the simulator
+node_components  creates a node's components in the order of their dependencies, for nodes and for the simulator
 member_list      prepares an empty store, or checks the list of members against existing state
 joining          joins a cluster by addresses of seeds, and promotes a new member
 listed_entry     asks the listed members on behalf of a node with an empty log, which then founds, joins or replaces
 rivals           keeps a node with data from running beside another cluster of its list, or a copy of itself
 settings         identity and settings of a node, and how settings change while it runs
-shared_runtime   what the nodes of a RaftHost share
+shared_runtime   the hub, threads and connections that the nodes of a RaftHost share
 """

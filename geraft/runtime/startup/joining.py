@@ -40,11 +40,11 @@ MEMBER_PROBE_SECONDS = 0.5
 ADD_SECONDS = 5.0
 """Time limit for one request to be added."""
 SETTLE_SECONDS = 300.0
-"""How long catching up may take until the request to become a voter is repeated."""
+"""Time limit for one request to become a voter, which includes catching up. After that the request is repeated."""
 SETTLE_PAUSE_SECONDS = 2.0
 CATCH_UP_POLL_SECONDS = 0.05
 UNSETTLED_SECONDS = 15.0
-"""How long a pending membership goes unlogged: an election or another change may be under way."""
+"""How long an incomplete join is not logged. An election or another membership change may delay it this long."""
 
 
 class ClusterJoin:
@@ -52,8 +52,8 @@ class ClusterJoin:
 
     seeds: creates the client that asks other servers.
 
-    must_request_admission: whether the cluster does not have this node yet. addresses: those of the members according
-    to the seeds, used until the log has some. other_addresses: further addresses at which members may be.
+    must_request_admission: whether the cluster does not have this node yet. addresses: the members' addresses according
+    to the seeds, used until the log has addresses. other_addresses: further addresses at which members may be.
     """
 
     def __init__(self, spec: NodeSpec, parts: NodeComponents, life: Lifecycle, seeds: Callable[[], SeedClient]) -> None:
@@ -112,14 +112,15 @@ class ClusterJoin:
         return clusters[0]
 
     def _refuse_foreign_seeds(self, identity: Identity, seeds: SeedClient) -> None:
-        """Raise JoinRefused if a member was told to join another cluster than its own. Waits only briefly for seeds."""
+        """Raise JoinRefused if this node is a member of one cluster, but its seeds belong to another. Waits only
+        briefly."""
         answers, _ = seeds.cluster_infos(self._spec.join, MEMBER_PROBE_SECONDS)
         for answer in answers:
             if answer.cluster_id != identity.cluster_id and not answer.undecided:
                 raise _foreign(identity, answer.cluster_id)
 
     def moved(self, address: str) -> None:
-        """Note that this node has a new address; complete_membership tells the cluster."""
+        """Note that this node has a new address. complete_membership reports it to the cluster."""
         self._spec = replace(self._spec, advertise=address)
 
     def request_membership(self, deadline: float) -> None:
@@ -153,7 +154,7 @@ class ClusterJoin:
     def complete_membership(self, mark: NewcomerMark) -> None:
         """Report a changed address to the cluster, and become a voter if this node joined as one.
 
-        Runs in its own greenlet and retries until that is done. Then the store is no newcomer any more.
+        Runs in its own greenlet and retries until that is done. Then it removes the store's newcomer mark.
         """
         said, patience_ends = "", monotonic() + UNSETTLED_SECONDS
         while self._life.phase is Phase.RUNNING and self._life.hub is not None:
@@ -186,7 +187,8 @@ class ClusterJoin:
                 sleep(SETTLE_PAUSE_SECONDS)
 
     def _tell_address(self, member: Member) -> None:
-        """Have the cluster change the address of this node, at which the leader can't reach it any more."""
+        """Ask the cluster to record this node's new address, as the leader can no longer reach the node at the old
+        one."""
         change = AddServer(
             id=self._id, address=self._spec.advertise, store_id=self._parts.identity.store_id, learner=True
         )
@@ -220,9 +222,11 @@ class ClusterJoin:
         raise error
 
     def _check_own_cluster(self, seeds: SeedClient, address: str) -> None:
-        """Raise unless the members of the server include this node or a store that it knows (docs/hazards.md, rule 22).
+        """Raise WrongCluster unless the other server lists this node, or a store that this node knows, among its
+        members.
 
-        A founder that returns with an empty store leads a second cluster with the same id, and would add this node.
+        A founder that returns with an empty store leads a second cluster with the same id, and would add this node
+        (docs/hazards.md, rule 22).
         """
         answers, reasons = seeds.cluster_infos([address], ADD_SECONDS)
         if not answers:
@@ -244,7 +248,8 @@ def _foreign(identity: Identity, cluster_id: str) -> JoinRefused:
 
 
 def _still_to_be_voter(raft: Raft) -> bool:
-    """Whether this store's node was never a voter. A voter that was made a learner later stays a learner.
+    """Whether this node still has to be promoted, as it never was a voter with this store. A demoted voter stays a
+    learner.
 
     Earlier servers with the same id and another store do not count.
     """

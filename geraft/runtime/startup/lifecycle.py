@@ -48,7 +48,7 @@ LEAVE_SECONDS = 2.0
 TEAR_DOWN_SECONDS = 5.0
 """Time limit for releasing everything after a failed start."""
 LOG_SECONDS = 1.0
-"""Longest wait of a stop for the handlers of its last log records."""
+"""Longest time for which `stop` waits until the logging handlers have written the node's last log records."""
 SETTLE_POLL_SECONDS = 0.002
 HANG_MESSAGES = {
     "applier": "process_write hangs; its thread is abandoned",
@@ -61,7 +61,8 @@ HANG_MESSAGES = {
 
 
 class Phase(Enum):
-    """Phases of a node, which it goes through once and in this order. The values complete "node n1 ..."."""
+    """The phases that a node goes through, once and in this order. Each value is text that follows "node n1" in a
+    message."""
 
     NEW = "was not started"
     STARTING = "is starting"
@@ -110,7 +111,8 @@ class StartDeadline:
 
 
 class Lifecycle:
-    """Starts and stops the components of one node. Methods may be called on any thread unless they say otherwise.
+    """Starts and stops the components of one node. Methods may be called on any thread unless their docstrings state
+    otherwise.
 
     hub, network, greenlets: set by the function that starts the node, once they exist. release: releases the hub.
     listen: the node's address until there is a network.
@@ -166,7 +168,8 @@ class Lifecycle:
             raise NodeStopped(f"node {self._label} was stopped while it started")
 
     def runs(self) -> None:
-        """Accept callers and events from now on. Raises NodeStopped if `stop` was called meanwhile."""
+        """Mark the node as running, so that it accepts calls and events. Raises NodeStopped if `stop` was called
+        meanwhile."""
         with self._lock:
             self._check_not_stopped()
             if self.phase is not Phase.STARTING:
@@ -245,7 +248,7 @@ class Lifecycle:
         hub.post(run, *args)
 
     def ended(self) -> NodeStopped:
-        """The error for calls before the start or after the end."""
+        """Return the error for calls that arrive before the node has started or after it has ended."""
         because = f": {self.cause}" if self.cause is not None else ""
         todo = ": call start() first" if self.phase is Phase.NEW else ""
         return NodeStopped(f"node {self._label} {self.phase.value}{because}{todo}", cause=self.cause)
@@ -307,7 +310,8 @@ class Lifecycle:
             self.offline.set()
 
     def _send_stopped_signal(self) -> None:
-        """Send node_stopped once. Two paths lead here, as the hub may hang."""
+        """Send the signal node_stopped, only once. Both the hub and the stopping thread call this, as the hub may
+        hang."""
         if self._ran and not self._stopped_signal_sent:
             self._stopped_signal_sent = True
             self.parts.dispatcher.send(signals.node_stopped, cause=self.cause)
@@ -370,7 +374,11 @@ class Lifecycle:
         return parts.readers.inside or any(worker.inside for worker in workers)
 
     def _settle_log(self, timeout_seconds: float) -> None:
-        """Take no new commands, and wait until the last snapshots can contain those in the log (core/leaving.py)."""
+        """Stop accepting commands, and wait until those in the log are applied, so that the last snapshot contains
+        them.
+
+        See core/leaving.py.
+        """
         raft, hub = self.parts.raft, self.hub
         until = monotonic() + min(timeout_seconds, raft.settings.election_timeout_seconds / 2)
 
@@ -398,7 +406,10 @@ class Lifecycle:
             pass  # the node is ending already; without a transfer the other members elect a leader after a timeout
 
     def _tear_down(self, timeout_seconds: float) -> None:
-        """Steps 2 to 7, whatever state the components are in. Hanging ones get a part of the time. May be repeated."""
+        """Carry out steps 2 to 7, whatever state the components are in. May be called again.
+
+        A component that hangs is waited for only during its share of the time limit.
+        """
         deadline = monotonic() + timeout_seconds
 
         def left(part: float) -> float:
@@ -438,7 +449,7 @@ class Lifecycle:
         flush_logs(min(left(1.0), LOG_SECONDS))
 
     def _leave_hub(self, timeout_seconds: float) -> None:
-        """On the hub."""
+        """End this node's work on the hub. Runs on the hub."""
         if hasattr(self.parts, "loop"):
             self.go_offline(timeout_seconds)
         elif hasattr(self.parts, "inbox"):  # the start failed before the components were connected
@@ -446,7 +457,7 @@ class Lifecycle:
 
 
 def _explained(cause: BaseException) -> BaseException:
-    """The cause, or a GeraftError in its place if its text does not explain what happened."""
+    """Return the cause of a failure, or a GeraftError that describes it if its own message does not."""
     if raised_by_signal_handler(cause):
         error = GeraftError(
             f"a signal handler raised {cause!r} inside work of the node or the app that must not be repeated: start the"

@@ -1,4 +1,7 @@
-"""ListedEntry: asks the listed members on behalf of a node with an empty log, and carries out core/founding.py."""
+"""ListedEntry: brings a node with an empty log into a cluster, by querying the members in its list.
+
+core/founding.py decides on each action, and this module carries it out.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +31,7 @@ log = Logger(__name__)
 
 PAUSE_SECONDS_MIN = 0.025
 PAUSE_SECONDS_MAX = 1.0
-"""The pause between two rounds of questions is a twentieth of the time waited so far, within these limits."""
+"""Limits for the pause between two rounds of queries. The pause is a twentieth of the time waited so far."""
 REQUEST_SECONDS = 5.0
 """Time limit for one change of members."""
 STORE_SECONDS = 60.0
@@ -40,7 +43,7 @@ QUIET_SECONDS = 10.0
 class ListedEntry:
     """Brings a node with a list of members into a cluster. For the hub.
 
-    set_addresses: gets the addresses of the other members according to the cluster, as the log lacks them so far.
+    set_addresses: receives the other members' addresses from the cluster, as the log does not have them yet.
     """
 
     def __init__(
@@ -82,7 +85,8 @@ class ListedEntry:
         parts.entry_wait = None
 
     def _move(self, answers: dict[str, Standing], errors: Mapping[str, Exception]) -> Wait | None:
-        """Make the move for a round of answers. Return what the node waits for; None if it has made progress."""
+        """Carry out the action that follows from a round of answers. Return a Wait with the reason, or None after
+        progress."""
         move = next_move(self._own, answers, "" if self._parts.is_undecided else self._parts.identity.cluster_id)
         decided = {id for id, answer in answers.items() if not answer.is_undecided}
         self._own = replace(self._own, seen_decided=self._own.seen_decided | decided)
@@ -154,7 +158,8 @@ class ListedEntry:
         return None
 
     def _is_at_listed_address(self) -> bool:
-        """Whether the own address in the list leads to this store. If not, the real member may be restarting."""
+        """Whether this node's address in the list leads to this store. If not, the real member may be restarting
+        there."""
         (reply,) = self._seeds.ask([self._own.listed[self._own.id]], use_dial=False).values()
         return not isinstance(reply, GeraftError) and reply.store_id == self._own.store_id
 

@@ -1,8 +1,8 @@
-"""What the list of members in a node's settings means for its store, when the node starts.
+"""Checks the list of members in a node's settings against its store, when the node starts.
 
-A list of members (bootstrap=..., members=...) brings empty stores into a cluster (listed_entry.py). Over existing state
-it changes nothing, as the log has the members, and the list in a node's settings is often outdated: it may name the
-founders although one was replaced. So a list is rejected only if it can't be meant for the cluster of the store. A
+A list of members (bootstrap=..., members=...) brings empty stores into a cluster (listed_entry.py). If the store has
+state, the list changes nothing, as the log has the members. The list is often outdated: it may name the founders
+although one of them was replaced. So a list is rejected only if it can't be meant for the cluster of the store. A
 differing list is still useful for addresses: MovedMembers tries them for members that do not answer.
 """
 
@@ -44,8 +44,8 @@ def is_undecided(spec: NodeSpec, state: StoredState) -> bool:
 def prepare_store(spec: NodeSpec, storage: RaftStorage, state: StoredState, joined_id: str = "") -> StoredState:
     """Check that the store belongs to this node and the given cluster; initialise it if it is empty.
 
-    state: what the open store holds; the possibly changed state is returned. joined_id: id of the cluster to join, ""
-    if there is none. Raises ConfigError, BootstrapRefused, StorageForeign.
+    state: the state of the open store. The function returns it, with any changes. joined_id: id of the cluster to join,
+    "" if there is none. Raises ConfigError, BootstrapRefused, StorageForeign.
     """
     id, listed, name, identity = spec.id, spec.bootstrap, spec.cluster_name, state.identity
     if listed is not None and id not in listed:
@@ -78,9 +78,10 @@ def prepare_store(spec: NodeSpec, storage: RaftStorage, state: StoredState, join
 
 
 def _is_corrected(spec: NodeSpec, listed: Mapping[str, str], state: StoredState) -> bool:
-    """Whether the store holds nothing but the first entry of another list, which this list replaces.
+    """Whether this list replaces a mistaken one: the store holds nothing but the first entry that another list created.
 
-    With a secret a list of several members does not, as it may found a cluster only after all of them have answered.
+    Always False for a list of several members with a secret, as such a list founds a cluster only after all its members
+    have answered.
     """
     identity = state.identity
     if identity is None or not state.took_no_part or (spec.has_secret and len(listed) > 1):
@@ -89,7 +90,8 @@ def _is_corrected(spec: NodeSpec, listed: Mapping[str, str], state: StoredState)
 
 
 def _label(storage: RaftStorage, state: StoredState, identity: Identity, batches: Sequence[EntryBatch]) -> StoredState:
-    """Give the identity and the entries to a store that took no part in a cluster. Return what it holds then."""
+    """Write the identity and the first entries to a store that has not taken part in a cluster. Return its new
+    state."""
     if identity == state.identity:
         return state
     if state.identity is None:
@@ -102,14 +104,14 @@ def _label(storage: RaftStorage, state: StoredState, identity: Identity, batches
 
 TRY_SECONDS = 2.0
 TRIES = 4
-"""At every fourth try the less likely of a member's two addresses is used: its node may be starting there."""
+"""Every fourth try uses the less likely of a member's two addresses, as the member may be starting there."""
 
 
 def check_member_list(spec: NodeSpec, state: StoredState) -> None:
     """Reject a list of members that can't be meant for the cluster of the store. Raises BootstrapRefused.
 
-    That is a list under another cluster name, or one that neither has all known voters nor a majority in common with
-    the known members. For an accepted list, logs how it differs from the known members.
+    A list is rejected if the cluster name differs. It is also rejected if it neither contains all known voters nor
+    shares a majority with the known members. For an accepted list, logs how it differs from the known members.
     """
     listed, identity = spec.bootstrap, state.identity
     if listed is None or identity is None or is_founded_by(identity.cluster_id, listed, spec.cluster_name):
@@ -150,7 +152,8 @@ def _known(state: StoredState) -> Configuration:
 
 
 def _has_name(state: StoredState, identity: Identity, name: str) -> bool:
-    """Whether the cluster was founded under this name. Its id tells, as long as the log still has the founders."""
+    """Whether the cluster was founded under this name. The cluster id shows this, as long as the log still has the
+    founders."""
     for _, configuration in state.configurations:
         voters = {member.id: member.address for member in configuration.voters}
         if is_founded_by(identity.cluster_id, voters, name):
@@ -182,13 +185,14 @@ class MovedMembers:
         own = moved.pop(spec.id, "")
         self.own_address = own if is_newer and not own.endswith(":0") else ""
         self.left_address = known[spec.id].address if self.own_address else ""
-        """Where this node was before. "" if it has not moved, or if another member has that address now."""
+        """The previous address of this node; "" if it has not moved, or if another member has that address now."""
         if self.left_address in {*moved.values(), *(each.address for id, each in known.items() if id != spec.id)}:
             self.left_address = ""
         self._places = {id: (known[id].address, at) for id, at in moved.items()}
         self._elsewhere = set(self._places) if is_newer else set()
         self.is_whole_cluster = bool(self._places) and is_newer and len(moved) == len(listed.keys() - {spec.id})
-        """Whether the list has another address for every other member: all have moved, or it names another cluster."""
+        """Whether the list has a new address for every other member. Then all have moved, or the list is of another
+        cluster."""
 
     @property
     def addresses(self) -> list[str]:

@@ -58,7 +58,8 @@ class NodeComponents:
     store is open and the app is restored; `connect` makes the node loop and its handlers, once there is a transport.
 
     on_crash: gets the error that ended a component. storage_pool, app_pool: threads for the store's and the app's work;
-    without them each component starts its own. wall_clock: Unix time in seconds. label: name of the node in the log.
+    without them each component starts its own. wall_clock: Unix time in seconds. label: the node's name in log
+    messages.
     """
 
     events_kind: type[LoopEvents] = LoopEvents
@@ -93,7 +94,7 @@ class NodeComponents:
         self.is_undecided = False
         """Whether the node has an empty log, and has neither founded nor joined a cluster (core/founding.py)."""
         self.entry_wait: Wait | None = None
-        """What a node with an empty store and a list of members waits for."""
+        """The reason why a node with an empty store and a list of members has not entered a cluster yet."""
         self.quiescence: Quiescence | None = None
         self._settings = settings
         self.clock = clock
@@ -143,7 +144,8 @@ class NodeComponents:
         return state
 
     def close_store(self) -> None:
-        """Close the store, if this node opened it: otherwise it may belong to another node. On the writer's thread."""
+        """Close the store if this node opened it. Otherwise it may belong to another node. On the log writer's
+        thread."""
         if self.is_store_open:
             self.is_store_open = False
             self.storage.close()
@@ -176,7 +178,7 @@ class NodeComponents:
     # The core and the node loop
 
     def begin(self, state: StoredState, snapshot: Snapshot | None, inbox: Inbox, rng: random.Random) -> Raft:
-        """Create the core from what the store holds. snapshot: the result of recover_app."""
+        """Create the core from the state of the store. snapshot: the result of recover_app."""
         assert state.identity is not None
         self.identity = identity = state.identity
         self.inbox = inbox
@@ -347,7 +349,7 @@ class NodeComponents:
         self.feed_retention.log_bytes_max = settings.feed_log_bytes_max
 
     def measure(self) -> Timings:
-        """The node's latencies, which are measured from the first call on. Any thread."""
+        """Return the node's latencies. The first call starts measuring them. Any thread."""
         timings = self.driver.timings
         if timings is None:
             timings = self.driver.timings = Timings()

@@ -1,4 +1,4 @@
-"""Checks that keep a node with data from running beside another cluster of its list, or beside a copy of itself."""
+"""Checks that stop a node with data if its list of members leads to another cluster, or if a copy of the node runs."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ ANSWER_SECONDS = 0.5
 """Time limit for an answer. The start of a node waits for it."""
 
 MembersAt = Callable[[list[str]], list[pb.ClusterInfoRep]]
-"""The function `members_at` without its first argument."""
+"""The type of the function `members_at` without its first argument."""
 
 
 def members_at(seeds: SeedClient, addresses: list[str]) -> list[pb.ClusterInfoRep]:
-    """Return the answers of those servers at the addresses that belong to a cluster."""
+    """Query the servers at the addresses, and return the answers of the servers that belong to a cluster."""
     answers = seeds.ask(addresses, ANSWER_SECONDS).values()
     return [answer for answer in answers if not isinstance(answer, GeraftError) and not answer.undecided]
 
@@ -52,8 +52,8 @@ def check_is_no_copy(seeds: SeedClient, left_address: str, identity: Identity) -
 def check_is_no_second_restore(members_at: MembersAt, state: StoredState) -> None:
     """Raise BootstrapRefused if the store is freshly restored, and the cluster of that restore has removed this node.
 
-    Two restores of one backup to one list have the same cluster id. Removed machines that repeat the restore would be
-    a second cluster, whose leader the members of the first might follow.
+    Two restores of one backup to one list have the same cluster id. If removed machines repeated the restore, they
+    would form a second cluster, and members of the first cluster might follow its leader.
     """
     identity = state.identity
     if identity is None or not state.snapshots or state.last_entry.term != 1:  # the first leader has term 2
@@ -73,7 +73,9 @@ def check_is_no_second_restore(members_at: MembersAt, state: StoredState) -> Non
 
 
 class RivalWatch:
-    """Asks the listed servers that are no voters, if they are half of the list: they may be a cluster of their own.
+    """Detects a rival: a second cluster among the servers in this node's list of members.
+
+    It queries the listed servers that are not voters of this node's cluster, if they are at least half of the list.
 
     See docs/hazards.md, rule 21.
     """
@@ -85,14 +87,17 @@ class RivalWatch:
         self._members_at = members_at
 
     def check(self) -> None:
-        """Raise BootstrapRefused if a rival answers. For the start of the node."""
+        """Raise BootstrapRefused if a member of a rival cluster answers. Called when the node starts."""
         needs_leader = not self._outside(self._parts.raft.configuration.members)  # own learners elect no rival
         for answer in self._rivals():
             if shows_leader(answer) or not needs_leader:
                 raise _rival_error(self._parts.identity, answer.cluster_id)
 
     def run(self, stop: Callable[[BootstrapRefused], None]) -> None:
-        """Call `stop` once a rival has a leader. Runs in its own greenlet; a group's ends if there is none to ask."""
+        """Call `stop` once a rival cluster has a leader.
+
+        Runs in its own greenlet. For a group of a RaftHost, the greenlet ends when there is no server to query.
+        """
         while not self._spec.group or self._addresses(self._parts.raft.configuration):
             gevent.sleep(PAUSE_SECONDS)
             for answer in self._rivals():
@@ -106,21 +111,27 @@ class RivalWatch:
         return [one for one in self._members_at(addresses) if self._is_rival(one, configuration)] if addresses else []
 
     def _addresses(self, configuration: Configuration) -> list[str]:
-        """Return the addresses to ask. Thousands of groups may keep the list of their founders, so those ask none."""
+        """Return the addresses to query.
+
+        A group of a RaftHost whose list is that of its founders queries none, as a process may run thousands of such
+        groups.
+        """
         spec = self._spec
         if spec.group and is_founded_by(self._parts.identity.cluster_id, self._listed, spec.cluster_name):
             return []
         return self._outside(configuration.voter_ids) if spec.id in configuration.members else []
 
     def _outside(self, ids: Container[str]) -> list[str]:
-        """Return the addresses of the other listed servers that are not among these, if they are half of the list."""
+        """Return the addresses of the other listed servers that are not in `ids`, if they are at least half of the
+        list."""
         addresses = [at for id, at in self._listed.items() if id != self._spec.id and id not in ids]
         return addresses if 2 * len(addresses) >= len(self._listed) else []
 
     def _is_rival(self, answer: pb.ClusterInfoRep, configuration: Configuration) -> bool:
-        """Whether the answer is of another cluster that expects this node, and is not smaller than this node's.
+        """Whether the answer comes from another cluster that lists this node, and has at least as many voters as our
+        cluster.
 
-        Of two clusters the smaller one gives way, so a stray node stops no others.
+        Only the nodes of the smaller cluster stop, so a single stray node can't stop a whole cluster.
         """
         id, identity, voters = self._spec.id, self._parts.identity, answer.configuration.voters
         if (

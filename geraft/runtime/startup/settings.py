@@ -39,7 +39,7 @@ class NodeSpec:
 
     @property
     def label(self) -> str:
-        """Name of the node in the log."""
+        """The node's name in log messages."""
         return f"{self.id} of {self.group}" if self.group else self.id
 
 
@@ -47,9 +47,9 @@ class NodeSpec:
 class ComponentSettings:
     """Settings of a node's components, named as in Config.
 
-    core: those of the algorithm. sessions: limits of sessions opened while the node leads. followers_read: whether
-    followers answer linearizable reads. level_allowed: the highest feature level to which the node lets its cluster
-    rise.
+    core: the settings of the Raft core. sessions: limits of sessions opened while the node leads. followers_read:
+    whether followers answer linearizable reads. level_allowed: the highest feature level to which the node lets its
+    cluster rise.
     """
 
     core: Settings
@@ -81,7 +81,7 @@ def component_settings(config: Config) -> ComponentSettings:
 
 
 def core_settings(config: Config) -> Settings:
-    """The settings of the core: those of the config that have the same name."""
+    """Return the settings of the core, copied from the fields of Config with the same names."""
     return Settings(**{field.name: getattr(config, field.name) for field in fields(Settings)})
 
 
@@ -109,7 +109,7 @@ class SettingsRequest(Waiter):
 
 
 class SettingsTuner:
-    """Holds the current Config and changes it. also: called with each new Config, beside the node's components."""
+    """Holds the node's current Config, and changes it. also: a further callback that receives each new Config."""
 
     def __init__(self, config: Config, tune: Callable[[ComponentSettings], None], label: str) -> None:
         self.config = config
@@ -118,7 +118,7 @@ class SettingsTuner:
         self._label = label
 
     def tuning(self, changes: Mapping[str, float]) -> SettingsRequest:
-        """A request for the node loop that changes settings; its result is the new Config."""
+        """Return a request that changes settings on the node loop. Its result is the new Config."""
         return SettingsRequest(lambda: self._tune(dict(changes)))
 
     def _tune(self, changes: Mapping[str, float]) -> tuple[Config, Settings]:

@@ -1,4 +1,4 @@
-"""SharedRuntime: what the nodes of a RaftHost share: a hub, threads, a server, and one connection to each process."""
+"""SharedRuntime: the hub, threads, server and connections to other processes that the nodes of a RaftHost share."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ log = Logger(__name__)
 
 
 class SharedRuntime:
-    """Starts before its nodes and stops after them.
+    """The resources that the nodes of a RaftHost share. It starts before the nodes, and stops after them.
 
     storage_pool: threads for the log stores. app_pool: threads for the apps and the receivers of signals.
     quiesce_after_seconds: how long a group is idle before it quiesces; 0 for never.
@@ -137,11 +137,11 @@ class SharedRuntime:
 
     @property
     def state(self) -> str:
-        """The state in words, as the end of a sentence."""
+        """The state of the host, as text that follows "the host" in a message."""
         return self._state
 
     def check(self) -> None:
-        """Raise NodeStopped if it does not run, or NodeForked in a forked child."""
+        """Raise NodeStopped if the host is not running, or NodeForked in a forked child."""
         if self._generation != fork_generation() and self._state != "was not started":
             raise NodeForked("this host was started before a fork and does not run in the child: start one there")
         if self._state != "runs":
