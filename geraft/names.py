@@ -25,7 +25,7 @@ _NOT_IN_IDS = frozenset(",=")
 """Separators in member lists such as n1=10.0.0.1:7001,n2=10.0.0.2:7001."""
 _LABEL = re.compile(r"[a-z0-9_]([a-z0-9_-]{0,61}[a-z0-9_])?")
 _SCHEME = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*://")
-_TOLD_CHARACTERS_MAX = 100
+_QUOTED_CHARACTERS_MAX = 100
 
 
 def check_id(id: str, what: str = "a node id") -> str:
@@ -206,4 +206,6 @@ def check_text(text: str, what: str) -> str:
 def abridged(given: Any) -> str:
     """Quote any value for an error message: in ASCII, and shortened if it is long."""
     text = ascii(given)
-    return text if len(text) <= _TOLD_CHARACTERS_MAX else f"{text[:_TOLD_CHARACTERS_MAX]}... ({len(text)} characters)"
+    return (
+        text if len(text) <= _QUOTED_CHARACTERS_MAX else f"{text[:_QUOTED_CHARACTERS_MAX]}... ({len(text)} characters)"
+    )

@@ -244,7 +244,7 @@ class ChangeEnded:
 
     token: int
     outcome: ChangeOutcome
-    sentence: str = ""
+    message: str = ""
     server: str = ""
 
 
@@ -306,7 +306,7 @@ class AlarmCause(Enum):
 class Alarm:
     """The core has rejected an event that is impossible in a healthy cluster. message: a description for operators."""
 
-    sentence: str
+    message: str
     cause: AlarmCause = AlarmCause.OTHER
 
 

@@ -18,9 +18,9 @@ class InvariantBroken(AssertionError):
     """A safety property is violated. The message names it and shows the state."""
 
 
-def _require(holds: bool, sentence: str) -> None:
+def _require(holds: bool, message: str) -> None:
     if not holds:
-        raise InvariantBroken(sentence)
+        raise InvariantBroken(message)
 
 
 def check_server(raft: RaftState) -> None:

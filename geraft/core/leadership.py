@@ -273,9 +273,9 @@ class Leadership:
             effects.append(TransferEnded(token=self.transfer.token, reason=reason, target=self.transfer.target))
         if self.change is not None:
             if self.change.appended:  # the next leader may complete the last step
-                outcome, sentence = ChangeOutcome.UNKNOWN, "leadership was lost before the change was complete"
+                outcome, message = ChangeOutcome.UNKNOWN, "leadership was lost before the change was complete"
             else:
-                outcome, sentence = ChangeOutcome.NOT_LEADER, "leadership was lost before the change had begun"
-            effects.append(ChangeEnded(token=self.change.token, outcome=outcome, sentence=sentence))
+                outcome, message = ChangeOutcome.NOT_LEADER, "leadership was lost before the change had begun"
+            effects.append(ChangeEnded(token=self.change.token, outcome=outcome, message=message))
         effects.append(ProposalsOutcomeUnknown(term=self.term))
         return effects

@@ -40,15 +40,15 @@ SILENT_TIMEOUTS = 5
 def start(raft: RaftState, leader: Leadership, request: ChangeMembership) -> None:
     """Begin the change now, or once an entry of our term and the configuration in force are committed."""
     if leader.change is not None:
-        sentence = "another membership change is under way: wait until it has ended, then try again"
-        raft.emit(ChangeEnded(token=request.token, outcome=ChangeOutcome.PENDING, sentence=sentence))
+        message = "another membership change is under way: wait until it has ended, then try again"
+        raft.emit(ChangeEnded(token=request.token, outcome=ChangeOutcome.PENDING, message=message))
         return
     leader.change = PendingMembershipChange(request.token, request.change, raft.now + request.timeout_seconds)
     advance(raft, leader)
 
 
 def refuse(raft: RaftState, request: ChangeMembership) -> None:
-    raft.emit(ChangeEnded(token=request.token, outcome=ChangeOutcome.NOT_LEADER, sentence="the leader decides"))
+    raft.emit(ChangeEnded(token=request.token, outcome=ChangeOutcome.NOT_LEADER, message="the leader decides"))
 
 
 def is_settled(raft: RaftState, leader: Leadership) -> bool:
@@ -91,8 +91,8 @@ def advance(raft: RaftState, leader: Leadership) -> None:
             return
     if lossy := sorted(raft.members_with_lost_data & (change.target.voter_ids - raft.configuration.voter_ids)):
         id = lossy[0]
-        sentence = f"{id} has lost data that it had acknowledged, and may never vote with its store: "
-        _roll_back(raft, leader, change, sentence + advice_after_data_loss(id), id)
+        message = f"{id} has lost data that it had acknowledged, and may never vote with its store: "
+        _roll_back(raft, leader, change, message + advice_after_data_loss(id), id)
         return
     wanted = next_step(
         raft.configuration, change.target, {id for id, catch_up in change.catching_up.items() if catch_up.done}
@@ -101,8 +101,8 @@ def advance(raft: RaftState, leader: Leadership) -> None:
         _catch_up(raft, leader, change, change.target)
     elif wanted == raft.configuration:
         _end(raft, leader, ChangeOutcome.DONE)
-    elif sentence := _why_not_committable(raft, leader, wanted):
-        _roll_back(raft, leader, change, sentence)
+    elif message := _why_not_committable(raft, leader, wanted):
+        _roll_back(raft, leader, change, message)
     elif exclusive_lease.allows_voter_change(raft, leader, wanted):
         change.added_learners |= wanted.members.keys() - raft.configuration.members.keys()
         change.appended = True
@@ -182,8 +182,8 @@ def _catch_up(raft: RaftState, leader: Leadership, change: PendingMembershipChan
             if raft.now - catch_up.began_at_seconds <= raft.settings.election_timeout_seconds:
                 catch_up.done = True
             elif catch_up.round >= ROUNDS_MAX:
-                sentence = f"{_named(raft, id)} does not catch up: writes arrive faster than it stores them"
-                _roll_back(raft, leader, change, sentence, id)
+                message = f"{_named(raft, id)} does not catch up: writes arrive faster than it stores them"
+                _roll_back(raft, leader, change, message, id)
                 return
             else:
                 catch_up.round += 1
@@ -233,16 +233,16 @@ def tick(raft: RaftState, leader: Leadership) -> None:
 
 
 def _roll_back(
-    raft: RaftState, leader: Leadership, change: PendingMembershipChange, sentence: str, server: str = ""
+    raft: RaftState, leader: Leadership, change: PendingMembershipChange, message: str, server: str = ""
 ) -> None:
     """Remove the servers that this change has added, then end it with this reason."""
-    change.given_up, change.lagging = sentence, server
+    change.given_up, change.lagging = message, server
     change.catching_up.clear()
     advance(raft, leader)
 
 
-def _end(raft: RaftState, leader: Leadership, outcome: ChangeOutcome, sentence: str = "") -> None:
+def _end(raft: RaftState, leader: Leadership, outcome: ChangeOutcome, message: str = "") -> None:
     change, leader.change, leader.is_leaving = leader.change, None, False
     assert change is not None, "a change is under way"
-    raft.emit(ChangeEnded(token=change.token, outcome=outcome, sentence=sentence, server=change.lagging))
+    raft.emit(ChangeEnded(token=change.token, outcome=outcome, message=message, server=change.lagging))
     advance(raft, leader)

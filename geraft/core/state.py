@@ -362,9 +362,9 @@ class RaftState:
     def emit(self, effect: Effect) -> None:
         self._effects.append(effect)
 
-    def alarm(self, sentence: str, cause: AlarmCause = AlarmCause.OTHER) -> None:
+    def alarm(self, message: str, cause: AlarmCause = AlarmCause.OTHER) -> None:
         """Report an event that is impossible in a sound cluster, and was refused."""
-        self.emit(Alarm(sentence=sentence, cause=cause))
+        self.emit(Alarm(message=message, cause=cause))
 
     def send(self, to: str, message: PeerMessage) -> None:
         """Send without waiting for the disk."""

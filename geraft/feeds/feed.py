@@ -239,10 +239,10 @@ class Feed(Iterator[FeedItem | Compacted]):
 
     def _open(self) -> None:
         """Take the feed over, and read its position."""
-        anew = self._after is not None
+        resets_position = self._after is not None
         reader = secrets.randbits(63) + 1
         begins_after = self._new_after if self._after is None else self._after
-        mark = pb.FeedMark(name=self.name, reader=reader, index=begins_after, opens=True, anew=anew)
+        mark = pb.FeedMark(name=self.name, reader=reader, index=begins_after, opens=True, anew=resets_position)
         answer = self._source.ask(FeedRequest(mark, self._of_node)).mark
         assert answer is not None, "a mark is answered with how it stands"
         self._reader = reader

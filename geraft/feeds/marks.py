@@ -53,6 +53,7 @@ class FeedMarks:
                 return Refused(f"there are {FEEDS_MAX} feeds, as many as may be: drop those that nobody reads any more")
             index = known.index if known is not None and not mark.anew else mark.index
         elif known is None:
+            # Nodes of all releases must give the same answer to an entry, so this text stays.
             return FeedTaken(f"the feed {mark.name!r} was dropped: open it again to begin anew")
         elif known.reader != mark.reader:
             return FeedTaken(f"another consumer has opened the feed {mark.name!r}, and goes on with it")

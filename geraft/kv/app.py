@@ -179,9 +179,9 @@ class KeyValueApp(SimpleRaftApp):
         with self._lock:
             if self._hash.is_gradual and not anew:
                 return None
-            gradual = self._hash.begin(len(self._values), anew=anew)
+            gradual = self._hash.begin(len(self._values), full=anew)
             if gradual is None:
-                return self._hash.digest(anew=anew)
+                return self._hash.digest(full=anew)
         return lambda: encode_hash(gradual.complete(self._lock, BackgroundWork().pause_if_due))
 
     def snapshot(self) -> bytes:
@@ -202,7 +202,7 @@ class KeyValueApp(SimpleRaftApp):
                 while not values.merge(CHANGES_MERGED_AT_ONCE):
                     pass
                 values = values.frozen
-            frozen = FrozenValues(values, _hash_in(values), self._hash.later(), self._hash_anew)
+            frozen = FrozenValues(values, _hash_in(values), self._hash.later(), self._reset_hash)
             self._frozen = ref(frozen)
             self._replace_values(LayeredDict(values))
 
@@ -220,7 +220,7 @@ class KeyValueApp(SimpleRaftApp):
         self._values = values
         self._hash.read_from(_hash_in(values))
 
-    def _hash_anew(self) -> None:
+    def _reset_hash(self) -> None:
         """Compute the next hash from all values. Called if a value was changed outside of commands, so that the hash
         reveals it."""
         with self._lock:

@@ -70,10 +70,10 @@ class IncrementalStateHash:
         itself."""
         return self._gradual is not None
 
-    def begin(self, parts_count: int, *, anew: bool) -> GradualHash | None:
+    def begin(self, parts_count: int, *, full: bool) -> GradualHash | None:
         """Begin to compute the present hash in steps. Return None if `value` would be fast anyway. full: as for
         `value`."""
-        if parts_count <= HASHED_WITHOUT_STEPS_MAX or (self._before is not None and not anew):
+        if parts_count <= HASHED_WITHOUT_STEPS_MAX or (self._before is not None and not full):
             return None
         self._complete()
         self._before = {}
@@ -84,20 +84,20 @@ class IncrementalStateHash:
         while self._gradual is not None:
             self._gradual.step()
 
-    def value(self, *, anew: bool = False) -> int:
+    def value(self, *, full: bool = False) -> int:
         """Return the hash of the present state. full: compute it from all parts, not only from the changed parts."""
         self._complete()
         hash_of = self._hash_of
-        if anew or self._before is None:
+        if full or self._before is None:
             self._sum = sum(map(hash_of, self._names()))
         else:
             self._sum += sum(map(hash_of, self._before)) - sum(self._before.values())
         self._before = {}
         return self._sum
 
-    def digest(self, *, anew: bool = False) -> bytes:
+    def digest(self, *, full: bool = False) -> bytes:
         """The hash as eight bytes."""
-        return encode_hash(self.value(anew=anew))
+        return encode_hash(self.value(full=full))
 
 
 class GradualHash:

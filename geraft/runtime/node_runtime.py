@@ -223,8 +223,8 @@ class NodeRuntime:
         config = self.tuner.config
         # Random numbers of the system: names of sessions must not be predictable, or a client could write in others'.
         raft = parts.begin(state, snapshot, self.hub.inbox(), random.SystemRandom())
-        for sentence in explain_lost(raft):
-            log.error("%s: %s", spec.label, sentence)
+        for message in explain_lost(raft):
+            log.error("%s: %s", spec.label, message)
         raft.is_newcomer = self._is_newcomer
         member = raft.configuration.members.get(spec.id) if raft.was_member else None
         own_address = member.address if member is not None else (spec.bootstrap or {}).get(spec.id, "")

@@ -184,8 +184,8 @@ class NodeServices(Services):
             self._parts.events.put(PeerExited(peer=peer))
         return led
 
-    def peer_refused(self, peer: str, sentence: str, *, passing: bool = False) -> None:
-        self._report.refused(peer, sentence, passing=passing)
+    def peer_refused(self, peer: str, message: str, *, passing: bool = False) -> None:
+        self._report.refused(peer, message, passing=passing)
 
     # Callers
 

@@ -17,7 +17,7 @@ from geraft.errors import BootstrapRefused, NodeForked, StorageCorrupt, StorageE
 from geraft.files import NO_DESCRIPTOR
 from geraft.storage.base import Identity, RaftStorage, StoredState
 from geraft.storage.identity_file import copy_identity
-from geraft.storage.ownership import check_usable, give_back, keep_owner
+from geraft.storage.ownership import check_usable, keep_owner, return_files_to_owner
 from geraft.storage.store_lock import FileLock, claim, lock_directory, lock_ignoring_claims, lock_store
 
 log = Logger(__name__)
@@ -132,7 +132,7 @@ class DiskStorage(RaftStorage):
                 self._release(lock)
                 raise
             finally:
-                give_back(self._other_owner, self.path, self.snapshots_path)
+                return_files_to_owner(self._other_owner, self.path, self.snapshots_path)
         self._lock, self._pid, self._failure = lock, os.getpid(), None
         self._state, self._truncations = state, 0
         self._files, self._next_file_check, self._files_replaced = {}, 0.0, False
@@ -223,7 +223,7 @@ class DiskStorage(RaftStorage):
             self.let_go_after_fork()
         else:
             self._close_files()
-            give_back(self._other_owner, self.path, self.snapshots_path)
+            return_files_to_owner(self._other_owner, self.path, self.snapshots_path)
         self._state = self._lock = None
         self._release(lock)
         _open_stores.discard(self)

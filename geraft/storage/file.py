@@ -427,8 +427,8 @@ class FileStorage(DiskStorage):
             batch = decode_batch(content)
         except BadRecord as error:
             raise window.segment.damaged(offset, f"{entries} can't be read: {error}") from None
-        told = (stored.first_index, stored.last_index, stored.term, stored.kind)
-        if (batch.first_index, batch.last_index, batch.term, int(batch.kind)) != told:
+        expected = (stored.first_index, stored.last_index, stored.term, stored.kind)
+        if (batch.first_index, batch.last_index, batch.term, int(batch.kind)) != expected:
             raise window.segment.damaged(offset, f"{entries} differ from those that the step names")
         return batch
 
@@ -496,8 +496,8 @@ class FileStorage(DiskStorage):
             raise segment.damaged(HEADER_BYTES, "its first step does not contain the state before it")
         state = self._decoded_state(segment, first_step.state)
         sealed = (
-            SegmentRange(told.sequence, told.first_index, told.last_index, told.end, told.checksum)
-            for told in first_step.state.segments
+            SegmentRange(part.sequence, part.first_index, part.last_index, part.end, part.checksum)
+            for part in first_step.state.segments
         )
         view = LogView(state, (*sealed, SegmentRange(sequence, state.last_entry.index + 1)), segment, StepIndex())
         while True:

@@ -42,7 +42,7 @@ def keep_owner(path: str, snapshots_directory: str = "") -> os.stat_result | Non
     return owner
 
 
-def give_back(owner: os.stat_result | None, path: str, snapshots_path: str) -> None:
+def return_files_to_owner(owner: os.stat_result | None, path: str, snapshots_path: str) -> None:
     """Make files in the store that belong to this user usable for the store's owner.
 
     Such files are created by libraries, and by earlier releases.

@@ -359,30 +359,30 @@ class RocksdbStorage(DiskStorage):
             raise self._corrupt("its state, its vote or the number of its last write is gone")
         self._last_write = last_write
         try:
-            told = decode_state(pb.State.FromString(self._without_checksum(STATE_KEY, state_value)))
+            stored = decode_state(pb.State.FromString(self._without_checksum(STATE_KEY, state_value)))
             ballot = pb.Ballot.FromString(self._without_checksum(BALLOT_KEY, ballot_value))
-            snapshots = tuple(self._with_sessions(database, snapshot) for snapshot in told.snapshots)
+            snapshots = tuple(self._with_sessions(database, snapshot) for snapshot in stored.snapshots)
         except (BadRecord, DecodeError) as error:
             raise self._corrupt(f"its state can't be read: {error}") from None
         iterator = database.iter()
         iterator.seek_for_prev(_entry_key(INDEX_MAX))
-        last_entry, ends = told.base, []
+        last_entry, ends = stored.base, []
         if iterator.valid() and iterator.key()[:1] == b"e":
             ends.append(self._batch_at(iterator.key(), iterator.value()))
             ends.insert(0, next(self._batches_from(database, 0)))
             last_entry = ends[1].last_entry
-        starts = [start.first_index for start in told.terms]
+        starts = [start.first_index for start in stored.terms]
         if (
             bool(ends) != bool(starts)
-            or (ends and (ends[0].first_index != told.first_index or starts[0] != told.first_index))
-            or (ends and (starts[-1] > last_entry.index or told.terms[-1].term != last_entry.term))
-            or any(index > last_entry.index for index, _ in told.configurations)
+            or (ends and (ends[0].first_index != stored.first_index or starts[0] != stored.first_index))
+            or (ends and (starts[-1] > last_entry.index or stored.terms[-1].term != last_entry.term))
+            or any(index > last_entry.index for index, _ in stored.configurations)
         ):
             raise self._corrupt(
                 f"it holds entries {ends[0].first_index if ends else 'none'} to {last_entry.index}, but its"
-                f" state describes another log (base {told.base.index}, terms from {starts[:1]} to {starts[-1:]})"
+                f" state describes another log (base {stored.base.index}, terms from {starts[:1]} to {starts[-1:]})"
             )
-        return replace(told, ballot=decode_ballot(ballot), last_entry=last_entry, snapshots=snapshots)
+        return replace(stored, ballot=decode_ballot(ballot), last_entry=last_entry, snapshots=snapshots)
 
     def _with_sessions(self, database: Rdict, snapshot: Snapshot) -> Snapshot:
         key = _sessions_key(snapshot.index)

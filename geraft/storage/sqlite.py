@@ -348,7 +348,7 @@ class SqliteStorage(DiskStorage):
         truncates = bool(resolved) and resolved[0].first_index <= state.last_entry.index
         self._truncations += truncates
         try:
-            execute = partial(self._execute_patiently, writer)
+            execute = partial(self._execute_with_retries, writer)
             execute("BEGIN IMMEDIATE")
             if identity is not None:
                 execute(
@@ -396,7 +396,7 @@ class SqliteStorage(DiskStorage):
         row = _row_of(batch, write.stamp)
         after = after_write(state, None, None, (batch,))
         try:
-            self._execute_patiently(writer, INSERT_BATCH, row)
+            self._execute_with_retries(writer, INSERT_BATCH, row)
             self._sync_in_full()
         except BaseException as error:
             self._roll_back(writer, error)
@@ -441,7 +441,7 @@ class SqliteStorage(DiskStorage):
         writer = self._connected()
         self._truncations += cuts
         try:
-            self._execute_patiently(writer, "BEGIN IMMEDIATE")
+            self._execute_with_retries(writer, "BEGIN IMMEDIATE")
             writer.execute(UPDATE_STAMP, (self._last_write.next.stamp,))
             yield writer
             writer.execute("COMMIT")
@@ -473,9 +473,9 @@ class SqliteStorage(DiskStorage):
     def _insert_batch(self, writer: sqlite3.Connection, row: BatchRow) -> None:
         entries = row[-1]
         if isinstance(entries, bytes):
-            self._execute_patiently(writer, INSERT_BATCH, row)
+            self._execute_with_retries(writer, INSERT_BATCH, row)
             return
-        self._execute_patiently(writer, INSERT_LARGE_BATCH, (*row[:-1], len(entries)))
+        self._execute_with_retries(writer, INSERT_LARGE_BATCH, (*row[:-1], len(entries)))
         with writer.blobopen("log", "entries", row[0]) as blob:
             for buffer in entries.buffers:
                 blob.write(buffer)
@@ -499,7 +499,7 @@ class SqliteStorage(DiskStorage):
         writer.execute("DELETE FROM configurations")
         writer.executemany(INSERT_CONFIGURATION, [_configuration_row(*pair) for pair in after.configurations])
 
-    def _execute_patiently(
+    def _execute_with_retries(
         self, writer: sqlite3.Connection, statement: str, values: Sequence[object] = ()
     ) -> sqlite3.Cursor:
         """Execute a statement of a write, and wait if a SQL tool holds the write lock. Only a write's first statement
@@ -559,7 +559,7 @@ class SqliteStorage(DiskStorage):
 
     def _write_checkpoint(self, writer: sqlite3.Connection, last_index: int) -> None:
         """Update the checkpoint row, within a transaction or as one of its own."""
-        self._execute_patiently(
+        self._execute_with_retries(
             writer,
             "UPDATE checkpoint SET last_index = ?, checksum = ?, stamp = ?",
             (last_index, checksum_of(last_index), self._last_write.next.stamp),

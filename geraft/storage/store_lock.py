@@ -48,13 +48,13 @@ class FileLock:
 def _locked_error(path: str, holder: int, address: str) -> StorageLocked:
     who = f"process {holder}" if holder else "another process"
     if address:
-        sentence = (
+        message = (
             f"{path} is in use by {who}, whose node answers at {address}: reach that one with"
             f' geraft.Client("{address}"), stop it, or give this node a path of its own'
         )
     else:
-        sentence = f"{path} is in use by {who}: stop it, or give this node a path of its own"
-    return StorageLocked(sentence, path=path, holder=holder, address=address)
+        message = f"{path} is in use by {who}: stop it, or give this node a path of its own"
+    return StorageLocked(message, path=path, holder=holder, address=address)
 
 
 def lock_store(name: str, path: str) -> FileLock:

@@ -785,7 +785,7 @@ def show_effect(effect: Effect) -> str:
         case ConfigurationChanged():
             return f"configuration of {effect.index}: {_show_configuration(effect.configuration)}"
         case ChangeEnded():
-            because = f": {effect.sentence}" if effect.sentence else ""
+            because = f": {effect.message}" if effect.message else ""
             return f"change #{effect.token} {effect.outcome.value}{because}"
         case RemovedFromCluster():
             return f"is no member as of {effect.index}"
@@ -811,7 +811,7 @@ def show_effect(effect: Effect) -> str:
         case InstallSnapshot():
             return f"installs snapshot {_show(effect.snapshot.last_entry)}"
         case Alarm():
-            return f"ALARM {effect.sentence}"
+            return f"ALARM {effect.message}"
         case _:
             return repr(effect)
 

@@ -30,7 +30,7 @@ class FellBehind:
     """
 
     def __repr__(self) -> str:
-        return "<FellBehind: read all keys anew, and go on>"
+        return "<FellBehind: read all keys again, then continue>"
 
 
 ReadChanges = Callable[[WatchPosition | None], tuple[WatchPosition, Iterable[tuple[Any, ...]] | None]]

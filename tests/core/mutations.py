@@ -801,8 +801,8 @@ MUTATIONS = (
     Mutation(
         "two changes at once",
         "membership_changes.py",
-        "    if leader.change is not None:\n        sentence",
-        "    if False:\n        sentence",
+        "    if leader.change is not None:\n        message",
+        "    if False:\n        message",
         ("test_rule_07_one_change_at_a_time",),
     ),
     Mutation(

@@ -65,7 +65,7 @@ def test_irregular_heartbeats_delay_suspicion_up_to_the_cap() -> None:
     assert regular.suspect_after_seconds() < irregular.suspect_after_seconds() <= CAP_FACTOR * 1.0
 
 
-def test_samples_start_anew_with_each_leader() -> None:
+def test_samples_are_reset_for_each_leader() -> None:
     detector = watch()
     now = hear(detector, *[0.1, 0.9] * 50)
     detector.restart(now)

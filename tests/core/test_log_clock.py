@@ -33,7 +33,7 @@ def test_follower_reports_time_by_its_own_clock() -> None:
     assert clock.follow_leader(3, 3601 * SECOND_US, 102.0) == 7 * SECOND_US
 
 
-def test_follower_measures_anew_with_each_leader() -> None:
+def test_follower_restarts_its_measurement_for_each_leader() -> None:
     """Log time stands still without a leader, so earlier measurements would be ahead."""
     clock = clock_of("2")
     clock.follow_leader(3, 5 * SECOND_US, 100.0)

@@ -184,7 +184,7 @@ class Cluster:
             case ChangeEnded():
                 self.changes_done += effect.outcome is ChangeOutcome.DONE
             case Alarm():
-                raise AssertionError(effect.sentence)
+                raise AssertionError(effect.message)
             case _:
                 pass
 

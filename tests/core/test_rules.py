@@ -1186,7 +1186,7 @@ def test_rule_07_server_that_does_not_catch_up_is_removed_again(answered: bool) 
     effects += everyone_acknowledges(raft, "23")
     assert ended(effects) == [ChangeOutcome.GIVEN_UP]
     (last,) = only(effects, ChangeEnded)
-    assert last.sentence.startswith("4 at 4.test:1 still lacks" if answered else "4 at 4.test:1 never answered")
+    assert last.message.startswith("4 at 4.test:1 still lacks" if answered else "4 at 4.test:1 never answered")
     assert shape(raft.configuration) == ("123", "", "")
 
 
@@ -1267,7 +1267,7 @@ def test_rule_07_last_voter_cannot_be_removed() -> None:
     for wanted in (RemoveServer(id="1"), DemoteServer(id="1"), ReplaceMembers(voters=())):
         (refused,) = only(change(raft, wanted), ChangeEnded)
         assert refused.outcome is ChangeOutcome.REFUSED
-        assert "without a voter" in refused.sentence
+        assert "without a voter" in refused.message
     assert raft.log.last_entry == before
 
 
@@ -1276,7 +1276,7 @@ def test_rule_07_server_with_another_store_cannot_take_the_id_of_a_member() -> N
     raft = make_leader()
     (refused,) = only(change(raft, AddServer(id="3", address="3.test:1", store_id="another")), ChangeEnded)
     assert refused.outcome is ChangeOutcome.REFUSED
-    assert "taken by another store" in refused.sentence
+    assert "taken by another store" in refused.message
     assert ended(change(raft, AddServer(id="3", address="3.test:1", store_id="s3"))) == [ChangeOutcome.DONE]
 
 
@@ -1744,7 +1744,7 @@ def test_rule_14_voter_that_lost_acknowledged_entries_never_votes_again() -> Non
     """2 committed entry 9 with us alone. We restart over an older copy of our store, and 3 requests our vote."""
     raft = following(2)
     effects = step(raft, heartbeat_with_acknowledged(EntryId(3, 9)))
-    assert "remove 1 from the cluster" in only(effects, Alarm)[0].sentence
+    assert "remove 1 from the cluster" in only(effects, Alarm)[0].message
     (persist,) = only(effects, Persist)
     assert persist.ballot == written(3, VOTING_DISABLED)
     (answer,) = persist.then  # not before that is durable
@@ -1871,7 +1871,7 @@ def test_rule_14_voter_with_lost_data_becomes_a_learner_for_good() -> None:
     assert raft.configuration == configuration("13", learners="2")
     acknowledge(raft, raft.log.last_entry.index, "3")
     (ended,) = only(change(raft, PromoteServer(id="2")), ChangeEnded)
-    assert ended.outcome is ChangeOutcome.REFUSED and "over an empty store" in ended.sentence
+    assert ended.outcome is ChangeOutcome.REFUSED and "over an empty store" in ended.message
 
 
 def test_rule_14_voter_with_lost_data_is_not_demoted_without_a_quorum() -> None:
@@ -1980,7 +1980,7 @@ def test_rule_15_follower_measures_by_its_own_clock_and_reports_a_leap() -> None
     assert hear(5_100_000) == (pytest.approx(5_500_000, abs=5), [])
     pass_time(raft, 0.5)
     measured, (alarm,) = hear(600_000_000)
-    assert "has leapt ahead" in alarm.sentence
+    assert "has leapt ahead" in alarm.message
     assert measured == 600_000_000, "it is reported, and adopted"
 
 
@@ -2029,7 +2029,7 @@ def test_rule_15_calendar_stands_still_until_all_members_allow_a_step_back() -> 
     assert calendar_us(raft, 6_000_000, 6_000_000) == 6_000_000
     assert calendar_us(raft, -60_000_000, -60_000_000) == 6_000_000
     (alarm,) = only(lead_on(raft, 5.0), Alarm)
-    assert "66 s behind" in alarm.sentence
+    assert "66 s behind" in alarm.message
     assert calendar_us(raft, -50_000_000, -50_000_000) == 6_000_000
 
 
@@ -2050,7 +2050,7 @@ def test_rule_15_calendar_steps_back_to_the_clocks_of_a_majority() -> None:
     assert time.wall_us - ZERO_US == pytest.approx(3_000_000, abs=200_000), "without any write"
     assert time.elapsed_us > elapsed_us, "durations go on"
     (alarm,) = only(effects, Alarm)
-    assert "go back by 94607997 s" in alarm.sentence
+    assert "go back by 94607997 s" in alarm.message
     assert calendar_us(raft, 3 * year_us, 4_000_000) == 4_000_000
     assert not stamps(lead_on(raft, 5.0))
 
@@ -2144,7 +2144,7 @@ def test_rule_17_wrong_incremental_hash_proves_nothing() -> None:
     effects = report_hashes(raft, whole, b"same", b"same", b"same", full=True)
     assert not [check for _, check in checks(effects) if check.agreed is not None and check.agreed.hash[4:] != b"same"]
     (alarm,) = only(effects, Alarm)
-    assert alarm.sentence.startswith("3 reported another hash")
+    assert alarm.message.startswith("3 reported another hash")
 
 
 def test_rule_17_no_state_is_judged_wrong_without_a_majority() -> None:
@@ -2154,7 +2154,7 @@ def test_rule_17_no_state_is_judged_wrong_without_a_majority() -> None:
     assert not only(effects, Alarm), "the third may agree with one of them"
     effects = answer_round(raft, "3", state_hashes=(made(whole, b"c", full=True),)) + pass_time(raft, 0.15)
     (alarm,) = only(effects, Alarm)
-    assert "no majority has the same" in alarm.sentence
+    assert "no majority has the same" in alarm.message
     assert not [check for _, check in checks(effects) if check.agreed is not None]
 
 

@@ -126,7 +126,7 @@ def test_feed_marks_survive_restarts_and_belong_to_their_cluster() -> None:
     assert [(mark.store_id, mark.index) for mark in again.records] == [("", 9), ("s", 0)]
     taken_over = again.take(pb.FeedMark(name="a", reader=4, index=1, opens=True))
     assert isinstance(taken_over, pb.FeedMark) and taken_over.index == 9
-    begun_anew = again.take(pb.FeedMark(name="a", reader=5, index=1, opens=True, anew=True))
-    assert isinstance(begun_anew, pb.FeedMark) and begun_anew.index == 1
+    reset = again.take(pb.FeedMark(name="a", reader=5, index=1, opens=True, anew=True))
+    assert isinstance(reset, pb.FeedMark) and reset.index == 1
     again.clear()
     assert not again

@@ -31,7 +31,7 @@ def test_gradual_hash_is_that_of_its_beginning(seed: int, monkeypatch: pytest.Mo
             else:
                 values[name] = rng.randrange(1000)
         if rng.random() < 0.05:
-            assert kept.value(anew=rng.random() < 0.5) == hash_all(values)
+            assert kept.value(full=rng.random() < 0.5) == hash_all(values)
         if rng.random() < 0.05:
             kept.forget()
 
@@ -42,7 +42,7 @@ def test_gradual_hash_is_that_of_its_beginning(seed: int, monkeypatch: pytest.Mo
     for _ in range(30):
         change_some()
         expected = hash_all(values)
-        gradual = kept.begin(len(values), anew=rng.random() < 0.5)
+        gradual = kept.begin(len(values), full=rng.random() < 0.5)
         if gradual is not None:
             gradually += 1
             assert gradual.complete(nullcontext(), change_some) == expected

@@ -196,8 +196,8 @@ MUTATIONS = (
     Mutation(
         "a follower is quiescent whatever it does",
         QUIESCENCE,
-        "            and self._is_idle()\n            and self._bears_keepalives(raft)\n",
-        "            and self._bears_keepalives(raft)\n",
+        "            and self._is_idle()\n            and self._has_enough_keepalives(raft)\n",
+        "            and self._has_enough_keepalives(raft)\n",
         ("test_follower_rejects_an_offer_while_anything_is_in_progress",),
     ),
     Mutation(

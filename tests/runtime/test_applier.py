@@ -95,7 +95,7 @@ class Bench(SnapshotMaker):
     def fold(self) -> None:
         self.told.append(("fold wanted", 0))
 
-    def arrives(self, index: int) -> None:
+    def on_fetch_started(self, index: int) -> None:
         self.told.append(("arrives", index))
 
     def discard(self, index: int, *, fetched: bool) -> None:

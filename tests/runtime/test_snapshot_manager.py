@@ -557,7 +557,7 @@ def test_fold_does_not_change_a_copied_snapshot(desk: Desk) -> None:
 
 def fold_what_arrives(desk: Desk) -> Waiter:
     """Of entry 3: the app has installed the fetched snapshot, which is not in the catalogue yet."""
-    desk.snapshot_manager.arrives(3)
+    desk.snapshot_manager.on_fetch_started(3)
     desk.app.held[3] = b"the leader's"
     desk.applied = 3
     waiter = Waiter()
@@ -598,22 +598,22 @@ def test_request_while_another_nodes_state_is_being_installed_gets_its_index(des
 
 def test_waiters_get_no_error_while_another_fetch_is_in_progress(desk: Desk) -> None:
     waiter = fold_what_arrives(desk)
-    desk.snapshot_manager.arrives(3)
+    desk.snapshot_manager.on_fetch_started(3)
     desk.snapshot_manager.discard(3, fetched=True)  # the first one
     desk.record(3)
     assert waiter.result(20, TimeoutError) == 3
 
 
 def test_snapshot_fetched_again_survives_the_end_of_the_previous_fetch(desk: Desk) -> None:
-    desk.snapshot_manager.arrives(3)
+    desk.snapshot_manager.on_fetch_started(3)
     desk.app.held[3] = b"of one leader"
-    desk.snapshot_manager.arrives(3)
+    desk.snapshot_manager.on_fetch_started(3)
     desk.snapshot_manager.discard(3, fetched=True)  # the first one
     desk.app.held[3] = b"of another one"
     desk.settle()
     assert desk.app.held == {3: b"of another one"}
     desk.record(3)
-    desk.snapshot_manager.arrives(3)
+    desk.snapshot_manager.on_fetch_started(3)
     desk.snapshot_manager.discard(3, fetched=True)  # a third one, which was cancelled
     desk.settle()
     assert desk.app.held == {3: b"of another one"}
@@ -640,7 +640,7 @@ def test_fetch_waits_while_the_previous_snapshot_is_being_deleted(desk: Desk) ->
     assert deleting.wait(20)
 
     def fetch() -> None:
-        desk.snapshot_manager.arrives(3)
+        desk.snapshot_manager.on_fetch_started(3)
         desk.app.held[3] = b"fetched"
 
     fetching = threading.Thread(target=fetch)

@@ -23,7 +23,7 @@ def forget_everything(table: ClusterState, index: int, encoded: bytes, write: Wr
     return sound_apply(table, index, encoded, write)
 
 
-def forget_when_somebody_else_writes(
+def drop_answers_of_other_sessions(
     table: ClusterState, index: int, encoded: bytes, write: Write
 ) -> SessionAnswer | GeraftError:
     """Wrong: keeps only the newest answer of all sessions."""
@@ -34,7 +34,7 @@ def forget_when_somebody_else_writes(
     return sound_apply(table, index, encoded, write)
 
 
-def answer_anew(table: ClusterState, index: int, encoded: bytes, write: Write) -> SessionAnswer | GeraftError:
+def answer_with_new_index(table: ClusterState, index: int, encoded: bytes, write: Write) -> SessionAnswer | GeraftError:
     """Wrong: answers a repeated write with its own index."""
     outcome = sound_apply(table, index, encoded, write)
     return outcome._replace(index=index) if isinstance(outcome, SessionAnswer) else outcome
@@ -58,8 +58,8 @@ def keep_nothing_over_the_limit(session: _Session, number: int, answer: SessionA
 
 MUTATIONS: dict[str, tuple[type, str, Any, int]] = {
     "a repeated write is applied again": (ClusterState, "apply", forget_everything, 3),
-    "one session makes the table forget the others": (ClusterState, "apply", forget_when_somebody_else_writes, 3),
-    "a repeated write gets a new answer": (ClusterState, "apply", answer_anew, 3),
+    "one session makes the table forget the others": (ClusterState, "apply", drop_answers_of_other_sessions, 3),
+    "a repeated write gets a new answer": (ClusterState, "apply", answer_with_new_index, 3),
     "a write of an expired session is applied": (ClusterState, "apply", apply_in_expired_sessions, 24),
     "a write is forgotten with its answer": (_Session, "keep", keep_nothing_over_the_limit, 28),
 }

@@ -72,14 +72,14 @@ class AppDisk:
                 " no other voter has the rest: put the log back as it was, or remove the app's state to go on without"
                 " what the log has lost"
             )
-        why_not = _why_not(reached, held, state)
+        why_not = _why_log_does_not_continue(reached, held, state)
         if why_not:
             log.warning("%s: the app's own state reaches entry %d.%d, %s", self._label, *reached, why_not)
             return None
         parts = (part for name, part in sorted(records.items()) if name.startswith(SESSIONS))
         return AppDiskState(reached, b"".join(parts))
 
-    def writing(self, last_entry: EntryId, cluster_state: ClusterState) -> Callable[[], None]:
+    def prepare_commit(self, last_entry: EntryId, cluster_state: ClusterState) -> Callable[[], None]:
         """Return a function that calls the app's commit for the state after last_entry. If it raises, it may be called
         again."""
         position = pb.AppPosition(
@@ -91,7 +91,7 @@ class AppDisk:
 
     def commit(self, last_entry: EntryId, cluster_state: ClusterState) -> None:
         """Call the app's commit for the state after last_entry. Exceptions of the app propagate."""
-        self.writing(last_entry, cluster_state)()
+        self.prepare_commit(last_entry, cluster_state)()
 
     def _write(self, records: Mapping[str, bytes | None], index: int) -> None:
         try:
@@ -112,7 +112,7 @@ def _decoded(records: Mapping[str, bytes]) -> pb.AppPosition:
         raise StorageCorrupt(f"the app has not stored the records as it got them: {error}") from None
 
 
-def _why_not(reached: EntryId, held: Log, state: StoredState) -> str:
+def _why_log_does_not_continue(reached: EntryId, held: Log, state: StoredState) -> str:
     """Return the reason why the log does not continue the state after `reached`; "" if it does."""
     if reached.index > held.last_entry.index:
         return (

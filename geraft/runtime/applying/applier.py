@@ -135,7 +135,7 @@ class SnapshotMaker:
     def fold(self) -> None:
         """The app asks for a folded snapshot."""
 
-    def arrives(self, index: int) -> None:
+    def on_fetch_started(self, index: int) -> None:
         """The app is about to store a snapshot of the leader."""
 
     def discard(self, index: int, *, fetched: bool) -> None:
@@ -166,8 +166,8 @@ REFUSAL_CHARACTERS_MAX = 2000
 
 def _refusal(raised: Refused) -> tuple[Refused, MakeSnapshot]:
     """Convert the app's exception to a plain Refused, so that every node stores and returns the same refusal."""
-    sentence = str(raised)[:REFUSAL_CHARACTERS_MAX].encode(errors="replace").decode()
-    return Refused(sentence), MakeSnapshot.NONE
+    message = str(raised)[:REFUSAL_CHARACTERS_MAX].encode(errors="replace").decode()
+    return Refused(message), MakeSnapshot.NONE
 
 
 class _Stopped(Exception):
@@ -510,7 +510,7 @@ class Applier(WorkerThread):
         self.recent.forget()
         self._restore_cluster_state(snapshot.sessions)
         self._notify_feature_level()
-        self.hash_checker.begin_anew()
+        self.hash_checker.reset()
         if self.state_error:
             log.warning("%s: the state was replaced by that of another node", self._label)
             self.state_error = self.apply_error = ""
@@ -534,7 +534,7 @@ class Applier(WorkerThread):
 
         Blocks: until the snapshot is complete there is nothing to apply.
         """
-        self._snapshots.arrives(fetch.last_entry.index)
+        self._snapshots.on_fetch_started(fetch.last_entry.index)
         try:
             snapshot = fetch.save(self._app.save_snapshot)
         except Exception as error:
@@ -546,8 +546,8 @@ class Applier(WorkerThread):
             fetch.error = str(error)
             level = logging.INFO if fetch.error == self._fetch_error else logging.WARNING  # retries repeat the error
             self._fetch_error = fetch.error
-            sentence = "%s: snapshot %d.%d could not be fetched from %s: %s"
-            log.log(level, sentence, self._label, *fetch.last_entry, fetch.leader, error)
+            message = "%s: snapshot %d.%d could not be fetched from %s: %s"
+            log.log(level, message, self._label, *fetch.last_entry, fetch.leader, error)
             with contextlib.suppress(_Stopped):
                 self._pause(self.retry_seconds)
             self._events.fetched(fetch, None)
@@ -692,8 +692,8 @@ class Applier(WorkerThread):
         else:
             self._some_failed = True
             given = repr(answer)[:100]
-        sentence = f"entry {index} is applied, but its answer is lost: process_write must give bytes, not {given}"
-        return AnswerLost(sentence), MakeSnapshot.NONE
+        message = f"entry {index} is applied, but its answer is lost: process_write must give bytes, not {given}"
+        return AnswerLost(message), MakeSnapshot.NONE
 
     def _process_again(self, command: bytes, index: int, error: BaseException) -> Any:
         """Handle a command for which process_write has raised an exception.
@@ -750,7 +750,7 @@ class Applier(WorkerThread):
             last_entry = before.last_entry
         else:
             return
-        self._retry_until_done("commit", self._disk.writing(last_entry, self._cluster_state), last_entry.index)
+        self._retry_until_done("commit", self._disk.prepare_commit(last_entry, self._cluster_state), last_entry.index)
         self._cluster_state.track_changes()  # the retried entry will change the table again
 
     def _notify_time_passed(self, index: int) -> None:
@@ -765,7 +765,7 @@ class Applier(WorkerThread):
     def _commit(self, last_entry: EntryId) -> None:
         """Commit the app's state up to last_entry to its own disk, atomically. Raises _Stopped."""
         assert self._disk is not None
-        write = self._disk.writing(last_entry, self._cluster_state)
+        write = self._disk.prepare_commit(last_entry, self._cluster_state)
         self._retry_until_done("commit", write, last_entry.index)
         if self._copy_requested:
             self._copy_requested = False
@@ -860,10 +860,10 @@ class Applier(WorkerThread):
 
     def _note_failure(self, called: str, index: int, attempt: int, error: BaseException) -> None:
         self.apply_error = f"{called} of entry {index} raised {error!r} (attempt {attempt})"
-        sentence = "%s: %s; the node keeps running and tries again"
+        message = "%s: %s; the node keeps running and tries again"
         if attempt == 1 and called == "process_write":
-            sentence += ". If the command itself is invalid, process_write must raise geraft.Refused"
-        log.error(sentence, self._label, self.apply_error, exc_info=error if attempt == 1 else None)
+            message += ". If the command itself is invalid, process_write must raise geraft.Refused"
+        log.error(message, self._label, self.apply_error, exc_info=error if attempt == 1 else None)
         self._events.apply_failed(index, attempt, error)
 
     def _pause(self, seconds: float) -> None:

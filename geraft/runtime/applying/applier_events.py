@@ -52,7 +52,7 @@ class NodeApplierEvents(ApplierEvents):
         """The last attempt to fetch a leader's snapshot that failed. Any thread."""
 
     def applied(self, index: int) -> None:
-        self._feed_retention.look()
+        self._feed_retention.report_changes()
         self._events.applied(index)
         if (timings := self._driver.timings) is not None:
             timings.apply.reach(index)

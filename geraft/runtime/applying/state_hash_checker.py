@@ -59,7 +59,7 @@ class StateHashChecker:
         """Whether the app has only a default hash, whose differences are reported without a quarantine."""
         return self._default_hash is not None
 
-    def begin_anew(self) -> None:
+    def reset(self) -> None:
         """Start over, as the app has installed a snapshot."""
         self.states += 1
         self.sound_index = 0
@@ -87,17 +87,17 @@ class StateHashChecker:
         proved = self._proved
         return proved is not None and proved.index == made.index and self.is_wrong(cluster_state, proved)
 
-    def make(self, index: int, anew: bool) -> StateHash | None:
+    def make(self, index: int, full: bool) -> StateHash | None:
         """Return the hash of the app's state after the entry at index; None if it is computed in the background or
         unavailable."""
         try:
             if not self._makes:
                 return self._make_advisory(index)
-            hash = self._app.state_hash(index, anew)
+            hash = self._app.state_hash(index, full)
             if callable(hash):
-                self._beside(partial(self._make_in_background, hash, index, anew, self.states))
+                self._beside(partial(self._make_in_background, hash, index, full, self.states))
                 return None
-            return None if hash is None else self._made(hash, index, anew)
+            return None if hash is None else self._made(hash, index, full)
         except Exception as error:
             self._failed(error)
             return None
@@ -111,24 +111,24 @@ class StateHashChecker:
         self.seconds = thread_time() - began
         return None if hash is None else StateHash(index, hash, True)
 
-    def _make_in_background(self, make: Callable[[], bytes], index: int, anew: bool, state: int) -> None:
+    def _make_in_background(self, make: Callable[[], bytes], index: int, full: bool, state: int) -> None:
         try:
-            made = self._made(make(), index, anew)
+            made = self._made(make(), index, full)
         except Exception as error:
             self._failed(error)
         else:
             self._hash_ready(made, state)
 
-    def _made(self, hash: bytes, index: int, anew: bool) -> StateHash:
+    def _made(self, hash: bytes, index: int, full: bool) -> StateHash:
         if not isinstance(hash, bytes):
             raise TypeError(f"state_hash must give bytes, not {type(hash).__name__}")
         if not 0 < len(hash) <= HASH_BYTES:
             hash = blake2b(hash, digest_size=HASH_BYTES).digest()
         version = self._app.state_hash_version.to_bytes(HASH_VERSION_BYTES, "big")
-        return StateHash(index, version + hash, anew)
+        return StateHash(index, version + hash, full)
 
     def _failed(self, error: Exception) -> None:
         """Log an error once. Without a hash the node's state is not compared; nothing else depends on it."""
-        if self._error != (sentence := f"state_hash raised {error!r}"):
-            log.error("%s: the state of this node is not compared with the others'", sentence, exc_info=error)
-            self._error = sentence
+        if self._error != (message := f"state_hash raised {error!r}"):
+            log.error("%s: the state of this node is not compared with the others'", message, exc_info=error)
+            self._error = message

@@ -116,13 +116,13 @@ class AdminRequestHandler:
                 self.take(change)
                 return
             case ChangeOutcome.REFUSED:
-                error = MembershipRefused(effect.sentence)
+                error = MembershipRefused(effect.message)
             case ChangeOutcome.PENDING:
-                error = MembershipPending(effect.sentence)
+                error = MembershipPending(effect.message)
             case ChangeOutcome.GIVEN_UP:
-                error = CatchUpFailed(effect.sentence + self._why_refused(effect.server))
+                error = CatchUpFailed(effect.message + self._why_refused(effect.server))
             case ChangeOutcome.UNKNOWN:
-                error = OutcomeUnknown(f"{effect.sentence}: check the members, and repeat the request if needed")
+                error = OutcomeUnknown(f"{effect.message}: check the members, and repeat the request if needed")
         fail([change], error)
 
     def _transfer_ended(self, effect: TransferEnded) -> None:
@@ -140,8 +140,8 @@ class AdminRequestHandler:
         else:
             log.info("%s: leadership was not transferred: %s", self._label, effect.reason.value)
             is_open = effect.reason in (RefusalReason.UNANSWERED, RefusalReason.STEPPED_DOWN)
-            sentence = effect.reason.value
+            message = effect.reason.value
             members = self._raft.configuration.members
             if transfer.target and transfer.target not in members:
-                sentence = f"{transfer.target} is no member: the members are {', '.join(sorted(members))}"
-            fail([transfer], (OutcomeUnknown if is_open else TransferFailed)(sentence))
+                message = f"{transfer.target} is no member: the members are {', '.join(sorted(members))}"
+            fail([transfer], (OutcomeUnknown if is_open else TransferFailed)(message))

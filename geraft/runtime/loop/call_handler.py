@@ -149,11 +149,11 @@ class CallHandler:
             self._redirect(_take(calls, len(calls)))
             return
         if self._watchdog.apply_error:
-            calls[:] = self._fail_impatient(calls)
+            calls[:] = self._fail_if_app_is_stuck(calls)
             if not calls:
                 return
         rules = self._key_authorizer.rules()
-        if rules is not None or not self._knows_rules:
+        if rules is not None or not self._has_all_rules:
             calls[:] = self._allowed(calls, rules)
         if kind is EntryKind.SESSION and not self.levels.level:
             calls[:] = self._readable_by_members(calls, self._callers.large_writes)
@@ -176,7 +176,7 @@ class CallHandler:
             self._propose(_take(calls, position), kind)
 
     @property
-    def _knows_rules(self) -> bool:
+    def _has_all_rules(self) -> bool:
         """Whether this leader's app has applied all entries of earlier terms, and with them all access rules."""
         leadership = self._raft.leadership
         return leadership is not None and self._raft.last_applied >= leadership.noop_index
@@ -186,10 +186,10 @@ class CallHandler:
 
         The writes of clients wait until this leader has applied all access rules.
         """
-        knows_all = self._knows_rules
+        has_all_rules = self._has_all_rules
         allowed: list[Call] = []
         for call in calls:
-            if not knows_all and call.caller is not None and call.caller.client:
+            if not has_all_rules and call.caller is not None and call.caller.client:
                 self._callers.large_writes.append(call)
                 self.holds_client_writes = True
             elif rules is None or (refusal := self._key_authorizer.refusal(rules, call)) is None:
@@ -286,7 +286,7 @@ class CallHandler:
             self._redirect(calls)
             return
         if self._watchdog.apply_error:
-            calls = self._fail_impatient(calls)
+            calls = self._fail_if_app_is_stuck(calls)
         leased = [call for call in calls if call.consistency is Consistency.LEASE]
         calls = [call for call in calls if call.consistency is not Consistency.LEASE]
         lease_token = self._callers.reads.add(leased) if leased else 0
@@ -311,7 +311,7 @@ class CallHandler:
             return True
         return False
 
-    def _fail_impatient(self, calls: list[Call]) -> list[Call]:
+    def _fail_if_app_is_stuck(self, calls: list[Call]) -> list[Call]:
         """While the app is stuck, fail the calls that need the app and whose callers chose not to wait. Return the
         others."""
         patient: list[Call] = []
@@ -412,10 +412,10 @@ class CallHandler:
         elif effect.reason is RefusalReason.TRANSFERRING:
             waiting = [call for call in calls if call.wait_for_leader and not call.forwarded]
             self._callers.parked += waiting  # the next tick sends them to the new leader
-            sentence = f"{effect.reason.value}: try again in a moment"
+            message = f"{effect.reason.value}: try again in a moment"
             # NotLeader makes the member that forwarded the call look for the new leader.
-            fail([call for call in calls if call.forwarded], NotLeader(sentence))
-            fail([call for call in calls if not call.wait_for_leader and not call.forwarded], ProposalDropped(sentence))
+            fail([call for call in calls if call.forwarded], NotLeader(message))
+            fail([call for call in calls if not call.wait_for_leader and not call.forwarded], ProposalDropped(message))
         else:
             fail(calls, ProposalDropped(f"{effect.reason.value}: slow down, or raise uncommitted_bytes_max"))
 

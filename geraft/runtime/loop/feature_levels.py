@@ -185,9 +185,9 @@ class FeatureLevels:
         if excluded == self.excluded:
             return
         if self._raft.role is Role.LEADER:
-            for id, sentence in excluded.items():
-                if id not in unsure and self._members[id].level is not None and self.excluded.get(id) != sentence:
-                    log.error("%s: %s", self._label, sentence)
+            for id, message in excluded.items():
+                if id not in unsure and self._members[id].level is not None and self.excluded.get(id) != message:
+                    log.error("%s: %s", self._label, message)
         self.excluded = MappingProxyType(excluded)
 
     def must_withhold(self, to: str, message: PeerMessage) -> bool:

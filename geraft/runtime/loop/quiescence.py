@@ -182,7 +182,9 @@ class Quiescence:
             keepalive = self._transport.keepalive_of(peer)
             if keepalive is None:
                 return  # it is up, but has no keep-alive to replace heartbeats, and nothing would wake this node later
-            if now - keepalive.seen_at > KEEPALIVES_MIN * self._keepalive_seconds or not self._bears_keepalives(raft):
+            if now - keepalive.seen_at > KEEPALIVES_MIN * self._keepalive_seconds or not self._has_enough_keepalives(
+                raft
+            ):
                 return
             asked[peer] = keepalive
         self._number += 1
@@ -191,7 +193,7 @@ class Quiescence:
         self.state = QuiescenceState.OFFERING
         for peer in asked:
             self._transport.offer_quiesce(peer, raft.term, raft.log.last_entry, self._number)
-        self._quiesce_if_all_do()
+        self._quiesce_if_all_accepted()
 
     def _answer_ends(self, answer: QuiesceAnswer) -> bool:
         if answer.number != self._number or answer.sender not in self._asked:
@@ -200,10 +202,10 @@ class Quiescence:
             return True
         if self.state is QuiescenceState.OFFERING:
             self._quiescent.add(answer.sender)
-            return not self._quiesce_if_all_do()
+            return not self._quiesce_if_all_accepted()
         return False
 
-    def _quiesce_if_all_do(self) -> bool:
+    def _quiesce_if_all_accepted(self) -> bool:
         """Quiesce once all followers have accepted the offer. Return False if this node can no longer quiesce."""
         if len(self._quiescent) < len(self._asked):
             return True
@@ -233,7 +235,7 @@ class Quiescence:
             raft.role is Role.FOLLOWER
             and offer.last_entry == raft.log.last_entry
             and self._is_idle()
-            and self._bears_keepalives(raft)
+            and self._has_enough_keepalives(raft)
             and offer.keepalive.quiesce(self._wake, self._patience_seconds(raft))
         )
         if quiescent:
@@ -251,7 +253,7 @@ class Quiescence:
     def _patience_seconds(self, raft: Raft) -> float:
         return PATIENCE * raft.settings.election_timeout_seconds
 
-    def _bears_keepalives(self, raft: Raft) -> bool:
+    def _has_enough_keepalives(self, raft: Raft) -> bool:
         return self._patience_seconds(raft) >= KEEPALIVES_MIN * self._keepalive_seconds
 
     def _is_idle(self) -> bool:

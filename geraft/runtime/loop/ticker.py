@@ -92,8 +92,8 @@ class Ticker:
         self._write_seconds += min(passed_seconds, 2 * self.interval_seconds + LATE_SECONDS)
         if self._write_seconds > self.stall_seconds + self._log_writer.writes_bytes / SLOWEST_BYTES_PER_SECOND:
             why = self._log_writer.storage_warning
-            told = f"a write to the log store has hung for {now - since:.1f} s"
-            self._stalled(StorageFailed(f"{told}: {why}" if why else told))
+            message = f"a write to the log store has hung for {now - since:.1f} s"
+            self._stalled(StorageFailed(f"{message}: {why}" if why else message))
             return False
         return True
 

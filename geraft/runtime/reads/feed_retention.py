@@ -47,7 +47,7 @@ class FeedLogRetention:
             self._applier.recent.want()
         return self._needed(feeds) if feeds else None
 
-    def look(self) -> None:
+    def report_changes(self) -> None:
         """Report newer positions of consumers to the core. Called after entries were applied."""
         feeds = self._applier.cluster_state.feeds
         if self._stored_index and self._applier.applied_index >= self._stored_index:

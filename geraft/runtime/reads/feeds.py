@@ -190,8 +190,8 @@ class NodeFeeds:
             caller=RemoteCaller(ask.client),  # the leader checks its access rules
         )
         self._put(call)
-        sentence = f"the mark of the feed {mark.name!r} was not written within {timeout_seconds} s; it may still be"
-        return pb.FeedMark.FromString(call.result(timeout_seconds, lambda: OutcomeUnknown(sentence)))
+        message = f"the mark of the feed {mark.name!r} was not written within {timeout_seconds} s; it may still be"
+        return pb.FeedMark.FromString(call.result(timeout_seconds, lambda: OutcomeUnknown(message)))
 
     def _read(self, ask: FeedRequest) -> FeedPage:
         """Read the next page. Wait for entries if there are none, but no longer than the request allows."""

@@ -44,14 +44,14 @@ class KeyAuthorizer:
         if kind is CallKind.MARK_FEED:
             refusal = rules.refuses_feed(caller.client, pb.FeedMark.FromString(call.message).name)
             if refusal is not None:
-                self._tell(caller.client, "write")
+                self._log_refusal(caller.client, "write")
             return refusal
         writes = kind is CallKind.APPLY or kind is CallKind.COMMIT
         if not writes and kind is not CallKind.READ:
             return None
         refusal = rules.refusal(caller.client, self._keys_of(call.message, writes), is_command=writes)
         if refusal is not None:
-            self._tell(caller.client, "write" if writes else "read")
+            self._log_refusal(caller.client, "write" if writes else "read")
         return refusal
 
     def refusal_to_wait(self, rules: AccessRules | None, call: Call, names: list[str | None]) -> AccessDenied | None:
@@ -65,17 +65,17 @@ class KeyAuthorizer:
         keys = [Key("", begins=True) if name is None else Key(name) for name in names]
         refusal = rules.refusal(call.caller.client, keys, is_command=False)
         if refusal is not None:
-            self._tell(call.caller.client, "read")
+            self._log_refusal(call.caller.client, "read")
         return refusal
 
-    def _tell(self, client: str, did: str) -> None:
+    def _log_refusal(self, client: str, access: str) -> None:
         """Log a refusal, without the key. Logs at most once per interval, as a program may retry without end."""
         now = monotonic()
-        if now - self._logged_at.get((client, did), -LOG_INTERVAL_SECONDS) >= LOG_INTERVAL_SECONDS:
+        if now - self._logged_at.get((client, access), -LOG_INTERVAL_SECONDS) >= LOG_INTERVAL_SECONDS:
             if len(self._logged_at) >= CLIENTS_REMEMBERED_MAX:
                 self._logged_at = {}
-            self._logged_at[client, did] = now
-            audit.warning("client %s was not allowed to %s a key, by the rules for keys", printable(client), did)
+            self._logged_at[client, access] = now
+            audit.warning("client %s was not allowed to %s a key, by the rules for keys", printable(client), access)
 
     def visible(self, page: FeedPage, client: str) -> FeedPage:
         """Return the page without the commands for keys that the client may not read. client: as in RemoteCaller."""

@@ -117,7 +117,7 @@ class RaftSignals:
         log.info("%s: entries after %d.%d were replaced by the leader's", self._label, *effect.last)
 
     def _alarm(self, effect: Alarm) -> None:
-        self._alarms.tell(effect.sentence)
+        self._alarms.tell(effect.message)
 
 
 ALARMS_MAX = 20

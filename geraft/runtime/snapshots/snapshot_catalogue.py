@@ -94,7 +94,7 @@ class SnapshotCatalogue:
         with self._guard:
             return self.damaged.get(max(self._recorded, default=0), "")
 
-    def is_there(self, index: int) -> tuple[bool, bool]:
+    def is_recorded_or_pending(self, index: int) -> tuple[bool, bool]:
         """Return two flags about the snapshot of this index.
 
         The first is whether it or a newer snapshot is recorded and readable. The second is whether it is about to be
@@ -118,7 +118,7 @@ class SnapshotCatalogue:
         with self._guard:
             self.unrecorded.add(index)
 
-    def arrives(self, index: int) -> None:
+    def on_fetch_started(self, index: int) -> None:
         """A fetched snapshot is about to be stored. It is kept until it is recorded or discarded.
 
         Blocks while a snapshot is being deleted, as that may have the same index.
@@ -265,8 +265,8 @@ class SnapshotCatalogue:
         with self._guard:
             if self._recorded.get(snapshot.index) is not snapshot or snapshot.index in self.damaged:
                 return
-            sentence = self.damaged[snapshot.index] = f"snapshot {snapshot.index} can't be read: {error}"
-        log.error("%s; the app is asked for a new one", sentence)
+            message = self.damaged[snapshot.index] = f"snapshot {snapshot.index} can't be read: {error}"
+        log.error("%s; the app is asked for a new one", message)
         self._found_damaged(snapshot, error)
 
     # At the start

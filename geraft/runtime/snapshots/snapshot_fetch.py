@@ -94,10 +94,10 @@ class SnapshotFetch:
         """Mark the snapshot as completely received."""
         self._pipe.put(None)
 
-    def fail(self, sentence: str) -> None:
+    def fail(self, message: str) -> None:
         """End the fetch with an error, as the rest of the snapshot can't be fetched."""
         self.ended = True
-        self._pipe.put(FetchFailed(sentence))
+        self._pipe.put(FetchFailed(message))
 
     def cancel(self) -> None:
         """Cancel the fetch. Any thread; may be repeated."""

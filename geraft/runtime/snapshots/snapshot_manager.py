@@ -248,22 +248,22 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
                 error or "NotImplementedError",
             )
             return
-        sentence = f"no snapshot of {index} could be made: {error!r}"
+        message = f"no snapshot of {index} could be made: {error!r}"
         log.log(
             logging.INFO if self._failure else logging.ERROR,  # an app may ask for a snapshot after every write
             "%s; the log is kept",
-            sentence,
+            message,
             exc_info=None if self._failure or isinstance(error, StorageError) else error,
         )
         with self._guard:
-            self._failure = sentence
+            self._failure = message
             waiting = self._wanted.pop(index, [])
-        fail(waiting, SnapshotFailed(sentence))
+        fail(waiting, SnapshotFailed(message))
         self._report_failure(index, error)
 
-    def arrives(self, index: int) -> None:
+    def on_fetch_started(self, index: int) -> None:
         """A fetched snapshot is about to be stored. Blocks while a snapshot is being deleted."""
-        self.catalogue.arrives(index)
+        self.catalogue.on_fetch_started(index)
         if (user_class := user_class_app(self._app)) is not None:
             user_class._geraft_expect_snapshot(index)
 
@@ -370,7 +370,7 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
     def _copy_now(self, index: int, sessions: bytes, waiting: Sequence[Waiter], by_growth: bool) -> bool:
         """Ask the app to copy its state, if it supports copies and this state has no snapshot yet. On the applier's
         thread."""
-        if any(self.catalogue.is_there(index)):
+        if any(self.catalogue.is_recorded_or_pending(index)):
             return False
         try:
             store = self._app.copy_snapshot(index)
@@ -456,7 +456,7 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
             self._request_applied_state(take_state)
 
     def _store(self, index: int, sessions: bytes, store: Callable[[], None] | None, by_growth: bool) -> None:
-        if self._is_there(index):
+        if self._exists_already(index):
             self.catalogue.delete(index)  # the app may have stored this copy itself
             return
         if store is not None:
@@ -489,7 +489,7 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
     def _fold(self, work: FoldWork) -> None:
         index = work.snapshot_index
         self._assign_index(index, work.waiting)
-        if self._is_there(index):
+        if self._exists_already(index):
             return
         old = None
         try:
@@ -513,12 +513,12 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
             return
         self._measure(index, work.sessions, work.by_growth)
 
-    def _is_there(self, index: int) -> bool:
+    def _exists_already(self, index: int) -> bool:
         """Whether a snapshot of index is recorded or about to be, so that none has to be made.
 
         The bytes of such a snapshot must not be overwritten. Callers that wait for it are answered once it is recorded.
         """
-        is_recorded, is_about_to_be = self.catalogue.is_there(index)
+        is_recorded, is_about_to_be = self.catalogue.is_recorded_or_pending(index)
         if is_recorded:
             self._answer_waiters(index)
         return is_recorded or is_about_to_be

@@ -164,8 +164,8 @@ class ClusterJoin:
                 if raft.is_newcomer and not (raft.was_member and raft.commit_index >= raft.log.configuration_index):
                     sleep(CATCH_UP_POLL_SECONDS)
                 elif member is not None and self._spec.advertise not in ("", member.address):
-                    self._tell_address(member)
-                elif (self._spec.join or raft.is_newcomer) and not self._spec.learner and _still_to_be_voter(raft):
+                    self._report_address(member)
+                elif (self._spec.join or raft.is_newcomer) and not self._spec.learner and _needs_promotion(raft):
                     address = member.address if member is not None else self._spec.advertise or self._life.address
                     change = AddServer(id=self._id, address=address, store_id=self._parts.identity.store_id)
                     admin_request = MembershipRequest(change, monotonic() + SETTLE_SECONDS)
@@ -186,7 +186,7 @@ class ClusterJoin:
                     log.warning("%s is not a full member of the cluster yet: %s", self._spec.label, error)
                 sleep(SETTLE_PAUSE_SECONDS)
 
-    def _tell_address(self, member: Member) -> None:
+    def _report_address(self, member: Member) -> None:
         """Ask the cluster to record this node's new address, as the leader can no longer reach the node at the old
         one."""
         change = AddServer(
@@ -247,7 +247,7 @@ def _foreign(identity: Identity, cluster_id: str) -> JoinRefused:
     )
 
 
-def _still_to_be_voter(raft: Raft) -> bool:
+def _needs_promotion(raft: Raft) -> bool:
     """Whether this node still has to be promoted, as it never was a voter with this store. A demoted voter stays a
     learner.
 

@@ -435,9 +435,9 @@ class Lifecycle:
                 )
         for name in HANG_MESSAGES:
             getattr(parts, name).end_soon()
-        for name, sentence in HANG_MESSAGES.items():
+        for name, message in HANG_MESSAGES.items():
             if not getattr(parts, name).wait_until_ended(left(0.3)):
-                log.error("node %s: %s", self._label, sentence)
+                log.error("node %s: %s", self._label, message)
                 if name == "applier":
                     parts.applier.drop_queue()
         parts.log_writer.end_soon(last=parts.close_store)

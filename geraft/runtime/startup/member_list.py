@@ -57,14 +57,14 @@ def prepare_store(spec: NodeSpec, storage: RaftStorage, state: StoredState, join
         # The store id stays, as other servers may have founded a cluster with it.
         keeps_id = identity is not None and identity.node_id == id and is_store_of(identity.store_id, name) is not False
         store_id = identity.store_id if identity is not None and keeps_id else new_store_id(name)
-        return _label(storage, state, Identity(initial_cluster_id(listed, name), id, store_id), [])
-    if listed is not None and (is_blank or _is_corrected(spec, listed, state)):
+        return _write_identity(storage, state, Identity(initial_cluster_id(listed, name), id, store_id), [])
+    if listed is not None and (is_blank or _replaces_mistaken_list(spec, listed, state)):
         if identity is not None:
             log.warning("%s: the first start never completed, so its store takes the new bootstrap list", spec.label)
         founder = Identity(initial_cluster_id(listed, name), id, new_store_id(name))
-        return _label(storage, state, founder, [first_entry(initial_configuration(listed))])
+        return _write_identity(storage, state, founder, [first_entry(initial_configuration(listed))])
     if joined_id and (identity is None or (is_blank and identity.cluster_id != joined_id)):
-        return _label(storage, state, Identity(joined_id, id, new_store_id(name or None)), [])
+        return _write_identity(storage, state, Identity(joined_id, id, new_store_id(name or None)), [])
     if identity is None or (is_blank and not joined_id):
         raise BootstrapRefused(
             "the store is empty and no voters are given: pass bootstrap={id: address, ...}, or members=... to"
@@ -77,7 +77,7 @@ def prepare_store(spec: NodeSpec, storage: RaftStorage, state: StoredState, join
     return state
 
 
-def _is_corrected(spec: NodeSpec, listed: Mapping[str, str], state: StoredState) -> bool:
+def _replaces_mistaken_list(spec: NodeSpec, listed: Mapping[str, str], state: StoredState) -> bool:
     """Whether this list replaces a mistaken one: the store holds nothing but the first entry that another list created.
 
     Always False for a list of several members with a secret, as such a list founds a cluster only after all its members
@@ -89,7 +89,9 @@ def _is_corrected(spec: NodeSpec, listed: Mapping[str, str], state: StoredState)
     return identity.node_id != spec.id or not is_founded_by(identity.cluster_id, listed, spec.cluster_name)
 
 
-def _label(storage: RaftStorage, state: StoredState, identity: Identity, batches: Sequence[EntryBatch]) -> StoredState:
+def _write_identity(
+    storage: RaftStorage, state: StoredState, identity: Identity, batches: Sequence[EntryBatch]
+) -> StoredState:
     """Write the identity and the first entries to a store that has not taken part in a cluster. Return its new
     state."""
     if identity == state.identity:
@@ -128,8 +130,8 @@ def check_member_list(spec: NodeSpec, state: StoredState) -> None:
     if not known.voter_ids <= common and 2 * len(common) <= max(len(listed), len(known.voters)):
         raise BootstrapRefused(
             f"the store already holds the state of cluster {identity.cluster_id}, whose members are"
-            f" {_in_words({id: each.address for id, each in known.members.items()})}; the list given,"
-            f" {_in_words(listed)}, is that of another one ({initial_cluster_id(listed, spec.cluster_name)}): start"
+            f" {_as_text({id: each.address for id, each in known.members.items()})}; the list given,"
+            f" {_as_text(listed)}, is that of another one ({initial_cluster_id(listed, spec.cluster_name)}): start"
             " without bootstrap, or without members in geraft.open, or with the list of its members, to go on; or with"
             " an empty store to start over. A list removes no members: geraft remove-server does"
         )
@@ -165,7 +167,7 @@ def _has_name(state: StoredState, identity: Identity, name: str) -> bool:
     return not name and bool(state.configurations) and state.configurations[0][0] > 1
 
 
-def _in_words(members: Mapping[str, str]) -> str:
+def _as_text(members: Mapping[str, str]) -> str:
     return ",".join(f"{id}={members[id]}" for id in sorted(members))
 
 

@@ -98,14 +98,14 @@ class Structure:
 
     def structure_hash(self, name: str, pack: Callable[[Any], bytes], *, anew: bool) -> int:
         """Return the hash of the structure under this name. pack: a function from new_packer, the same in each call."""
-        counted = self._hash_of_items(pack).value(anew=anew) if self.items_attribute else 0
+        counted = self._hash_of_items(pack).value(full=anew) if self.items_attribute else 0
         return hash_structure(self.kind, name, self._hashed_parts(), counted)
 
     def begin_hash(self, name: str, pack: Callable[[Any], bytes], *, anew: bool) -> LargeStructure | None:
         """Begin a hash of the structure that is completed while commands run; None if structure_hash is fast enough."""
         if not self.items_attribute:
             return None
-        items = self._hash_of_items(pack).begin(len(getattr(self, self.items_attribute)), anew=anew)
+        items = self._hash_of_items(pack).begin(len(getattr(self, self.items_attribute)), full=anew)
         if items is None:
             return None
         parts = {

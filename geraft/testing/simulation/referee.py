@@ -640,7 +640,7 @@ class Referee:
             returns = self.time_told is not None and effect.cause is AlarmCause.WALL_CLOCK
             require(
                 returns or (bool(self.forgetful) and effect.cause is AlarmCause.LOST_DATA),
-                f"{raft.id}: {effect.sentence}",
+                f"{raft.id}: {effect.message}",
             )
 
     def _transfer_ended(self, raft: Watched, event: Event, effect: TransferEnded) -> None:
