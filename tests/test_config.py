@@ -17,7 +17,7 @@ ALL = [field.name for field in dataclasses.fields(Config)]
 
 
 @pytest.mark.parametrize(
-    ("settings", "sentence"),
+    ("settings", "message"),
     [
         ({"read_threads": 0.5}, "read_threads must be a whole number"),
         ({"append_bytes_max": 1.5}, "append_bytes_max must be a whole number"),
@@ -45,8 +45,8 @@ ALL = [field.name for field in dataclasses.fields(Config)]
         ({"leader_priority": 1001}, "leader_priority must be from 0 to 1000"),
     ],
 )
-def test_config_rejects_an_invalid_setting_by_name(settings: dict[str, Any], sentence: str) -> None:
-    with pytest.raises(ConfigError, match=sentence):
+def test_config_rejects_an_invalid_setting_by_name(settings: dict[str, Any], message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
         Config(**settings)
 
 
@@ -134,7 +134,7 @@ def test_config_of_accepts_settings_by_name() -> None:
 
 
 @pytest.mark.parametrize(
-    ("settings", "sentence"),
+    ("settings", "message"),
     [
         ({"no_such": 1}, f"there is no setting 'no_such'; there are {', '.join(ALL)}$"),
         ({"phi_threshold": 9, "trailing_entries": 7.5}, "trailing_entries must be a whole number, not 7.5"),
@@ -142,8 +142,8 @@ def test_config_of_accepts_settings_by_name() -> None:
         ({"phi_threshold": float("nan")}, "phi_threshold must be a number"),
     ],
 )
-def test_config_of_names_the_invalid_setting(settings: dict[str, float], sentence: str) -> None:
-    with pytest.raises(ConfigError, match=sentence):
+def test_config_of_names_the_invalid_setting(settings: dict[str, float], message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
         Config.of(settings)
 
 
@@ -157,7 +157,7 @@ def test_tuned_changes_all_settings_or_none() -> None:
 
 
 @pytest.mark.parametrize(
-    ("changes", "sentence"),
+    ("changes", "message"),
     [
         ({"phi_threshold": 9, "no_such": 1}, "there is no setting 'no_such'; there are heartbeat_interval_seconds"),
         ({"phi_threshold": 9, "read_threads": 2}, "read_threads is read when a node starts"),
@@ -169,8 +169,8 @@ def test_tuned_changes_all_settings_or_none() -> None:
         ({"phi_threshold": "9"}, "must be a number"),
     ],
 )
-def test_tuned_names_the_invalid_setting(changes: dict[str, Any], sentence: str) -> None:
-    with pytest.raises(ConfigError, match=sentence):
+def test_tuned_names_the_invalid_setting(changes: dict[str, Any], message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
         Config().tuned(changes)
 
 

@@ -23,7 +23,7 @@ from pathlib import Path
 from geraft import FileRepository, FileStorage, MemoryStorage, RaftNode, RocksdbStorage, SqliteStorage, to_raft_app
 from geraft.kv import KeyValueApp
 
-directory, told = Path(sys.argv[1]), []
+directory, reported = Path(sys.argv[1]), []
 
 def look(what):
     for number in (0, 1, 2):
@@ -32,7 +32,7 @@ def look(what):
         except OSError:
             continue
         if found != os.devnull:
-            told.append(f"{what} got {number}: {found}")
+            reported.append(f"{what} got {number}: {found}")
     os.closerange(0, 3)
 
 def chunks():
@@ -56,7 +56,7 @@ for name, start in {
 }.items():
     start()
     look(name)
-(directory / "told").write_text("\\n".join(told) or "nothing")
+(directory / "reported").write_text("\\n".join(reported) or "nothing")
 os._exit(0)
 """
 
@@ -79,7 +79,7 @@ def test_no_file_or_socket_gets_a_standard_descriptor(tmp_path: Path) -> None:
         timeout=60,
         check=False,
     )
-    assert (tmp_path / "told").read_text() == "nothing"
+    assert (tmp_path / "reported").read_text() == "nothing"
 
 
 @pytest.fixture(params=[0, 0o022, 0o077])

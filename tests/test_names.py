@@ -195,8 +195,10 @@ def test_control_characters_from_others_are_escaped() -> None:
     shown = "x\\n2026-12-01 CRITICAL forged\\x1b[31m red\\u202e\\x00"
     assert printable(raw) == shown
     assert printable("Zürich, 東京") == "Zürich, 東京"
-    told = failures.error_from_failure(pb.Failure(error="NotLeader", message=raw, leader_id=raw, leader_address=raw))
-    assert (str(told), vars(told)) == (shown, {"leader_id": shown, "leader_address": ""})
+    reported = failures.error_from_failure(
+        pb.Failure(error="NotLeader", message=raw, leader_id=raw, leader_address=raw)
+    )
+    assert (str(reported), vars(reported)) == (shown, {"leader_id": shown, "leader_address": ""})
     assert str(failures.error_from_failure(pb.Failure(error=raw, message="m"))) == f"{shown}: m"
     member = pb.Member(id=raw, address="n1:1")
     answer = pb.ClusterInfoRep(leader_id=raw, term=3, configuration=pb.Configuration(voters=[member]))

@@ -181,8 +181,8 @@ def test_denied_access_is_logged_once_a_minute_without_the_key(
     for _ in range(3):
         assert ask(CallKind.READ, commands.get("users/ann"))
         assert ask(CallKind.APPLY, commands.put("users/ann", b"secret"))
-    told = [f"client web was not allowed to {did} a key, by the rules for keys" for did in ("read", "write")]
-    assert caplog.messages == told
+    reported = [f"client web was not allowed to {did} a key, by the rules for keys" for did in ("read", "write")]
+    assert caplog.messages == reported
     monkeypatch.setattr("geraft.runtime.reads.key_authorizer.monotonic", lambda: monotonic() + 60.0)
     assert ask(CallKind.READ, commands.get("users/ann"))
     assert len(caplog.messages) == 3

@@ -82,7 +82,7 @@ MUTATIONS = (
         ),
     ),
     Mutation(
-        "a diverged server defers to no equal candidate",
+        "a diverged server does not defer to a candidate with an equal log",
         "election.py",
         " and raft.id < request.sender and not raft.diverged:",
         " and raft.id < request.sender:",
@@ -103,14 +103,14 @@ MUTATIONS = (
         ("test_rule_17_diverged_leader_serves_no_call",),
     ),
     Mutation(
-        "a diverged only voter adds no members",
+        "the only voter can't add members while it is diverged",
         "membership_changes.py",
         "    if not is_settled(raft, leader):",
         "    if raft.diverged or not is_settled(raft, leader):",
         ("test_rule_17_diverged_only_voter_adds_another_and_hands_over",),
     ),
     Mutation(
-        "a diverged leader has snapshots created",
+        "a diverged leader creates snapshots",
         "state_checks.py",
         "    if progress is None or raft.diverged:",
         "    if progress is None:",
@@ -253,7 +253,7 @@ MUTATIONS = (
         ("test_rule_15_new_leader_continues_with_the_calendar_of_the_last_entry",),
     ),
     Mutation(
-        "nothing expires while nobody writes",
+        "nothing expires while no client writes",
         "time_entries.py",
         "    if returns or clock.is_due(raft.now, raft.configuration):",
         "    if False:",
@@ -366,7 +366,7 @@ MUTATIONS = (
         ("test_rule_11_append_across_the_base_is_accepted_if_it_agrees_there",),
     ),
     Mutation(
-        "prev is not checked",
+        "the entry before an append is not checked",
         "replication.py",
         "    if prev.index > log.base.index and log.term_at(prev.index) != prev.term:",
         "    if prev.index > log.last_entry.index:",
@@ -432,14 +432,14 @@ MUTATIONS = (
         ("test_rule_04_leader_counts_itself_only_once_durable",),
     ),
     Mutation(
-        "learners count",
+        "learners count towards a quorum",
         "membership.py",
         "        groups = (self.voters, self.outgoing) if self.outgoing else (self.voters,)",
         "        groups = (self.voters + self.learners,)",
         ("test_rule_04_voters_of_the_latest_configuration_count",),
     ),
     Mutation(
-        "half is a majority",
+        "half of the voters count as a majority",
         "quorum.py",
         "        reached = values[(len(values) - 1) // 2] if values else 0",
         "        reached = values[len(values) // 2] if values else 0",
@@ -538,7 +538,7 @@ MUTATIONS = (
         ("test_rule_06_late_reply_counts_from_the_sending_of_its_own_round",),
     ),
     Mutation(
-        "the lease rests on our own election timeout",
+        "the lease length is taken from the leader's election timeout",
         "reads.py",
         "min(reply.silent_seconds, settings.election_timeout_seconds)",
         "settings.election_timeout_seconds",
@@ -562,7 +562,7 @@ MUTATIONS = (
         ("test_rule_06_lower_election_timeout_does_not_shorten_a_granted_lease",),
     ),
     Mutation(
-        "a lease is longer than a restart respects",
+        "a lease is longer than the wait after a restart",
         "state.py",
         "        granted = min(wanted, min(seconds for _, seconds in self.restart_silences))",
         "        granted = wanted",
@@ -632,7 +632,7 @@ MUTATIONS = (
         ("test_rule_09_exit_of_the_leader_allows_an_election_at_once",),
     ),
     Mutation(
-        "any number of exits of one leader is believed",
+        "any number of reported exits of one leader is trusted",
         "election.py",
         "    if sum(id == event.peer and at > since for id, at in raft.recent_exits) < EXITS_MAX:",
         "    if True:",
@@ -774,7 +774,7 @@ MUTATIONS = (
         ),
     ),
     Mutation(
-        "learners are promoted whatever they hold",
+        "learners are promoted before they have caught up",
         "membership.py",
         "    if any(id not in caught_up for id in target.voter_ids - now.voter_ids):",
         "    if False:",
@@ -785,7 +785,7 @@ MUTATIONS = (
         ),
     ),
     Mutation(
-        "one round is enough, however long it took",
+        "one catch-up round is enough, however long it took",
         "membership_changes.py",
         "            if raft.now - catch_up.began_at_seconds <= raft.settings.election_timeout_seconds:",
         "            if True:",
@@ -799,14 +799,14 @@ MUTATIONS = (
         ("test_rule_07_server_that_does_not_catch_up_is_removed_again",),
     ),
     Mutation(
-        "two changes at once",
+        "two membership changes run at once",
         "membership_changes.py",
         "    if leader.change is not None:\n        message",
         "    if False:\n        message",
         ("test_rule_07_one_change_at_a_time",),
     ),
     Mutation(
-        "a step does not wait for the one before",
+        "a step of a membership change does not wait for the previous step",
         "membership_changes.py",
         " max(leader.noop_index, raft.log.configuration_index) and leader.transfer is None",
         " leader.noop_index and leader.transfer is None",
@@ -866,7 +866,7 @@ MUTATIONS = (
         ("test_rule_07_server_with_another_store_cannot_take_the_id_of_a_member",),
     ),
     Mutation(
-        "a change that costs the quorum is made",
+        "a membership change that loses the quorum is made",
         "membership_changes.py",
         "    if is_quorum(heard, step.quorum_groups):",
         "    if True:",
@@ -880,7 +880,7 @@ MUTATIONS = (
         ("test_rule_07_removed_leader_learns_at_once_of_the_election_of_its_target",),
     ),
     Mutation(
-        "a removed leader stays",
+        "a removed leader continues to lead",
         "membership_changes.py",
         "            transfer.hand_over_after_removal(raft, leader)",
         "            pass",
@@ -956,21 +956,21 @@ MUTATIONS = (
         ("test_rule_07_vote_does_not_depend_on_our_configuration",),
     ),
     Mutation(
-        "no voters are a majority",
+        "a configuration without voters has a quorum",
         "quorum.py",
         "        reached = values[(len(values) - 1) // 2] if values else 0",
         "        reached = values[(len(values) - 1) // 2]",
         ("test_rule_07_nothing_is_committed_without_voters",),
     ),
     Mutation(
-        "no pre-vote",
+        "the pre-vote is skipped",
         "election.py",
         "        start_pre_vote(raft)",
         "        start_vote(raft)",
         ("test_rule_09_campaign_starts_with_a_pre_vote_that_changes_nothing",),
     ),
     Mutation(
-        "no check-quorum",
+        "a leader without a quorum does not step down",
         "replication.py",
         "    if not hears_quorum(raft, leader):",
         "    if False:",
@@ -1027,7 +1027,7 @@ MUTATIONS = (
         ),
     ),
     Mutation(
-        "no floor on the time to suspicion, no pause, no least deviation",
+        "the failure detector has no lower bounds",
         "failure_detector.py",
         "min(max(wanted, self.floor_seconds), CAP_FACTOR * self.floor_seconds)",
         "mean + 3 * 0.009 + 0 * wanted",
@@ -1059,7 +1059,7 @@ MUTATIONS = (
         ("test_rule_10_step_down_ends_all_waits",),
     ),
     Mutation(
-        "commitment leaves gaps",
+        "Committed effects leave gaps",
         "state.py",
         "        first_index = self.commit_index + 1\n        self.commit_index = index",
         "        first_index = index\n        self.commit_index = index",
@@ -1073,28 +1073,28 @@ MUTATIONS = (
         ("test_rule_10_transfer_target_is_asked_once_all_entries_are_committed",),
     ),
     Mutation(
-        "a transfer has no end",
+        "a transfer never times out",
         "transfer.py",
         "    elif raft.now >= transfer.deadline_seconds:",
         "    elif False:",
         ("test_rule_10_transfer_always_ends",),
     ),
     Mutation(
-        "terms have no end",
+        "terms have no upper limit",
         "election.py",
         "    if raft.term >= INDEX_MAX:",
         "    if False:",
         ("test_rule_11_highest_possible_term_is_harmless",),
     ),
     Mutation(
-        "acknowledgements of unsent entries are believed",
+        "acknowledgements of unsent entries are accepted",
         "replication.py",
         "    if reply.match_index > raft.log.last_entry.index:",
         "    if False:",
         ("test_rule_11_replies_about_unsent_entries_are_harmless",),
     ),
     Mutation(
-        "a leader takes appends of its own term",
+        "a leader accepts appends of its own term",
         "raft.py",
         "        (NOT_LEADING, AppendEntries, replication.answer_append),",
         "        (EVERY_ROLE, AppendEntries, replication.answer_append),",
@@ -1153,14 +1153,14 @@ MUTATIONS = (
         ("test_rule_14_damaged_snapshot_is_offered_only_without_a_readable_one",),
     ),
     Mutation(
-        "a cut takes the configuration in force with it",
+        "compaction drops the configuration in force",
         "log.py",
         "        del self.configurations[: max(before - 1, 0)]",
         "        del self.configurations[:before]",
         ("test_rule_08_trailing_and_unapplied_entries_stay",),
     ),
     Mutation(
-        "the log is cut under a follower that fetches a snapshot",
+        "the log is cut past a snapshot that a follower is fetching",
         "compaction.py",
         "        if progress.offered is not None and progress.heard_at_seconds >= oldest:",
         "        if False:",
@@ -1188,7 +1188,7 @@ MUTATIONS = (
         ("test_rule_08_log_that_passes_the_snapshot_ends_the_fetch",),
     ),
     Mutation(
-        "a log that is long enough is kept, whatever its entries",
+        "a log that conflicts with the snapshot is kept if it is long enough",
         "snapshot_fetching.py",
         "    elif raft.agrees(snapshot.last_entry):",
         "    elif snapshot.index <= raft.log.last_entry.index:",
@@ -1303,7 +1303,7 @@ MUTATIONS = (
         ("test_rule_14_learner_receives_lost_entries_again",),
     ),
     Mutation(
-        "a heartbeat commits what its leader does not hold",
+        "a heartbeat commits entries that its leader does not hold",
         "replication.py",
         "    if acknowledged is None or (acknowledged.entry.term and not lacks_acknowledged):",
         "    if True:",
@@ -1352,7 +1352,7 @@ MUTATIONS = (
         ("test_rule_14_member_with_lost_data_counts_for_no_majority",),
     ),
     Mutation(
-        "a member with lost data keeps a leader in office",
+        "check-quorum counts members with lost data",
         "replication.py",
         "    return heard - raft.members_with_lost_data",
         "    return heard",
@@ -1460,7 +1460,7 @@ MUTATIONS = (
         ("test_rule_21_founding_needs_every_listed_server_with_a_secret_and_else_a_majority",),
     ),
     Mutation(
-        "a founding names no stores",
+        "a founding records no store ids",
         "founding.py",
         "        first = first.with_store_ids(stores)",
         "        pass",
@@ -1495,7 +1495,7 @@ MUTATIONS = (
         ("test_rule_21_empty_server_never_enters_as_the_voter_that_it_replaces",),
     ),
     Mutation(
-        "a server that does not answer has seen no election",
+        "a server that does not answer is assumed to have seen no election",
         "founding.py",
         " and len(answers) == len(own.listed) - 1)",
         ")",
@@ -1537,7 +1537,7 @@ MUTATIONS = (
         ("test_rule_21_newcomer_does_not_vote_before_its_admission",),
     ),
     Mutation(
-        "a newcomer takes an unidentified member for itself",
+        "a newcomer mistakes a member without a store id for itself",
         "state.py",
         "(self.store_id,) if self.is_newcomer else ",
         "",
@@ -1561,7 +1561,7 @@ MUTATIONS = (
         ("test_rule_21_only_voter_keeps_its_log_against_the_leader_of_a_second_cluster",),
     ),
     Mutation(
-        "a newcomer takes itself for the only voter",
+        "a newcomer acts as the only voter",
         "raft.py",
         " == {self.id} and election.may_campaign(self):",
         " == {self.id}:",

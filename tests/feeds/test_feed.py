@@ -120,11 +120,11 @@ def test_new_consumer_takes_the_feed_over() -> None:
 
         wait_until("the later one goes on", goes_on)
 
-        def is_told() -> bool:
+        def is_notified() -> bool:
             node.apply(b"more")  # an idle consumer needs no notification
             return before.error is not None
 
-        wait_until("the earlier one is told", is_told)
+        wait_until("the earlier one gets the error", is_notified)
         assert isinstance(before.error, FeedTaken) and after.error is None
 
 

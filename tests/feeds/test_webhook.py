@@ -113,7 +113,7 @@ def test_receiver_gets_everything_after_an_outage(receiver: Receiver) -> None:
         receiver.die()
         for word in words(3):
             node.apply(word)
-        wait_until("it is told why", lambda: hook.error)
+        wait_until("the error is reported", lambda: hook.error)
         again = Receiver(receiver.url.split("/")[2])
         try:
             wait_until("the rest has come", lambda: len(set(again.commands)) == 3)

@@ -86,8 +86,8 @@ def test_invalid_command_is_refused_and_changes_nothing(command: bytes, caplog: 
     assert not caplog.messages
     reply = write(app, command)
     assert write(app, command) == reply
-    (told,) = caplog.messages
-    assert "left out, as it is none of the key-value store" in told
+    (reported,) = caplog.messages
+    assert "left out, as it is none of the key-value store" in reported
     assert not reply.done
     assert reply.refused
     assert pairs_of(app) == [("a", b"1")]
@@ -322,14 +322,14 @@ def test_snapshot_is_decoded_in_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_hash_of_a_large_state_is_computed_beside_the_writes() -> None:
-    """At first, after a restored snapshot, and when it is wanted anew."""
+    """At first, after a restored snapshot, and when a full hash is requested."""
     app, same = KeyValueApp(), KeyValueApp()
     for number in range(6000):
         write(app, put(f"k{number}", b"%d" % number))
     same.restore(app.snapshot())
     for one in (app, same):
-        for anew in (False, True):
-            make = one.state_hash(1, anew)
+        for full in (False, True):
+            make = one.state_hash(1, full)
             assert callable(make), "writes wait for a hash that is returned at once"
             write(one, put("k1", b"later"))
             write(one, put("new", b"x"))

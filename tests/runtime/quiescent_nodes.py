@@ -61,7 +61,7 @@ class Answered(NamedTuple):
     quiescent: bool
 
 
-class Told(NamedTuple):
+class SteppedEvent(NamedTuple):
     """An event that a core got, with the core's time."""
 
     now: float
@@ -90,13 +90,13 @@ class HandInbox:
 
 
 class NotingRaft(Raft):
-    """told: every event in order."""
+    """stepped: every event in order."""
 
-    told: list[Told]
+    stepped: list[SteppedEvent]
 
     def step(self, event: Event) -> list[Any]:
         effects = super().step(event)
-        self.told.append(Told(self.now, event))
+        self.stepped.append(SteppedEvent(self.now, event))
         return effects
 
 
@@ -145,7 +145,7 @@ class Node:
             rng=random.Random(id),
             now_seconds=world.now,
         )
-        self.raft.told = []
+        self.raft.stepped = []
         if id != "1":
             self.raft.campaign_at_seconds = None  # so that the first one leads
         self.sent: list[Any] = []
@@ -189,12 +189,12 @@ class Node:
     def messages(self, kind: type[Any]) -> list[Any]:
         return [each for each in self.sent if isinstance(each, tuple) and isinstance(each[1], kind)]
 
-    def told(self, kind: type[Event]) -> list[Told]:
-        return [told for told in self.raft.told if isinstance(told.event, kind)]
+    def stepped(self, kind: type[Event]) -> list[SteppedEvent]:
+        return [stepped for stepped in self.raft.stepped if isinstance(stepped.event, kind)]
 
     def forget(self) -> None:
         """Everything that it has got and sent so far."""
-        self.raft.told.clear()
+        self.raft.stepped.clear()
         self.sent.clear()
 
     def _pause(self) -> None:

@@ -55,14 +55,14 @@ def wait_until_log_is_idle(leader: RaftNode) -> None:
 def wait_until_stopped(call: Callable[[], Any]) -> NodeStopped:
     """Repeat a call to a node until it fails because the node has stopped; return that error."""
 
-    def told() -> NodeStopped | None:
+    def reported() -> NodeStopped | None:
         try:
             call()
         except NodeStopped as error:
             return error
         return None
 
-    stopped: NodeStopped = wait_until(told)
+    stopped: NodeStopped = wait_until(reported)
     return stopped
 
 

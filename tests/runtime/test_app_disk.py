@@ -278,9 +278,9 @@ def test_faulty_app_with_its_own_disk_is_detected(tmp_path: Path) -> None:
             return lambda: self.repository.save(snapshot_index, [copy])
 
     commands = [b"%d" % number for number in range(12)]
-    for kind, sentence in ((Careless, "the state is another one"), (Hasty, "sync the state up to there")):
+    for kind, message in ((Careless, "the state is another one"), (Hasty, "sync the state up to there")):
         (tmp_path / kind.__name__).mkdir()
-        with pytest.raises(AssertionError, match=sentence):
+        with pytest.raises(AssertionError, match=message):
             assert_survives_crashes(kind, tmp_path / kind.__name__, commands, queries=[b""], disks_max=200)
 
 

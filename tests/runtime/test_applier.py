@@ -65,7 +65,7 @@ class Bench(SnapshotMaker):
         self.applied: list[int] = []
         self.failures: list[tuple[int, int, str]] = []
         self.crashes: list[BaseException] = []
-        self.told: list[tuple[str, int]] = []
+        self.reported: list[tuple[str, int]] = []
         self.grown_bytes = 0
         self.applier = Applier(
             self.app,
@@ -87,25 +87,25 @@ class Bench(SnapshotMaker):
         self.grown_bytes += size_bytes
 
     def copied(self, index: int, sessions: bytes, store: Callable[[], None] | None) -> None:
-        self.told.append(("copied", index))
+        self.reported.append(("copied", index))
 
     def failed(self, index: int, error: Exception) -> None:
-        self.told.append(("not copied", index))
+        self.reported.append(("not copied", index))
 
     def fold(self) -> None:
-        self.told.append(("fold wanted", 0))
+        self.reported.append(("fold wanted", 0))
 
     def on_fetch_started(self, index: int) -> None:
-        self.told.append(("arrives", index))
+        self.reported.append(("fetch started", index))
 
     def discard(self, index: int, *, fetched: bool) -> None:
-        self.told.append(("not fetched", index))
+        self.reported.append(("not fetched", index))
 
     def fetched(self, fetch: SnapshotFetch, snapshot: Snapshot | None) -> None:
-        self.told.append(("fetched" if snapshot is not None else "failed", fetch.last_entry.index))
+        self.reported.append(("fetched" if snapshot is not None else "failed", fetch.last_entry.index))
 
     def installed(self, snapshot: Snapshot) -> None:
-        self.told.append(("installed", snapshot.index))
+        self.reported.append(("installed", snapshot.index))
 
 
 @pytest.fixture
@@ -144,7 +144,7 @@ def test_entry_is_not_applied_again_after_a_failed_copy(bench: Bench, in_session
         bench.applier.queue.put(work(2, commands(2, b"a"), calls=[one]))
     assert answer(one) == b"2"
     assert bench.app.applied == [(2, b"a")]
-    assert bench.told == [("not copied", 2)]
+    assert bench.reported == [("not copied", 2)]
     assert not bench.failures and not bench.crashes
 
 
@@ -304,8 +304,8 @@ def test_refusal_counts_as_the_result_of_the_entry(bench: Bench) -> None:
     calls = [call(), call(), call(CallKind.COMMIT), call()]
     batch = commands(5, b"bad", b"database is down", b"bad", b"good")
     bench.applier.queue.put(work(5, batch, calls=calls))
-    for one, sentence in ((calls[0], "no bad"), (calls[1], "no database is down")):
-        with pytest.raises(Refused, match=sentence) as refused:
+    for one, message in ((calls[0], "no bad"), (calls[1], "no database is down")):
+        with pytest.raises(Refused, match=message) as refused:
             answer(one)
         assert type(refused.value) is Refused, "as it arrives from another node, too"
     assert answer(calls[3]) == b"8" and calls[2].error is None
@@ -338,11 +338,11 @@ def test_entries_that_are_not_in_memory_are_read_from_the_store(bench: Bench) ->
 def test_app_that_raises_is_retried_with_growing_pauses_up_to_a_limit() -> None:
     bench = Bench(retry_seconds=0.05, retry_max_seconds=0.2)
     asked: list[float] = []
-    told: list[str] = []
+    reported: list[str] = []
 
     def refuse(command: bytes, index: int) -> None:
         asked.append(time.monotonic())
-        told.append(bench.applier.apply_error)
+        reported.append(bench.applier.apply_error)
         if len(asked) < 7:
             raise OSError(f"database is down, {len(asked)}")
 
@@ -351,7 +351,7 @@ def test_app_that_raises_is_retried_with_growing_pauses_up_to_a_limit() -> None:
     bench.applier.queue.put(work(5, commands(5, b"a"), calls=[mine]))
     bench.applier.queue.put(work(6, commands(6, b"b"), calls=[next_one]))
     assert answer(mine) == b"5" and answer(next_one) == b"6"
-    assert "process_write of entry 5 raised OSError('database is down, 1')" in told[1]
+    assert "process_write of entry 5 raised OSError('database is down, 1')" in reported[1]
     assert bench.applier.apply_error == ""
     assert bench.app.commands == [b"a", b"b"]
     assert [failure[:2] for failure in bench.failures] == [(5, attempt) for attempt in range(1, 7)]
@@ -443,8 +443,8 @@ def test_faults_of_process_read_affect_only_its_caller(readers: tuple[Journal, R
     calls = [call(CallKind.READ, request) for request in (b"a", b"raise", b"exit", b"none", b"b")]
     running.read(calls)
     assert answer(calls[0]) == b"a" and answer(calls[4]) == b"b"
-    for one, sentence in zip(calls[1:4], ["no such table", "SystemExit", "must give bytes, not NoneType"], strict=True):
-        with pytest.raises(ReadFailed, match=sentence):
+    for one, message in zip(calls[1:4], ["no such table", "SystemExit", "must give bytes, not NoneType"], strict=True):
+        with pytest.raises(ReadFailed, match=message):
             answer(one)
 
 
@@ -487,6 +487,6 @@ def test_reads_behind_a_hanging_one_are_bounded_and_end_with_the_node(monkeypatc
 def test_fetched_snapshot_is_announced_before_its_bytes_and_discarded_after_a_failure(bench: Bench) -> None:
     fetch = SnapshotFetch("n2", EntryId(1, 5))
     bench.applier.queue.put(FetchWork(fetch))
-    wait_until(lambda: bench.told == [("arrives", 5)])
+    wait_until(lambda: bench.reported == [("fetch started", 5)])
     fetch.cancel()
-    wait_until(lambda: bench.told == [("arrives", 5), ("not fetched", 5)])
+    wait_until(lambda: bench.reported == [("fetch started", 5), ("not fetched", 5)])

@@ -164,9 +164,9 @@ def test_caller_that_does_not_wait_for_a_leader_gets_the_error_of_a_stuck_app_at
         with Client(node.address) as client:
 
             def learns_why() -> bool:
-                with pytest.raises(GeraftError) as told:  # NoLeader, if the time was too short for an answer
+                with pytest.raises(GeraftError) as reported:  # NoLeader, if the time was too short for an answer
                     client.apply(b"x", 1.0)
-                return isinstance(told.value, ProposalDropped) and "the database is down" in str(told.value)
+                return isinstance(reported.value, ProposalDropped) and "the database is down" in str(reported.value)
 
             wait_until(learns_why)
         assert node.commit(b"y", 20, wait_for_leader=False)

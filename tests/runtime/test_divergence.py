@@ -60,10 +60,10 @@ def write(three: Three, count: int, keys: int = 7) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("which", ["leader", "follower"])
 def test_node_with_a_diverged_state_is_detected_and_repaired(three: Three, which: str) -> None:
-    told: list[tuple[str, str]] = []
+    reported: list[tuple[str, str]] = []
 
     def tell(node: RaftNode, *, error: str, **_: object) -> None:
-        told.append((node.id, error))
+        reported.append((node.id, error))
 
     signals.state_diverged.connect(tell)
     write(three, 10)
@@ -87,8 +87,8 @@ def test_node_with_a_diverged_state_is_detected_and_repaired(three: Three, which
     assert new_leader
     node.apply(put("key 3", b"new"), timeout_seconds=60)
     assert decode_value(node.read(get("key 3"), timeout_seconds=60)) == b"new", "the leader answers in its place"
-    wait_until(lambda: told)
-    assert [id for id, _ in told] == [victim]
+    wait_until(lambda: reported)
+    assert [id for id, _ in reported] == [victim]
     assert "state_error" in node.status().__slots__ and not any(three.nodes[id].status().state_error for id in others)
 
     asked = CliRunner().invoke(main, ["snapshot", three.members[victim]])

@@ -34,8 +34,8 @@ def wait_until_quiescent(nodes: list[RaftNode]) -> None:
     """On a busy machine some offers fail, and the next one follows after a pause."""
 
     def awake() -> list[str]:
-        told = [(node.id, node.status().explanation) for node in nodes]
-        return [f"{id}: {explanation}" for id, explanation in told if "is quiescent" not in explanation]
+        reported = [(node.id, node.status().explanation) for node in nodes]
+        return [f"{id}: {explanation}" for id, explanation in reported if "is quiescent" not in explanation]
 
     try:
         wait_until(lambda: not awake(), timeout_seconds=90.0)
@@ -143,12 +143,12 @@ def test_quiescent_group_sends_no_messages(hosts: Hosts, monkeypatch: pytest.Mon
         sent.clear()
         steps = {id: hosts.node("a", id)._runtime.parts.raft.now for id in IDS}
         threading.Event().wait(1.0)
-        told, later = list(sent), {id: hosts.node("a", id)._runtime.parts.raft.now for id in IDS}
-        if set(told) == {pb.ITEM_KIND_KEEPALIVE_REQ} and len(told) < 6 * 30 and steps == later:
+        reported, later = list(sent), {id: hosts.node("a", id)._runtime.parts.raft.now for id in IDS}
+        if set(reported) == {pb.ITEM_KIND_KEEPALIVE_REQ} and len(reported) < 6 * 30 and steps == later:
             break
-    assert set(told) == {pb.ITEM_KIND_KEEPALIVE_REQ}
-    assert len(told) < 6 * 30  # one keep-alive to each of two others, every 50 ms
-    assert steps == later, "the core is told nothing"
+    assert set(reported) == {pb.ITEM_KIND_KEEPALIVE_REQ}
+    assert len(reported) < 6 * 30  # one keep-alive to each of two others, every 50 ms
+    assert steps == later, "the core gets no event"
 
 
 @pytest.mark.slow

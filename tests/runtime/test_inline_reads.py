@@ -71,7 +71,7 @@ def test_read_sees_a_write_that_was_only_committed(app: Placed, node: RaftNode, 
 
 def test_exceptions_for_the_caller_pass_through_an_inline_read(app: Placed, node: RaftNode) -> None:
     def interrupted(*_: object) -> None:
-        raise SystemExit("told to end")
+        raise SystemExit("asked to end")
 
     def fail(error: BaseException) -> Callable[[bytes], Any]:
         def read(request: bytes) -> bytes:
@@ -93,7 +93,7 @@ def test_exceptions_for_the_caller_pass_through_an_inline_read(app: Placed, node
     app.on_read = lambda request: os.kill(os.getpid(), signal.SIGUSR1) or time.sleep(1) or b""
     before = signal.signal(signal.SIGUSR1, interrupted)
     try:
-        with pytest.raises(SystemExit, match="told to end"):
+        with pytest.raises(SystemExit, match="asked to end"):
             node.read(b"", "stale")
     finally:
         signal.signal(signal.SIGUSR1, before)

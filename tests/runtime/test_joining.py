@@ -1,4 +1,4 @@
-"""Which nodes may join a running cluster, and what the others are told."""
+"""Which nodes may join a running cluster, and which errors the others get."""
 
 from __future__ import annotations
 
@@ -106,7 +106,7 @@ def test_joining_node_reports_that_the_leader_can_not_reach_it(founder: RaftNode
 
 
 def test_contradictory_arguments_are_rejected_at_once() -> None:
-    for arguments, sentence in (
+    for arguments, message in (
         ({"join": []}, "join is empty"),
         ({"join": ["nowhere"]}, "join address must be host:port"),
         ({"join": ["127.0.0.1:1"], "bootstrap": {"n2": "127.0.0.1:1"}}, "pass only one of them"),
@@ -114,7 +114,7 @@ def test_contradictory_arguments_are_rejected_at_once() -> None:
         ({"join": ["127.0.0.1:1"], "listen": ""}, "join needs advertise"),
         ({"advertise": "x"}, "advertise must be host:port"),
     ):
-        with pytest.raises(ConfigError, match=sentence):
+        with pytest.raises(ConfigError, match=message):
             node("n2", **arguments)
 
 
@@ -128,12 +128,12 @@ def test_invalid_names_and_addresses_are_rejected_before_any_request(founder: Ra
     ):
         with pytest.raises(ConfigError):
             call()
-    for refused, sentence in (
+    for refused, message in (
         (lambda: founder.promote("n2"), "no member is called 'n2'"),
         (lambda: founder.demote("n1"), "without a voter"),
         (lambda: founder.change_membership(voters=["n2"]), "name its address"),
     ):
-        with pytest.raises(MembershipRefused, match=sentence):
+        with pytest.raises(MembershipRefused, match=message):
             refused()
 
 

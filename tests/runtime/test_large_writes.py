@@ -20,7 +20,7 @@ from geraft.testing.cluster import free_addresses
 LARGE = [bytes([number]) * MIB for number in range(10)]
 
 
-def is_told(node: RaftNode) -> bool:
+def is_notified(node: RaftNode) -> bool:
     """Whether a large write that gets no turn fails before its deadline; on a busy machine it may be late."""
     with pytest.raises((ProposalDropped, OutcomeUnknown)) as ended:
         node.apply(bytes(MIB + 1), 0.5)
@@ -39,7 +39,7 @@ def test_small_writes_pass_large_ones_while_too_much_is_uncommitted() -> None:
                 wait_until(lambda number=number: node.status().writes_waiting == number + 1)  # type: ignore[misc]
             threads.append(in_thread(lambda: node.apply(b"small", 30)))
             wait_until(lambda: node.status().writes_waiting == len(LARGE) + 1)
-            assert any(is_told(node) for _ in range(10))
+            assert any(is_notified(node) for _ in range(10))
         finally:
             storage.write_gate.open()
         for thread, outcome in threads:

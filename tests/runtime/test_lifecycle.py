@@ -270,7 +270,7 @@ def test_rejected_start_releases_the_store(tmp_path: Path) -> None:
         assert node.apply(b"x", 30)
 
 
-def test_app_that_fails_to_start_can_be_told_from_a_node_that_fails() -> None:
+def test_app_that_fails_to_start_is_distinguished_from_a_node_that_fails() -> None:
     app, storage = Journal(), TamedStorage()
 
     def refuse() -> None:
@@ -324,10 +324,10 @@ def test_component_that_can_not_be_created_does_not_block_the_start(monkeypatch:
 def test_failing_store_stops_the_node_and_is_released(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     storage = TamedStorage(SqliteStorage(tmp_path / "n1.db"))
     node = lone_node(storage=storage).start()
-    told: list[object] = []
+    reported: list[object] = []
 
     def ended(node: RaftNode, *, cause: Exception | None, **_: object) -> None:
-        told.append(cause)
+        reported.append(cause)
 
     signals.node_stopped.connect(ended, sender=node)
     node.apply(b"x", 30)
@@ -338,8 +338,8 @@ def test_failing_store_stops_the_node_and_is_released(tmp_path: Path, caplog: py
     stopped = wait_until_stopped(lambda: node.apply(b"z", 30))
     assert "No space left on device" in str(stopped) and isinstance(stopped.cause, StorageFailed)
     assert timed(node.stop) < 5
-    wait_until(lambda: told)
-    assert told == [stopped.cause]
+    wait_until(lambda: reported)
+    assert reported == [stopped.cause]
     storage.fail_writes = None
     with lone_node(storage=SqliteStorage(tmp_path / "n1.db")) as node:  # not locked
         node.apply(b"again", 30)
@@ -451,7 +451,7 @@ def test_dead_greenlet_stops_the_node_and_every_caller_gets_an_error(caplog: pyt
 
 @pytest.mark.parametrize("ending", ["stop", "failure"] * 3)
 def test_calls_during_the_end_of_the_node_all_get_a_true_answer(ending: str) -> None:
-    """No command is in the log whose caller was told that it had no effect, and no acknowledged one is missing."""
+    """No command is in the log that was reported as having no effect, and no acknowledged one is missing."""
     storage = TamedStorage()
     node = lone_node(storage=storage).start()
     node.wait_for_leader(30)
@@ -481,7 +481,7 @@ def test_calls_during_the_end_of_the_node_all_get_a_true_answer(ending: str) -> 
     if ending == "stop":
         node.stop()
     else:
-        node._runtime.failed(StorageFailed("told so"))
+        node._runtime.failed(StorageFailed("injected failure"))
     for thread, _ in [*callers, greenlets]:
         thread.join(30)
         assert not thread.is_alive()

@@ -70,8 +70,8 @@ def test_waiting_entries_are_written_together_and_in_order(desk: Desk) -> None:
     assert ballot == Ballot(3, "n2")
     assert [written.first_index for written in batches] == list(range(2, 102))
     wait_until(lambda: len(desk.said) == 104)
-    told = Persisted(sequence=103, last_entry=EntryId(1, 101), ballot=Ballot(3, "n2"))
-    assert desk.said[1:] == [*range(2, 104), told]
+    reported = Persisted(sequence=103, last_entry=EntryId(1, 101), ballot=Ballot(3, "n2"))
+    assert desk.said[1:] == [*range(2, 104), reported]
 
 
 def test_size_of_a_write_is_bounded(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -102,10 +102,10 @@ def test_start_time_of_a_hanging_write_is_known(desk: Desk) -> None:
 
 
 @pytest.mark.parametrize(
-    ("raised", "told"), [(OSError(28, "disk full"), StorageFailed), (StorageLocked("locked"), StorageLocked)]
+    ("raised", "reported"), [(OSError(28, "disk full"), StorageFailed), (StorageLocked("locked"), StorageLocked)]
 )
 def test_failed_write_is_reported_once_and_nothing_follows(
-    desk: Desk, raised: Exception, told: type[StorageError]
+    desk: Desk, raised: Exception, reported: type[StorageError]
 ) -> None:
     desk.hold()
     desk.storage.fail_writes = raised
@@ -115,7 +115,7 @@ def test_failed_write_is_reported_once_and_nothing_follows(
     wait_until(lambda: desk.crashes)
     desk.storage.fail_writes = None
     desk.writer.queue.put(Persist(sequence=5, batches=(batch(2),), then=(reply(5),)))
-    assert [type(crash) for crash in desk.crashes] == [told]
+    assert [type(crash) for crash in desk.crashes] == [reported]
     desk.writer.end_soon(last=desk.storage.close)
     assert desk.writer.wait_until_ended(20)
     assert desk.said == [] and desk.storage.writes == []
@@ -154,7 +154,7 @@ def test_snapshots_and_compactions_are_ordered_with_writes(desk: Desk) -> None:
     desk.storage.write_gate.open()
     wait_until(lambda: desk.said.count(2) == 2)
     after_hold = desk.said[1:]
-    assert [told for told in after_hold if not isinstance(told, Persisted)] == [
+    assert [reported for reported in after_hold if not isinstance(reported, Persisted)] == [
         1,
         SnapshotRecorded(snapshot=record(3)),
         2,
@@ -170,7 +170,7 @@ def test_log_is_reset_before_later_entries_are_written(desk: Desk) -> None:
     put(Persist(sequence=2, reset=record(50), then=(reply(9),)))
     put(Persist(sequence=3, batches=(batch(51),), ballot=Ballot(7)))
     desk.storage.write_gate.open()
-    wait_until(lambda: any(isinstance(told, Persisted) and told.sequence == 3 for told in desk.said))
+    wait_until(lambda: any(isinstance(reported, Persisted) and reported.sequence == 3 for reported in desk.said))
     recorded = desk.said.index(SnapshotRecorded(snapshot=record(50)))
     assert desk.said[recorded + 1] == 9, "what waited for it leaves once it is there"
     assert desk.said[-1] == Persisted(sequence=3, last_entry=EntryId(1, 51), ballot=Ballot(7))

@@ -76,7 +76,7 @@ class Bench:
 
     def __init__(self, app: SimpleRaftApp | None = None) -> None:
         self.app = app or Candles()
-        self.told: list[tuple[EntryTime, int]] = []
+        self.reported: list[tuple[EntryTime, int]] = []
         self.repository = MemoryRepository()
         self.failures: list[str] = []
         self.applier = Applier(
@@ -88,7 +88,7 @@ class Bench:
         )
         events = applier_events(
             apply_failed=lambda index, attempt, error: self.failures.append(str(error)),
-            deadline_changed=lambda time, due_us: self.told.append((time, due_us)),
+            deadline_changed=lambda time, due_us: self.reported.append((time, due_us)),
         )
         self.applier.connect(events, SnapshotMaker())
 
@@ -106,10 +106,10 @@ def test_due_items_expire_before_the_commands_of_the_entry() -> None:
     bench = Bench()
     bench.apply(batch(1, SECOND, b"a 1.0", b"b 5.0"), batch(3, 2 * SECOND, b"c 0.5"))
     assert bench.app.process_read(b"").split(b"\n") == [b"1 a", b"2 b", b"3 a is out", b"3 c"]
-    assert bench.told == [(EntryTime(2 * SECOND, 7), 2_500_000)]
+    assert bench.reported == [(EntryTime(2 * SECOND, 7), 2_500_000)]
     bench.apply(batch(4, 2_600_000))
     assert bench.app.process_read(b"").endswith(b"\n4 c is out")
-    assert bench.told[1:] == [(EntryTime(2_600_000, 7), 6 * SECOND)]
+    assert bench.reported[1:] == [(EntryTime(2_600_000, 7), 6 * SECOND)]
 
 
 def test_split_batch_has_one_time() -> None:
@@ -186,10 +186,10 @@ def test_app_with_an_expired_deadline_causes_no_endless_entries(caplog: pytest.L
 
     bench = Bench(Past())
     bench.apply(batch(1, SECOND, b"a 1.0"))
-    assert bench.told == [(EntryTime(SECOND, 7), SECOND + 1)], "a command may leave what is due at once"
+    assert bench.reported == [(EntryTime(SECOND, 7), SECOND + 1)], "a command may leave what is due at once"
     bench.apply(batch(2, 2 * SECOND))
     bench.apply(batch(3, 3 * SECOND))
-    assert bench.told[1:] == [(EntryTime(2 * SECOND, 7), 0)]
+    assert bench.reported[1:] == [(EntryTime(2 * SECOND, 7), 0)]
     assert caplog.text.count("which time_passed has already got") == 1
 
     class Broken(Candles):
@@ -198,7 +198,7 @@ def test_app_with_an_expired_deadline_causes_no_endless_entries(caplog: pytest.L
 
     bench = Bench(Broken())
     bench.apply(batch(1, SECOND, b"a 1.0"))
-    assert bench.told == []
+    assert bench.reported == []
     assert "next_deadline raised KeyError('no candle')" in caplog.text
 
 
@@ -228,7 +228,7 @@ def test_recovered_cluster_has_another_generation() -> None:
         sessions=cluster_state.restored_cluster_state(kept),
     )
     restored.applier.work(InstallWork(snapshot, []))
-    assert restored.told == [(EntryTime(2 * SECOND, 1_800_000_000 * SECOND), 0)]
+    assert restored.reported == [(EntryTime(2 * SECOND, 1_800_000_000 * SECOND), 0)]
     restored.apply(batch(4, 3 * SECOND, wall_us=1_800_000_000 * SECOND))
     candles = restored.app
     assert candles.time == LogTime(3.0, 1_800_000_000.0, 1_800_000_001), "later in any case"
@@ -299,8 +299,8 @@ def test_leases_expire_in_time_without_writes(tmp_path: Any) -> None:
     with geraft.open(tmp_path, Seats, id="n1", members=members) as seats:
         seats.hold("b", 1000.0)
         before = time.time()
-        told, _, index = seats.hold("a", 0.3)
-        assert before - 1.0 < told < time.time() + 1.0
+        reported, _, index = seats.hold("a", 0.3)
+        assert before - 1.0 < reported < time.time() + 1.0
         wait_until(lambda: seats.all()[0] == ["b"])
         freed = seats.all()[1]
         assert freed == [f"a at {index + 1}"], "the next entry was written for it"

@@ -42,8 +42,8 @@ def test_time_is_read_after_a_message_was_taken() -> None:
     follower.forget()
     follower.inbox.items = items = SlowItems(world)
     follower.take(heartbeat)
-    (told,) = follower.told(Heartbeat)
-    assert told.now >= items.taken_at
+    (stepped,) = follower.stepped(Heartbeat)
+    assert stepped.now >= items.taken_at
 
 
 def test_lease_must_be_valid_after_the_read_began() -> None:

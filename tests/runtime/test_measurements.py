@@ -84,6 +84,6 @@ def test_failed_calls_are_counted_by_error(node: RaftNode) -> None:
     node.tune(command_bytes_max=10)
     with pytest.raises(CommandTooLarge):
         node.apply(b"x" * 11, 20)  # rejected at once, without waiting
-    node._runtime.failed(OSError("told so"))
+    node._runtime.failed(OSError("injected failure"))
     node.stop()  # fails all waiting calls; here there are none
     assert waiters.call_failures == {"OutcomeUnknown": 1}

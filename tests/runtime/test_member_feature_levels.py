@@ -170,10 +170,10 @@ def test_rule_18_member_with_a_lower_level_gets_heartbeats_but_no_entries(caplog
     beat = Heartbeat(sender="n1", sender_store="s1", term=1, commit_index=0, round=1)
     assert bench.levels.must_withhold("n3", append(batch)) and not bench.levels.must_withhold("n3", beat)
     assert not bench.levels.must_withhold("n2", append(batch))
-    sentence = (
+    message = (
         "n3 runs 0.1.0, and the cluster has feature level 2: it gets no entries until it runs geraft 0.2.0 or later"
     )
-    assert sentence in bench.levels.excluded["n3"] and sentence in caplog.text
+    assert message in bench.levels.excluded["n3"] and message in caplog.text
     bench.levels.connected("n3")  # after its upgrade
     bench.hear(new("n3"))
     assert not bench.levels.excluded

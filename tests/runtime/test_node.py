@@ -45,7 +45,7 @@ def lonely() -> Iterator[RaftNode]:
 
 
 @pytest.mark.parametrize(
-    ("arguments", "sentence"),
+    ("arguments", "message"),
     [
         ({"app": object()}, "to_raft_app"),
         ({"storage": "n1.db"}, "SqliteStorage"),
@@ -63,9 +63,9 @@ def lonely() -> Iterator[RaftNode]:
         ({"dial": {"127.0.0.1:1": "n2"}}, "each address in dial must be host:port"),
     ],
 )
-def test_invalid_argument_is_rejected_with_a_clear_error(arguments: dict[str, Any], sentence: str) -> None:
+def test_invalid_argument_is_rejected_with_a_clear_error(arguments: dict[str, Any], message: str) -> None:
     given: dict[str, Any] = {"app": Journal(), "storage": MemoryStorage(), "id": "n1", **arguments}
-    with pytest.raises(ConfigError, match=sentence):
+    with pytest.raises(ConfigError, match=message):
         RaftNode(given.pop("app"), given.pop("storage"), **given)
 
 

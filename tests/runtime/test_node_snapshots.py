@@ -270,10 +270,10 @@ def test_app_without_snapshots_reports_that_to_the_caller(alone: Member, monkeyp
 
 def test_write_whose_snapshot_finds_a_full_disk_is_applied_once(alone: Member, monkeypatch: pytest.MonkeyPatch) -> None:
     """The write gets its answer, the failure appears as a signal and in status, and the next request tries again."""
-    told: list[tuple[int, str]] = []
+    reported: list[tuple[int, str]] = []
 
     def failed(node: RaftNode, *, index: int, error: Exception, **_: object) -> None:
-        told.append((index, str(error)))
+        reported.append((index, str(error)))
 
     def full(snapshot_index: int, chunks: Iterable[bytes]) -> None:
         raise StorageFailed("no space left")
@@ -282,7 +282,7 @@ def test_write_whose_snapshot_finds_a_full_disk_is_applied_once(alone: Member, m
     node = alone.start()
     with signals.snapshot_failed.connected_to(failed):
         index = int(node.apply(b"a!"))
-        wait_until(lambda: told == [(index, "no space left")])
+        wait_until(lambda: reported == [(index, "no space left")])
     assert "no space left" in node.status().snapshot_error
     assert "no space left" in node.status().explanation
     assert node.read(b"") == b"a!"
@@ -343,14 +343,14 @@ def test_previous_snapshot_replaces_a_damaged_one(alone: Member) -> None:
     wait_until(lambda: node.status().log_base_index == indexes[0])
     alone.stop()
     alone.repository.save(indexes[-1], [b"a b damaged"])
-    told: list[int] = []
+    reported: list[int] = []
 
     def failed(node: RaftNode, *, index: int, error: Exception, **_: object) -> None:
-        told.append(index)
+        reported.append(index)
 
     with signals.snapshot_failed.connected_to(failed):
         node = alone.start()
-        wait_until(lambda: told == [indexes[-1]])
+        wait_until(lambda: reported == [indexes[-1]])
     assert (
         node.status().snapshot_index == indexes[0] or node.status().snapshot_error == ""
     )  # otherwise it may have been replaced by now
@@ -369,16 +369,16 @@ def test_snapshot_damaged_at_run_time_is_reported_and_replaced(members: dict[str
     index = cut_log(leader)
     leading = one if leader is one.node else other
     leading.repository.save(index, [b"not what it was"])
-    told: list[tuple[str, int]] = []
+    reported: list[tuple[str, int]] = []
 
     def failed(node: RaftNode, *, index: int, error: Exception, **_: object) -> None:
-        told.append((node.id, index))
+        reported.append((node.id, index))
 
     with signals.snapshot_failed.connected_to(failed):
         node = late.start()
         wait_until(lambda: late.app.words == leading.app.words)
-        wait_until(lambda: told)
-    assert told == [(leader.id, index)]
+        wait_until(lambda: reported)
+    assert reported == [(leader.id, index)]
     wait_until(lambda: node.status().snapshot_index > 0)
     wait_until(lambda: not leader.status().snapshot_error)
     newest = leader.status().snapshot_index

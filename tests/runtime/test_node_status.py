@@ -38,12 +38,12 @@ def test_status_shows_lag_and_silence_of_each_member(three: Servers) -> None:
     gone.stop(5.0)
     for _ in range(3):
         leader.apply(b"x", timeout_seconds=20)
-    sentence = wait_until(
+    message = wait_until(
         lambda: re.search(
             rf"{gone.id} lacks (\d+) entries, is not connected and was heard", leader.status().explanation
         )
     )
-    assert int(sentence[1]) >= 3
+    assert int(message[1]) >= 3
     status = {peer.id: peer for peer in leader.status().peers}
     stays = next(id for id in status if id != gone.id)
     wait_until(lambda: leader.status().last_applied == {p.id: p for p in leader.status().peers}[stays].applied_index)
@@ -58,9 +58,9 @@ def test_new_leader_reports_nothing_about_members_without_a_message(three: Serve
     gone.stop(5.0)
     leader.transfer_leadership(heir.id, timeout_seconds=20)
     wait_until(lambda: heir.status().role == "leader", 20)
-    sentence = rf"leads; {gone.id} is not connected and was (heard \d+ s ago|never heard)(;|$)"
+    message = rf"leads; {gone.id} is not connected and was (heard \d+ s ago|never heard)(;|$)"
     wait_until(
-        lambda: re.match(sentence, heir.status().explanation), 20
+        lambda: re.match(message, heir.status().explanation), 20
     )  # once the former leader has reported what it holds
 
 

@@ -41,7 +41,7 @@ class Counter(SimpleRaftApp):
 def write(entry_index): pass
 def read(): pass
 def visit(): pass
-def told(): pass
+def check_story(): pass
 
 def visitor():
     for _ in range(VISITS):
@@ -103,7 +103,7 @@ def committed(sender, **fields):
     log.info("committed up to %d", fields["last_index"])
     indexes.append(fields["last_index"])
 def visit(): log.info("a visitor")
-def told(): assert indexes[-1] > VISITORS * VISITS and indexes == sorted(indexes)
+def check_story(): assert indexes[-1] > VISITORS * VISITS and indexes == sorted(indexes)
 """)
 
 
@@ -120,7 +120,7 @@ def waits(sender, **fields):
     begun.append(True)
     gevent.sleep(1000)
 def visit(): log.info("a visitor")
-def told(): assert len(begun) == 1 and indexes[-1] > VISITORS * VISITS and indexes == sorted(indexes)
+def check_story(): assert len(begun) == 1 and indexes[-1] > VISITORS * VISITS and indexes == sorted(indexes)
 """)
 
 
@@ -147,7 +147,7 @@ def geraft_logs():
         raise KeyError("why")
     except KeyError:
         log.exception("the %s of it", "end")
-def told():
+def check_story():
     (record,) = [record for record in Keep.records if record.getMessage() == "the end of it"]
     assert record.name == "geraft.runtime.startup.lifecycle"
     assert (record.levelname, record.funcName) == ("ERROR", "geraft_logs")
@@ -211,15 +211,15 @@ def test_wait_that_the_app_ends_does_not_count_as_a_deadlock() -> None:
     """Nothing else is left in the hub: without a referenced watcher gevent would raise LoopExit at once."""
     run_alone("""
 from gevent.event import Event
-applied, told = Event(), Event()
+applied, reported = Event(), Event()
 def write(entry_index): applied.set()
-receiver = lambda sender, **_: told.set()
+receiver = lambda sender, **_: reported.set()
 signals.node_stopping.connect(receiver)
 with make() as node:
     node.commit(b"x")
     applied.wait()
-told.wait(5)
-assert told.is_set()
+reported.wait(5)
+assert reported.is_set()
 try:
     Event().wait()
 except gevent.exceptions.LoopExit:
@@ -252,19 +252,19 @@ import signal
 from gevent import monkey
 from geraft.runtime.reports import watchdog
 watchdog.APP_SLOW_SECONDS = 1.0
-told = []
+reported = []
 def ask_natively():
     node.commit(b"x")  # from here, or the hub might apply the entry before it stands still
     for _ in range(60):
         sleep(0.05)
-        told.append(node.status().explanation)
+        reported.append(node.status().explanation)
 sleep = monkey.get_original("time", "sleep")
 node = make().start()
 node.apply(b"x")
 monkey.get_original("_thread", "start_new_thread")(ask_natively, ())
 sleep(2.0)  # as a view that computes, or a driver written in C
 assert node.read(b"") == b"2"
-assert any("the hub in which the node was started stands still" in each for each in told), told[-1]
+assert any("the hub in which the node was started stands still" in each for each in reported), reported[-1]
 stopped = []
 def stop(*_):
     began = time.monotonic()

@@ -48,7 +48,7 @@ def test_lost_leadership_does_not_affect_committed_writes() -> None:
     assert [proposal.calls for proposal in writes.take_until(10)] == [committed]
 
 
-def test_rule_10_proposal_of_the_next_term_is_told_from_the_one_it_replaced() -> None:
+def test_rule_10_proposal_of_the_next_term_is_distinguished_from_the_one_it_replaced() -> None:
     """The same index in another term: the old caller has its error, and only the new one gets an answer."""
     writes, old, new = PendingWrites(), calls(APPLY), calls(APPLY)
     writes.add(3, 10, old)

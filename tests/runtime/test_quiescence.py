@@ -344,7 +344,7 @@ def test_replies_to_heartbeats_before_an_offer_do_not_end_it() -> None:
     )
     world.leader.take(reply)
     assert world.leader.quiescence.state is QuiescenceState.OFFERING
-    assert world.leader.told(HeartbeatReply)[-1].event == reply
+    assert world.leader.stepped(HeartbeatReply)[-1].event == reply
     world.leader.take(replace(reply, term=raft.term + 1))
     assert world.leader.quiescence.state is QuiescenceState.AWAKE
     assert raft.role is Role.FOLLOWER
@@ -439,7 +439,7 @@ def test_other_items_are_handled_before_an_offer_of_the_same_turn() -> None:
     follower.disk_works = False
     follower.take(world.offer(), vote)  # of a leader that has transferred leadership to 3 since
     assert (follower.quiescence.state, raft.term) == (QuiescenceState.AWAKE, 3)
-    assert not follower.told(Heartbeat)
+    assert not follower.stepped(Heartbeat)
 
 
 @pytest.mark.parametrize("ids", ["1", "123"])
@@ -460,7 +460,7 @@ def test_quiescent_group_sends_nothing_and_steps_no_core() -> None:
     world = World().fall_asleep()
     world.pass_seconds(20.0)
     assert world.quiescent == {"1", "2", "3"}
-    assert not any(node.sent or node.raft.told for node in world.nodes.values())
+    assert not any(node.sent or node.raft.stepped for node in world.nodes.values())
 
 
 def test_silent_keepalive_wakes_all_its_nodes_after_three_quarters_of_an_election_timeout() -> None:
@@ -567,7 +567,7 @@ def test_leader_that_ends_an_offer_notifies_all_asked_followers() -> None:
     world.leader.forget()
     world.leader.take(write(world))
     assert world.leader.sent[:2] == [offered._replace(number=0), offered._replace(to="3", number=0)]
-    assert not world.leader.told(HeartbeatReply), "nobody was quiescent: no keep-alive stands for anything"
+    assert not world.leader.stepped(HeartbeatReply), "nobody was quiescent: no keep-alive stands for anything"
 
 
 def test_waking_follower_notifies_its_leader() -> None:
@@ -594,10 +594,10 @@ def test_any_item_wakes_a_quiescent_node_and_is_handled_then() -> None:
         assert "2" not in world.quiescent, what
     world = World().fall_asleep()
     world.leader.take(write(world))
-    assert world.leader.told(Propose)
+    assert world.leader.stepped(Propose)
     world = World().fall_asleep()
     world.leader.take(WAKE_UP, lease_read(world))
-    assert world.leader.told(ReadRequested)
+    assert world.leader.stepped(ReadRequested)
 
 
 def test_late_tick_does_not_wake_a_quiescent_node() -> None:
@@ -632,9 +632,9 @@ def test_waking_follower_gets_one_heartbeat_with_the_time_of_the_last_keepalive(
     last_keepalive = world.streams["1", "2"].seen_at
     world.now = last_keepalive + 0.6
     follower.take(WAKE_UP)
-    assert [told.now for told in follower.told(Heartbeat)] == approx([last_keepalive])
-    (told,) = follower.told(Heartbeat)
-    assert told.event == Heartbeat(
+    assert [stepped.now for stepped in follower.stepped(Heartbeat)] == approx([last_keepalive])
+    (stepped,) = follower.stepped(Heartbeat)
+    assert stepped.event == Heartbeat(
         sender="1",
         sender_store="s1",
         term=2,
@@ -667,9 +667,9 @@ def test_waking_leader_gets_one_reply_per_follower_with_the_time_of_its_last_kee
     raft = world.leader.raft
     acked = {id: progress.acked_round for id, progress in raft.leadership.progress.items()}
     world.leader.take(WAKE_UP)
-    replies = world.leader.told(HeartbeatReply)
-    assert [told.event.sender for told in replies] == ["3", "2"]  # type: ignore[union-attr]
-    assert [told.now for told in replies] == approx([now - 0.5, now - 0.1])
+    replies = world.leader.stepped(HeartbeatReply)
+    assert [stepped.event.sender for stepped in replies] == ["3", "2"]  # type: ignore[union-attr]
+    assert [stepped.now for stepped in replies] == approx([now - 0.5, now - 0.1])
     assert {id: progress.heard_at_seconds for id, progress in raft.leadership.progress.items()} == approx(
         {"2": now - 0.1, "3": now - 0.5}
     )
@@ -710,7 +710,7 @@ def test_waking_node_passes_the_time_since_the_last_keepalive_in_steps_that_are_
         seen_at = world.streams["1", "2"].seen_at
         world.now = seen_at + 0.9
         node.take(WAKE_UP)
-        times = [told.now for told in node.told(Tick) if told.now >= seen_at - 0.001]
+        times = [stepped.now for stepped in node.stepped(Tick) if stepped.now >= seen_at - 0.001]
         steps = [later - earlier for earlier, later in pairwise(times)]
         assert times[-1] == world.now
         assert sum(steps) == approx(0.9)
@@ -740,7 +740,7 @@ def test_pause_of_the_process_does_not_count_as_silence_of_others() -> None:
     world.now += 60.0
     follower.take(WAKE_UP)
     assert (follower.raft.role, follower.raft.campaign_at_seconds) == (Role.FOLLOWER, None)
-    assert len(follower.told(Tick)) <= 3
+    assert len(follower.stepped(Tick)) <= 3
     world = World().fall_asleep()
     world.now += 60.0
     world.leader.take(WAKE_UP)
@@ -756,7 +756,7 @@ def test_quiescent_node_that_stops_notifies_others_but_not_its_core() -> None:
     follower.quiescence.end()
     assert follower.sent == [Answered("1", raft.term, world.leader.quiescence._number, False)]
     for node in (world.leader, follower):
-        assert not node.raft.told
+        assert not node.raft.stepped
         assert node.quiescence.state is QuiescenceState.AWAKE
     assert world.streams["1", "2"].quiescent_count == 0
     assert all(keepalive.quiescent_count == 0 for keepalive in world.leader.keepalives.values())

@@ -232,7 +232,7 @@ def test_rule_10_write_that_waits_when_leadership_is_lost_has_an_unknown_outcome
     _, outcome = in_thread(lambda: two.nodes[leader].apply(b"y", 60))
     assert two.stores[1 - leader].write_gate.held.wait(20)
     wait_until(lambda: two.nodes[leader].status().writes_waiting == 1)
-    two.nodes[1 - leader]._runtime.failed(OSError("told so"))
+    two.nodes[1 - leader]._runtime.failed(OSError("injected failure"))
     wait_until(lambda: outcome)
     assert isinstance(outcome[0], OutcomeUnknown) and "lost leadership" in str(outcome[0])
 

@@ -173,9 +173,9 @@ def test_blocking_receiver_gets_its_own_queue_and_others_continue(
     with caplog.at_level(logging.WARNING):
         send(running, *range(1, 21))
         wait_until(lambda: running.replace_blocked_thread() or other.terms == list(range(21)))
-        (told,) = running.receivers
-        assert told.name == "test_signal_dispatcher.Heard.hear"
-        assert (told.waiting, told.dropped, told.failed) == (5, 15, 0) and told.busy_seconds > 0
+        (reported,) = running.receivers
+        assert reported.name == "test_signal_dispatcher.Heard.hear"
+        assert (reported.waiting, reported.dropped, reported.failed) == (5, 15, 0) and reported.busy_seconds > 0
     assert caplog.text.count("gets its own thread") == 1
     assert caplog.text.count("some signals are dropped for the receiver") == 1
     slow.gate.open()

@@ -325,7 +325,7 @@ def grow(desk: Desk, size_bytes: int) -> list[int]:
 def test_snapshot_is_made_when_the_log_has_grown_by_the_size_of_the_state(desk: Desk) -> None:
     desk.app.copy_snapshot = lambda index: lambda: desk.app.held.update({index: b"x" * 5000})  # type: ignore[assignment]
     desk.applied = 1
-    assert grow(desk, 10**9) == [], "it is off until it is told"
+    assert grow(desk, 10**9) == [], "it is off until it is tuned"
     desk.snapshot_manager.tune(2000)
     assert grow(desk, 1200) == [1], "much has grown by then"
     desk.applied = 2

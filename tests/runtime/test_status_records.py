@@ -41,8 +41,8 @@ def status() -> NodeStatus:
 
 
 def test_status_survives_encoding_and_decoding() -> None:
-    told = status()
-    assert decode_status(pb.StatusRep.FromString(encode_status(told).SerializeToString())) == told
+    reported = status()
+    assert decode_status(pb.StatusRep.FromString(encode_status(reported).SerializeToString())) == reported
 
 
 def test_status_record_has_exactly_the_fields_of_the_dataclass() -> None:

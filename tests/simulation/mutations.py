@@ -22,7 +22,7 @@ class Mutation(NamedTuple):
 MUTATIONS = (
     Mutation(
         10,
-        "who waits for an index gets the answer of whatever is there",
+        "a caller gets the answer of the entry that replaced its write",
         "runtime/loop/callers.py",
         "        for proposal in self._uncommitted:\n"
         "            fail(proposal.calls, error)\n"
@@ -31,7 +31,7 @@ MUTATIONS = (
     ),
     Mutation(
         10,
-        "a lost leadership tells callers that nothing happened",
+        "a deposed leader reports that pending writes had no effect",
         "runtime/loop/call_handler.py",
         "        self._callers.writes.fail_uncommitted(\n            OutcomeUnknown(",
         "        self._callers.writes.fail_uncommitted(\n            ProposalDropped(",
@@ -45,7 +45,7 @@ MUTATIONS = (
     ),
     Mutation(
         10,
-        "parked calls have no end",
+        "parked calls never time out",
         "runtime/loop/call_handler.py",
         "        self._drop_parked(end)\n",
         "",
@@ -59,21 +59,21 @@ MUTATIONS = (
     ),
     Mutation(
         10,
-        "a node that stops forgets who waits for commitment",
+        "a stopping node does not answer writes that wait for their commit",
         "runtime/loop/callers.py",
         "        return [*waiting.take_all()]",
         "        return []",
     ),
     Mutation(
         10,
-        "a node that stops forgets what it has not looked at",
+        "a stopping node does not answer the calls in its inbox",
         "runtime/loop/callers.py",
         "        self.unprocessed = chain(self.unprocessed, unprocessed)",
         "        self.unprocessed = iter(())",
     ),
     Mutation(
         10,
-        "callers who wait for the commit are answered by the app too",
+        "calls that wait only for the commit are answered again by the applier",
         "runtime/loop/callers.py",
         "    if proposal.wait_for_commit:\n        pairs",
         "    if False:\n        pairs",
@@ -87,7 +87,7 @@ MUTATIONS = (
     ),
     Mutation(
         10,
-        "answers are given to the callers before them",
+        "callers get the answers of earlier entries",
         "runtime/loop/callers.py",
         "    start = proposal.first_index - first_index",
         "    start = 0",
@@ -115,21 +115,21 @@ MUTATIONS = (
     ),
     Mutation(
         6,
-        "a linearizable read is content with a lease, whatever the clocks",
+        "a linearizable read is served without confirmation by a quorum",
         "runtime/loop/call_handler.py",
         "            self._driver.step(ReadRequested(token=token))",
         "            self._read_confirmed(ReadConfirmed(tokens=(token,), read_index=self._raft.commit_index))",
     ),
     Mutation(
         5,
-        "a failed write is taken for done",
+        "a failed write to the store counts as durable",
         "runtime/log_io.py",
         "        except StorageError:\n            raise",
         "        except StorageError:\n            pass",
     ),
     Mutation(
         5,
-        "replies leave before the disk has what they tell of",
+        "replies are sent before their data is durable",
         "runtime/log_io.py",
         "        if ballot is not None or batches:\n            self._writes_bytes = size_bytes",
         "        for send in then:\n            self._transport.send(send.to, send.message)\n"
@@ -151,21 +151,21 @@ MUTATIONS = (
     ),
     Mutation(
         5,
-        "a later write is told of as done with the first",
+        "the ballot of the first write in a group is lost",
         "runtime/log_io.py",
         "        ballot = persist.ballot\n        batches: list[EntryBatch] = list(persist.batches)",
         "        ballot = None\n        batches: list[EntryBatch] = list(persist.batches)",
     ),
     Mutation(
         5,
-        "a store drops nothing when it is written over",
+        "a store keeps entries that a write replaces",
         "storage/memory.py",
         "            while kept and kept[-1].first_index >= resolved[0].first_index:\n                kept.pop()",
         "            while kept and kept[-1].first_index > resolved[0].first_index:\n                kept.pop()",
     ),
     Mutation(
         1,
-        "an effect is forgotten",
+        "the effect LoadEntries is ignored",
         "runtime/startup/node_components.py",
         "            LoadEntries: self.log_reader.queue.put,",
         "            LoadEntries: lambda effect: None,",
@@ -179,35 +179,35 @@ MUTATIONS = (
     ),
     Mutation(
         4,
-        "a feed gives what is not committed",
+        "a feed returns uncommitted entries",
         "runtime/reads/feeds.py",
         "min(oldest - 1 if oldest else applied_index, self._durable_index())",
         "self._durable_index()",
     ),
     Mutation(
         8,
-        "a feed passes over what is gone from the log",
+        "a feed silently skips compacted entries",
         "runtime/reads/feeds.py",
         "        return FeedPage((), after, Compacted(newest.index))",
         "        return FeedPage((), newest.index)",
     ),
     Mutation(
         10,
-        "a feed gives a repeated write once more",
+        "a feed returns a repeated write twice",
         "runtime/reads/feeds.py",
         "        if index > after and write is not None and cluster_state.sessions.was_applied(index):",
         "        if index > after and write is not None:",
     ),
     Mutation(
         6,
-        "a read where it is asked does not wait for the app",
+        "an inline read does not wait for the app",
         "runtime/reads/inline_reads.py",
         "applied_index >= lease_view.commit_index and ",
         "",
     ),
     Mutation(
         6,
-        "a node vouches for the step before while it answers",
+        "the lease view is updated only after the effects of a step",
         "runtime/loop/raft_driver.py",
         "            self.lease_view = LeaseView(sole_until_seconds, raft.commit_index)\n"
         "        for effect in effects:\n"
@@ -226,14 +226,14 @@ MUTATIONS = (
     ),
     Mutation(
         23,
-        "a follower's read where it is asked does not wait for the app",
+        "a follower's inline read does not wait for the app",
         "runtime/reads/inline_reads.py",
         "applier.applied_index >= answer.read_index and ",
         "",
     ),
     Mutation(
         23,
-        "a refused question confirms a read where it is asked",
+        "a refused question confirms an inline read",
         "runtime/reads/inline_reads.py",
         " or not answer.read_index",
         "",

@@ -2,7 +2,7 @@
 
 found_by.json has a seed for each mutation, which is tried first: that takes a tenth of a second, while all seeds before
 it may take a minute. After a change of the code another seed may be needed, and is searched for. `python
-tests/simulation/write_found_by.py` does that and writes the file anew.
+tests/simulation/write_found_by.py` does that and rewrites the file.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ FOUND = {
     # Rule 1: one loop, equal effects for equal events
     "an event has no handler in one role": 40,
     "effects depend on global randomness": 40,
-    "an effect is forgotten": 40,
+    "the effect LoadEntries is ignored": 40,
     # 2: terms and senders
     "messages of replaced stores are accepted": 40,
     # 3: append
-    "prev is not checked": 60,
+    "the entry before an append is not checked": 60,
     "only the conflicting entry is replaced": 40,
     "an append removes all entries after it, conflict or not": 40,
     "the follower commits up to the end of its own log": 60,
@@ -41,23 +41,23 @@ FOUND = {
     "entries in memory count as durable": 40,
     "a term is sent before it is durable": 40,
     "votes are requested before our own is durable": 40,
-    "a failed write is taken for done": 60,
-    "replies leave before the disk has what they tell of": 40,
+    "a failed write to the store counts as durable": 60,
+    "replies are sent before their data is durable": 40,
     "entries are lost when writes are grouped": 40,
     # 6: reads
     "reads do not wait for an entry of our term": 40,
     "lease reads do not wait for an entry of our term": 40,
     "confirmed reads do not wait for the app": 160,
     "every read is served at once": 40,
-    "a linearizable read is content with a lease, whatever the clocks": 60,
-    "a read where it is asked does not wait for the app": 160,
-    "a node vouches for the step before while it answers": 60,
+    "a linearizable read is served without confirmation by a quorum": 60,
+    "an inline read does not wait for the app": 160,
+    "the lease view is updated only after the effects of a step": 60,
     "a granted lease ends with the leader's process": 40,
     # 8: snapshots
     "a snapshot counts before it is recorded": 40,
     "the log is cut up to the snapshot": 40,
-    "a cut takes the configuration in force with it": 40,
-    "the log is cut under a follower that fetches a snapshot": 40,
+    "compaction drops the configuration in force": 40,
+    "the log is cut past a snapshot that a follower is fetching": 40,
     "always the newest snapshot is offered": 40,
     "a snapshot of committed entries is fetched": 40,
     "a fetch continues after the log has passed the snapshot": 480,
@@ -66,24 +66,24 @@ FOUND = {
     "a snapshot is fetched from a former leader": 40,
     "no entries are appended during a fetch": 160,
     # 9: elections
-    "no pre-vote": 60,
-    "no check-quorum": 40,
+    "the pre-vote is skipped": 60,
+    "a leader without a quorum does not step down": 40,
     # 10: every waiting call gets one true answer
     "waiting reads are dropped at step-down": 60,
     "a proposal is registered after it was sent": 40,
     "waiting writes are dropped at step-down": 40,
     "a transfer is dropped at step-down": 40,
-    "commitment leaves gaps": 40,
-    "who waits for an index gets the answer of whatever is there": 40,
-    "a lost leadership tells callers that nothing happened": 60,
+    "Committed effects leave gaps": 40,
+    "a caller gets the answer of the entry that replaced its write": 40,
+    "a deposed leader reports that pending writes had no effect": 60,
     "parked calls are lost when a leader is found": 40,
     "reads of a deposed leader are lost": 60,
-    "callers who wait for the commit are answered by the app too": 40,
+    "calls that wait only for the commit are answered again by the applier": 40,
     "an entry that the app refuses with an exception is skipped": 60,
-    "answers are given to the callers before them": 40,
+    "callers get the answers of earlier entries": 40,
     # 11: messages that no member can have sent
-    "acknowledgements of unsent entries are believed": 40,
-    "a leader takes appends of its own term": 40,
+    "acknowledgements of unsent entries are accepted": 40,
+    "a leader accepts appends of its own term": 40,
     # 13: failures after the app's state has changed
     "a copy is stored while its write is being applied": 40,
     # 14: members with lost data (seeds 3, 8, 13 and so on)
@@ -92,12 +92,12 @@ FOUND = {
     "a later term enables a disabled vote": 40,
     "a server with a disabled vote campaigns": 40,
     "commits count members with lost data": 40,
-    "a member with lost data keeps a leader in office": 40,
+    "check-quorum counts members with lost data": 40,
     "a member with lost data stays a voter": 40,
     # Feeds and watches
-    "a feed gives what is not committed": 40,
-    "a feed passes over what is gone from the log": 40,
-    "a feed gives a repeated write once more": 40,
+    "a feed returns uncommitted entries": 40,
+    "a feed silently skips compacted entries": 40,
+    "a feed returns a repeated write twice": 40,
 }
 """Number of seeds, from 1 on, within which each is found. Most are found by the first few; the rest is a reserve, as
 each change of the code gives every seed another history."""
@@ -105,17 +105,17 @@ each change of the code gives every seed another history."""
 FOUND_AMONG_CHANGING_MEMBERS = {
     # 7: membership
     "a new server votes at once": 40,
-    "learners are promoted whatever they hold": 40,
+    "learners are promoted before they have caught up": 40,
     "a silent future voter is waited for without end": 560,
-    "two changes at once": 80,
-    "a step does not wait for the one before": 40,
+    "two membership changes run at once": 80,
+    "a step of a membership change does not wait for the previous step": 40,
     "a change does not wait for an entry of our term": 80,
     "a configuration is in force once it is committed": 40,
     "several voters change at once": 40,
     "a joint configuration needs the new voters only": 40,
     "the joint configuration is never left": 600,
     "a server with a new store is added under its old id": 120,
-    "a removed leader stays": 400,
+    "a removed leader continues to lead": 400,
     "a removed leader sends nothing more": 400,
     "a removed leader counts itself": 240,
     "a removed server receives nothing more": 400,
@@ -125,15 +125,15 @@ FOUND_AMONG_CHANGING_MEMBERS = {
 """The same for seeds 4, 9, 14 and so on, in which members change."""
 
 FOUND_AMONG_QUIESCENT = {
-    "a silent keep-alive wakes nobody": 40,
-    "an ending node is silent": 40,
+    "missing keep-alives wake no node": 40,
+    "a stopping quiescent node does not notify its peers": 40,
     "a node that wakes does not tick again": 40,
-    "what comes to a node that is quiescent is dropped": 40,
+    "events for a quiescent node are dropped": 40,
 }
 """The same as FOUND, for groups that become quiescent when idle (tests/runtime/quiescence_mutations.py)."""
 
 FOUND_AMONG_QUIESCENT_AND_CHANGING_MEMBERS = {
-    "quiesce without a quorum": 800,
+    "a leader quiesces without a quorum": 800,
 }
 
 FOUND_AMONG_QUARANTINES = {
@@ -149,8 +149,8 @@ FOUND_AMONG_FOLLOWER_READS = {
     # 23: a follower confirms its leader
     "questions do not wait for an entry of our term": 80,
     "a read joins the question in flight": 400,
-    "a follower's read where it is asked does not wait for the app": 80,
-    "a refused question confirms a read where it is asked": 160,
+    "a follower's inline read does not wait for the app": 80,
+    "a refused question confirms an inline read": 160,
     "a question without an answer confirms a read": 40,
     # 24: early news of a commit
     "a reported commit index counts for any log": 160,
@@ -165,14 +165,14 @@ FOUND_BY_MANY_SEEDS = {
     "the lease lasts longer than the followers grant": 400,
     "a lease outlives a transfer": 400,
     "a vote is granted while a leader lives": 400,
-    "a transfer has no end": 400,
+    "a transfer never times out": 400,
     "entries of earlier terms are committed by counting": 400,
     "a leader grants votes to others": 400,
     "a removed configuration stays in force": 400,
-    "a node that stops forgets who waits for commitment": 400,
+    "a stopping node does not answer writes that wait for their commit": 400,
     "a snapshot is installed before earlier entries are applied": 400,
     # a conflicting log that is as long as the snapshot that its server fetches
-    "a log that is long enough is kept, whatever its entries": 400,
+    "a log that conflicts with the snapshot is kept if it is long enough": 400,
 }
 """Mutations that need several rare events in one order."""
 

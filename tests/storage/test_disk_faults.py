@@ -158,8 +158,8 @@ def test_each_write_to_rocksdb_is_synced(tmp_path: Path) -> None:
     storage.forget_snapshot(9)
     storage.reset(snapshot_of(2, 20))
     assert storage._database is not None
-    told = storage._database.property_value("rocksdb.stats") or ""
-    assert re.search(r"Cumulative WAL: (\d+) writes, (\d+) syncs", told).groups() == ("7", "7")
+    reported = storage._database.property_value("rocksdb.stats") or ""
+    assert re.search(r"Cumulative WAL: (\d+) writes, (\d+) syncs", reported).groups() == ("7", "7")
     storage.close()
 
 

@@ -339,10 +339,10 @@ def test_torn_write_is_dropped_and_logged(tmp_path: Path, caplog: pytest.LogCapt
         storage = FileStorage(tmp_path / "copy")
         state = storage.open()
     assert (state.ballot, state.last_entry) == (Ballot(1, "n1"), EntryId(1, 10))
-    told = [record.getMessage() for record in caplog.records]
-    assert len(told) == 1
+    reported = [record.getMessage() for record in caplog.records]
+    assert len(reported) == 1
     dropped = len(content[: offset + kept_bytes].rstrip(b"\0")) - offset
-    assert f"{torn}: dropped {dropped} bytes from byte {offset} on" in told[0]
+    assert f"{torn}: dropped {dropped} bytes from byte {offset} on" in reported[0]
     storage.write(None, [commands(3, 11, 12)])
     storage.close()
     caplog.clear()

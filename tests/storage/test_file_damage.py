@@ -99,8 +99,8 @@ def test_changed_byte_is_reported_with_its_place_or_has_no_effect(
         except StorageCorrupt as error:
             refused += 1
             assert error.path == str(copy / segment.name)
-            told = re.search(r"damaged at byte (\d+)", str(error))
-            assert offset < HEADER_BYTES or (told is not None and int(told[1]) <= offset + len(changed))
+            reported = re.search(r"damaged at byte (\d+)", str(error))
+            assert offset < HEADER_BYTES or (reported is not None and int(reported[1]) <= offset + len(changed))
         except StorageFormatTooNew:
             assert 8 <= offset < 12
             refused += 1

@@ -63,8 +63,8 @@ def format_of(storage: Any) -> int:
         return int(Path(storage.path, rocksdb.FORMAT_FILE).read_text().split()[-1])
     with closing(sqlite3.connect(storage.path)) as tool:
         (version,) = tool.execute("PRAGMA user_version").fetchone()
-        (told,) = tool.execute("SELECT format_version FROM meta").fetchone()
-    assert version == told
+        (reported,) = tool.execute("SELECT format_version FROM meta").fetchone()
+    assert version == reported
     return int(version)
 
 
@@ -129,8 +129,8 @@ def test_geraft_log_reads_stores_of_earlier_formats(name: str, tmp_path: Path) -
     unpacked(name, tmp_path)
     done = CliRunner().invoke(main, ["log", "dump", str(tmp_path / "log"), "--json"])
     assert done.exit_code == 0, done.output
-    told = [json.loads(line) for line in done.output.splitlines() if line.startswith("{")]
-    indexes = [entry["index"] for entry in told if "index" in entry]
+    reported = [json.loads(line) for line in done.output.splitlines() if line.startswith("{")]
+    indexes = [entry["index"] for entry in reported if "index" in entry]
     assert indexes == list(range(1, len(indexes) + 1)) and len(indexes) >= 7
 
 

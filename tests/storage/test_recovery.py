@@ -195,7 +195,7 @@ def test_node_without_terms_left_reports_it_and_works_after_a_recovery(tmp_path:
         assert node.read(b"", timeout_seconds=30) == b"kept new"
 
 
-def told(node: RaftNode, session: int, number: int, command: bytes) -> bytes:
+def write_in_session(node: RaftNode, session: int, number: int, command: bytes) -> bytes:
     """Return the outcome of one write by a client that still uses its session of the old cluster."""
     name = SessionWrite(session, number, number)
     reply: bytes = node._slot().attempt(CallKind.APPLY, command, name, monotonic() + 10)
@@ -231,5 +231,5 @@ def test_session_of_the_old_cluster_is_invalid_after_a_recovery(tmp_path: Path) 
         assert session._session.id == opened_at and session._session.name != old
         for name in (old, held_name, opened_at):
             with pytest.raises(SessionExpired):
-                told(node, name, 3, b"late")
+                write_in_session(node, name, 3, b"late")
         assert b"late" not in node.read(b"", timeout_seconds=30)
