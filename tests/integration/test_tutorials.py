@@ -43,8 +43,7 @@ PAGES = sorted(page.stem for page in (ROOT / "docs").glob("*.md") if "```console
 PREAMBLE = r"""
 set -m                                   # each server has a process group, as in a terminal
 curl() { command curl -sSf --max-time 100 --retry 200 --retry-delay 1 --retry-all-errors --retry-max-time 200 "$@"; }
-kill() { builtin kill "$@"; for job; do case $job in %*) wait "$job";; esac; done; return 0; }
-signal() { sent=$1; shift; for pid; do builtin kill -$sent -- -$pid || return; done; wait "$@"; return 0; }
+signal() { sent=$1; shift; for pid; do kill -$sent -- -$pid || return; done; wait "$@"; return 0; }
 again() { for turn in 1 2 3 4 5; do all=$(command "$@") && echo "$all" && return; sleep 2; done; return 1; }
 flask() { case "$*" in *" geraft "*) again flask "$@";; *) command flask "$@";; esac; }
 python() { case "$*" in *" geraft "*) again python "$@";; *) command python "$@";; esac; }
@@ -101,7 +100,7 @@ def steps_of(page: str) -> list[Step]:
             else:
                 for command, output in typed:
                     shown = f"...{output.split()[0]}..." if varies and output.strip() else output.rstrip()
-                    steps.append(Step(command, shown, is_server=command.endswith("&")))
+                    steps.append(Step(command, shown))
             terminals, varies = [], False
     return steps
 
