@@ -185,7 +185,18 @@ def convert_or_fail(
         kind.fail(str(error), parameter, context)
 
 
-class NodeIdParam(click.ParamType[str]):
+if TYPE_CHECKING:
+    ParamType = click.ParamType
+else:
+
+    class ParamType(click.ParamType):
+        """click.ParamType, which accepts a type argument also in the versions of click in which it is not generic."""
+
+        def __class_getitem__(cls, value_type):
+            return cls
+
+
+class NodeIdParam(ParamType[str]):
     """The id of a node."""
 
     name = "name"
@@ -194,7 +205,7 @@ class NodeIdParam(click.ParamType[str]):
         return convert_or_fail(self, partial(check_id, value), parameter, context)
 
 
-class TextParam(click.ParamType[str]):
+class TextParam(ParamType[str]):
     """Text that must be valid UTF-8. The check is needed because the arguments of a process may contain any bytes."""
 
     name = "text"
@@ -203,7 +214,7 @@ class TextParam(click.ParamType[str]):
         return convert_or_fail(self, partial(check_text, value, "it"), parameter, context)
 
 
-class AddressParam(click.ParamType[str]):
+class AddressParam(ParamType[str]):
     """An address in the form host:port."""
 
     name = "host:port"
@@ -212,7 +223,7 @@ class AddressParam(click.ParamType[str]):
         return convert_or_fail(self, partial(checked_address, value), parameter, context)
 
 
-class AddressesParam(click.ParamType[tuple[str, ...]]):
+class AddressesParam(ParamType[tuple[str, ...]]):
     """A list of addresses in the form host:port,host:port,..."""
 
     name = "host:port,..."
@@ -226,7 +237,7 @@ class AddressesParam(click.ParamType[tuple[str, ...]]):
         return addresses
 
 
-class GroupParam(click.ParamType[str]):
+class GroupParam(ParamType[str]):
     """The name of a Raft group, for processes that run nodes of several groups."""
 
     name = "name"
@@ -238,7 +249,7 @@ class GroupParam(click.ParamType[str]):
         return str(value)
 
 
-class CredentialsParam(click.ParamType["Tls"]):
+class CredentialsParam(ParamType["Tls"]):
     """Directory with a certificate or token."""
 
     name = "directory"
@@ -249,7 +260,7 @@ class CredentialsParam(click.ParamType["Tls"]):
         return value if isinstance(value, Tls) else convert_or_fail(self, partial(Tls, str(value)), parameter, context)
 
 
-class MembersParam(click.ParamType[dict[str, str]]):
+class MembersParam(ParamType[dict[str, str]]):
     """A list of members in the form id=host:port,id=host:port,..."""
 
     name = "id=host:port,..."
@@ -262,7 +273,7 @@ class MembersParam(click.ParamType[dict[str, str]]):
         return convert_or_fail(self, partial(members_in, value), parameter, context)
 
 
-class SettingParam(click.ParamType[tuple[str, float]]):
+class SettingParam(ParamType[tuple[str, float]]):
     """NAME=VALUE: a setting of Config and a number."""
 
     name = "NAME=VALUE"
@@ -288,7 +299,7 @@ class SettingParam(click.ParamType[tuple[str, float]]):
             self.fail(str(ambiguous), parameter, context)
 
 
-class DialParam(click.ParamType[dict[str, str]]):
+class DialParam(ParamType[dict[str, str]]):
     """A list of pairs host:port=host:port. Each maps the address of a member to the address to connect to instead."""
 
     name = "host:port=host:port,..."
@@ -349,7 +360,7 @@ def explain_state_errors(place: object) -> Iterator[None]:
         ) from error
 
 
-class AppFactoryParam(click.ParamType[Callable[[], Any]]):
+class AppFactoryParam(ParamType[Callable[[], Any]]):
     """module:name of a class or function that creates the app, imported from the current directory."""
 
     name = "module:name"

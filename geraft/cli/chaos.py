@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from geraft.admin.command import Failed
+from geraft.admin.command import Failed, ParamType
 from geraft.admin.local_cluster import directory_on_disk
 from geraft.storage import LOG_NAMES
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from geraft.testing.chaos import Outcome, Setting
 
 
-class FaultKindsParam(click.ParamType[tuple[str, ...]]):
+class FaultKindsParam(ParamType[tuple[str, ...]]):
     """Kinds of faults, separated by commas."""
 
     name = "kind,..."
@@ -34,7 +34,7 @@ class FaultKindsParam(click.ParamType[tuple[str, ...]]):
         return kinds
 
 
-class StoragesParam(click.ParamType[tuple[str, ...]]):
+class StoragesParam(ParamType[tuple[str, ...]]):
     """Durable log stores of `geraft serve --storage`, separated by commas."""
 
     name = "storage,..."

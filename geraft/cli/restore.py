@@ -18,6 +18,7 @@ from geraft.admin.command import (
     Failed,
     MembersParam,
     NodeIdParam,
+    ParamType,
     TextParam,
     current_site,
     explain_state_errors,
@@ -43,7 +44,7 @@ STATE_DIRECTORIES = ("snapshots", "databases")
 """Directories that a node has besides its log store."""
 
 
-class TimestampParam(click.ParamType[datetime]):
+class TimestampParam(ParamType[datetime]):
     """A point in time, in UTC unless it has a time zone."""
 
     name = "time"

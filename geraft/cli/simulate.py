@@ -12,14 +12,14 @@ from typing import Any, BinaryIO
 
 import click
 
-from geraft.admin.command import Failed, describe_user_error, make_app
+from geraft.admin.command import Failed, ParamType, describe_user_error, make_app
 from geraft.app import DiskRaftApp
 from geraft.cli.check_app import calls_in, utf8_of
 from geraft.objects.replicated import ReplicatedObject
 from geraft.simple import SimpleRaftApp
 
 
-class SeedRangeParam(click.ParamType[range]):
+class SeedRangeParam(ParamType[range]):
     """A range of seeds in the form FIRST:LAST, both included, or a single seed."""
 
     name = "first:last"

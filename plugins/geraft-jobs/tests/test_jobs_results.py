@@ -335,10 +335,10 @@ def test_result_that_cannot_be_stored_runs_once_and_reports_the_cause(app: Celer
 
 
 def test_prefix_separates_results_and_keeps_their_names(cluster: Counting) -> None:
-    shop, blog = (app_on(cluster, global_keyprefix=prefix) for prefix in ("shop:", "blog:"))
+    shop, blog = (app_on(cluster, global_keyprefix=prefix) for prefix in ("shop", "blog"))
     shop.backend.mark_as_done("t", 1)
     assert blog.AsyncResult("t").state == "PENDING"
-    assert list(cluster.object().dict("celery results")) == [b"shop:celery-task-meta-t"]
+    assert list(cluster.object().dict("celery results")) == [b"shop_celery-task-meta-t"]
 
 
 @pytest.mark.parametrize(
