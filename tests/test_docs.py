@@ -157,6 +157,15 @@ def test_every_test_that_the_table_of_the_original_names_exists() -> None:
         assert not name or f"def {name}(" in (ROOT / path).read_text(), f"{path}::{name}"
 
 
+def test_every_place_in_the_table_of_the_architecture_exists() -> None:
+    table = (DOCS / "architecture.md").read_text().partition("## Where is what")[2].partition("\n## ")[0]
+    places = re.findall(r"`([\w/-]+\.(?:py|proto))`(?:, `(\w+)`)?", table)
+    assert len(places) > 40
+    for name, symbol in places:
+        path = ROOT / name if name.startswith(("plugins/", "proto/")) else ROOT / "geraft" / name
+        assert re.search(rf"\b{symbol}\b", path.read_text()), f"{name} has no {symbol}"
+
+
 def named_so(start: str) -> set[str]:
     """Return the names of all tests with this prefix, in any file."""
     sources = "\n".join(path.read_text() for path in (ROOT / "tests").rglob("test_*.py"))
