@@ -11,6 +11,8 @@ import pytest
 
 from geraft.structures import Structures
 
+pytestmark = pytest.mark.interpreter
+
 Operation = Callable[[Any], Any]
 
 
