@@ -37,7 +37,7 @@ def run_all(run: Callable[[], None], callers: int, native: bool) -> None:
 
 
 def serve(pipe: Connection, id: str, folder: str, members: dict[str, str], role: str) -> None:
-    """Open the directory, and write as each message of the pipe says: number of writes, number of callers, native
+    """Open the directory, and write as each message from the pipe requests: number of writes, number of callers, native
     threads or not."""
     node = open_node(id, folder, members, role=role)
     pipe.send(node.wait_for_leader(30.0))

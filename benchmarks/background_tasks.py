@@ -53,7 +53,7 @@ def begin(sent_at):
     note(os.environ["BEGUN"], time.time() - sent_at)
 
 @worker_ready.connect
-def tell(**_):
+def report(**_):
     note("ready", "one")
 """
 NODE = """

@@ -19,7 +19,7 @@ from functools import partial
 from multiprocessing.connection import Connection
 from typing import Any
 
-from nodes import IDS, hear, open_node, start
+from nodes import IDS, listen_to, open_node, start
 
 import geraft
 from geraft.errors import GeraftError
@@ -53,7 +53,7 @@ class Listener:
         self.wrote: set[str] = set()
         self.answered: dict[str, float] = {}
 
-    def hear(self, id: str, what: str, value: Any) -> None:
+    def listen_to(self, id: str, what: str, value: Any) -> None:
         if what == "leads":
             self.leader = id, value
         elif value > self.killed_at:
@@ -71,7 +71,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as folder:
         listener = Listener()
         for id in (*IDS, ""):
-            hear(start(write_on, id, folder, members, given.leases), partial(listener.hear, id))
+            listen_to(start(write_on, id, folder, members, given.leases), partial(listener.listen_to, id))
         for _ in range(given.kills):
             wait_until("all take part", lambda: listener.leader[0] and listener.wrote >= set(IDS), 60.0)
             time.sleep(2.0)  # a new node may still respect a lease
@@ -84,7 +84,7 @@ def main() -> None:
             for who, seconds in listener.answered.items():
                 took[who].append(seconds)
             listener.leader = ("", 0)
-            hear(start(write_on, id, folder, members, given.leases), partial(listener.hear, id))
+            listen_to(start(write_on, id, folder, members, given.leases), partial(listener.listen_to, id))
     for who, times in took.items():
         times.sort()
         last = times[min(len(times) - 1, int(0.99 * len(times)))]

@@ -105,7 +105,7 @@ def shown(milliseconds: list[float]) -> str:
     return f"p50 {cuts[49]:.1f}, p99 {cuts[98]:.1f}, most {max(milliseconds):.1f} ms"
 
 
-def told(name: str, turn: Turn) -> None:
+def print_turn(name: str, turn: Turn) -> None:
     fed = f"; fed: {shown(turn.fed_ms)}" if turn.fed_ms else ""
     cpu = f"leader {turn.leader_us:.0f} us, followers {turn.followers_us:.0f} us"
     print(f"{name:14}{turn.rate:7.0f} writes/s, {cpu}; answered: {shown(turn.answered_ms)}{fed}", flush=True)
@@ -158,7 +158,7 @@ def main() -> None:
                 continue
             turns.append((without, fed))
             for name, turn in zip(("without a feed", "with a feed"), turns[-1], strict=True):
-                told(name, turn)
+                print_turn(name, turn)
 
         def ratio(of: Callable[[Turn, Turn], float]) -> str:
             return f"{statistics.median(of(*pair) for pair in turns):.2f}"

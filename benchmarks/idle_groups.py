@@ -97,7 +97,7 @@ def wait_until_led(pipes: list[Connection], groups: int, limit_seconds: float) -
 
 def wait_until_all_quiescent(pipes: list[Connection], limit_seconds: float) -> float:
     started = time.monotonic()
-    while awake := [sentence for said in ask(pipes, "who is awake") for sentence in said]:
+    while awake := [message for messages in ask(pipes, "who is awake") for message in messages]:
         if time.monotonic() - started > limit_seconds:
             raise SystemExit(f"{len(awake)} nodes do not quiesce after {limit_seconds} s: {'; '.join(awake[:3])}")
         time.sleep(1.0)

@@ -76,13 +76,13 @@ def start(run: Callable[..., None], *arguments: object) -> Connection:
     return ours
 
 
-def hear(pipe: Connection, told: Callable[..., None]) -> None:
-    """Call `told` with each message of another process, in a thread, until that process ends."""
+def listen_to(pipe: Connection, on_message: Callable[..., None]) -> None:
+    """Call `on_message` with each message of another process, in a thread, until that process ends."""
 
     def listen() -> None:
         try:
             while True:
-                told(*pipe.recv())
+                on_message(*pipe.recv())
         except EOFError:
             pass  # the process was killed
 

@@ -18,7 +18,7 @@ import threading
 import time
 from multiprocessing.connection import Connection
 
-from nodes import IDS, hear, open_node, start
+from nodes import IDS, listen_to, open_node, start
 
 from geraft.testing.cluster import free_addresses, wait_until
 
@@ -29,12 +29,12 @@ def write_on(pipe: Connection, id: str, folder: str, members: dict[str, str]) ->
     """Report when this process begins to run the node, and the start and end of each write."""
     node = open_node(id, folder, members)
 
-    def tell() -> None:
+    def report() -> None:
         while not node.running:
             time.sleep(0.002)
         pipe.send(("runs", os.getpid(), time.monotonic()))
 
-    threading.Thread(target=tell, daemon=True).start()
+    threading.Thread(target=report, daemon=True).start()
     with node.session() as session:
         while True:
             began = time.monotonic()
@@ -52,7 +52,7 @@ class Listener:
         self.since = 0.0
         self.answered = 0.0
 
-    def hear(self, what: str, first: float, second: float) -> None:
+    def listen_to(self, what: str, first: float, second: float) -> None:
         if what == "runs":
             self.runs = int(first), second
         elif first > self.since and not self.answered:
@@ -70,19 +70,19 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as folder:
         listener, others = Listener(), Listener()
         for id in ids[1:]:
-            hear(start(write_on, id, folder, members), others.hear)
+            listen_to(start(write_on, id, folder, members), others.listen_to)
         for _ in range(PROCESSES):
-            hear(start(write_on, ids[0], folder, members), listener.hear)
+            listen_to(start(write_on, ids[0], folder, members), listener.listen_to)
         for _ in range(given.kills):
             wait_until("a process runs the node", lambda: listener.runs[0], 60.0)
             time.sleep(2.0)  # until the new process has opened the directory
             pid, _ = listener.runs
             listener.runs, listener.answered, listener.since = (0, 0.0), 0.0, time.monotonic()
             os.kill(pid, signal.SIGKILL)
-            wait_until("somebody goes on", lambda: listener.runs[0] and listener.answered, 60.0)
+            wait_until("another process takes over", lambda: listener.runs[0] and listener.answered, 60.0)
             ran.append(listener.runs[1] - listener.since)
             wrote.append(listener.answered - listener.since)
-            hear(start(write_on, ids[0], folder, members), listener.hear)
+            listen_to(start(write_on, ids[0], folder, members), listener.listen_to)
     for what, seconds in (("another process ran the node", ran), ("the next write was answered", wrote)):
         print(f"{what} after {statistics.median(seconds):.2f} s, {max(seconds):.2f} s at most, of {given.kills} kills")
 

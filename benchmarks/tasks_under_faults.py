@@ -121,7 +121,7 @@ if __name__ == "__main__":
 """
 
 
-def say(text: str) -> None:
+def report(text: str) -> None:
     print(time.strftime("%X"), text, flush=True)
 
 
@@ -228,7 +228,7 @@ class Soak:
             began = time.monotonic()
             self.stop_workers(node, kill=kill)
             how = "were killed" if kill else f"ended {time.monotonic() - began:.1f} s after SIGTERM"
-            say(f"sent {progress[0]}, ran {progress[1]}; the workers at {node} {how}")
+            report(f"sent {progress[0]}, ran {progress[1]}; the workers at {node} {how}")
             self.start_workers(node)
 
     def run(self) -> None:
@@ -240,12 +240,12 @@ class Soak:
             self.start(f"{way}-sender", "site_of_tasks.py", str(given.tasks), str(given.seconds), way=way)
         self.restart_workers_until(lambda: max(self.counts("sent")) >= 0.4 * given.tasks)
         if given.outage_seconds:
-            say(f"sent {self.counts('sent')}, ran {self.counts('ran')}; n2 and n3 are killed")
+            report(f"sent {self.counts('sent')}, ran {self.counts('ran')}; n2 and n3 are killed")
             self.kill("n2")
             self.kill("n3")
             time.sleep(given.outage_seconds)
             self.start_nodes("n2", "n3")
-            say("the majority is back")
+            report("the majority is back")
             # A restart would hide a worker that has lost its messages, or takes no more.
             before = {way: len(self.noted(way, "ran")) for way in given.ways}
             time.sleep(given.lease_seconds + given.restart_seconds)
@@ -260,7 +260,7 @@ class Soak:
         )
         self.stop_workers("n1")
         self.stop_workers("n2")
-        say("reading the results")
+        report("reading the results")
         for way in given.ways:
             self.start(f"{way}-reader", "site_of_tasks.py", way=way)
         for way in given.ways:
@@ -317,7 +317,7 @@ def main() -> None:
 
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # ends the other processes too
     soak = Soak(Path(tempfile.mkdtemp(prefix="tasks-")), given)
-    say(f"{given.tasks} tasks for each of {given.ways}, logs in {soak.folder}")
+    report(f"{given.tasks} tasks for each of {given.ways}, logs in {soak.folder}")
     try:
         soak.run()
     finally:
@@ -326,7 +326,7 @@ def main() -> None:
         soak.client.close()
         for fault in soak.faults:
             print("FAULT:", fault)
-    say(
+    report(
         f"{soak.restarts} restarts of the workers of each way, {len(soak.faults)} faults, load {os.getloadavg()[1]:.1f}"
     )
     if soak.faults:

@@ -200,7 +200,7 @@ def test_kv_command_is_refused_before_it_reaches_the_log_of_another_app(tmp_path
     with Site(str(tmp_path / "n1"), app).open() as opened:
         node = opened.node
         index = node.read_index()
-        with pytest.raises(Failed, match="and no key-value store"):
+        with pytest.raises(Failed, match="not a key-value store"):
             main(["kv", "put", "color", "green", "--seeds", node.address], standalone_mode=False)
         page = node.ask_feed(FeedRequest(after=index))
         assert list(page.items) == []

@@ -233,7 +233,7 @@ class AddressesParam(ParamType[tuple[str, ...]]):
             return tuple(value)
         addresses = convert_or_fail(self, partial(checked_addresses, value, "each address"), parameter, context)
         if not addresses:
-            self.fail("it names no address", parameter, context)
+            self.fail("no address is given", parameter, context)
         return addresses
 
 
@@ -338,7 +338,7 @@ def make_app(factory: Callable[[], Any]) -> Any:
     except GeraftError:
         raise
     except Exception as error:
-        raise Failed(f"the app can't be made: {describe_user_error(error)}") from error
+        raise Failed(f"the app can't be created: {describe_user_error(error)}") from error
 
 
 @contextmanager
@@ -355,7 +355,7 @@ def explain_state_errors(place: object) -> Iterator[None]:
         if isinstance(of_app, GeraftError | OSError | click.ClickException | Failed):
             raise
         raise Failed(
-            f"the app can't load the state in {place}. If it belongs to another app, name that one:"
+            f"the app can't load the state in {place}. If it belongs to another app, name that app instead:"
             f" {describe_user_error(of_app)}"
         ) from error
 
@@ -414,7 +414,8 @@ def group_option(verb: Verb) -> Verb:
         "--group",
         type=GroupParam(),
         default="",
-        help="Name of the group, if the nodes' processes run several.",
+        help="Name of the Raft group, if the nodes' processes run several. With other gRPC tools, send the header"
+        ' "geraft-group: NAME".',
     )(tls_option(verb))
 
 

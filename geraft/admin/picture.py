@@ -49,16 +49,16 @@ def picture_of(now: ClusterSample, before: ClusterSample | None) -> Figures:
     answering = [node for node in now.nodes if "error" not in node]
     if leader is not None:
         sound = len(answering) == len(now.nodes) and not slow and not any(member["troubles"] for member in members)
-        state, sentence = ("well" if sound else "impaired"), leader["explanation"]
+        state, explanation = ("well" if sound else "impaired"), leader["explanation"]
     elif answering:
-        state, sentence = "no leader", max(answering, key=lambda node: int(node["term"]))["explanation"]
+        state, explanation = "no leader", max(answering, key=lambda node: int(node["term"]))["explanation"]
     else:
-        state, sentence = "silent", "no member answers: " + "; ".join(node["error"] for node in now.nodes[:3])
+        state, explanation = "silent", "no member answers: " + "; ".join(node["error"] for node in now.nodes[:3])
     return {
         "cluster_id": next((node["cluster_id"] for node in answering), ""),
         "app": next((node["app"] for node in answering if node["app"]), ""),  # missing in earlier releases
         "state": state,
-        "explanation": sentence,
+        "explanation": explanation,
         "leader_id": leader["id"] if leader is not None else "",
         "term": max((int(node["term"]) for node in answering), default=0),
         "answering": len(answering),

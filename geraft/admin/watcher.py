@@ -42,7 +42,12 @@ class ClusterEvent(NamedTuple):
     number: int
     at: float
     kind: str
-    sentence: str
+    message: str
+
+    @property
+    def sentence(self) -> str:
+        """The name of `message` that released versions of geraft-web use."""
+        return self.message
 
 
 class NumberedPicture(NamedTuple):
@@ -108,9 +113,9 @@ class Watcher:
         self._client = client
         self._interval_seconds = interval_seconds
         self._answer_seconds = answer_seconds
-        self._news = threading.Condition()
-        self._look: ClusterSample | None = None
-        self._seen = NumberedPicture(0, {})
+        self._changed = threading.Condition()
+        self._sample: ClusterSample | None = None
+        self._latest = NumberedPicture(0, {})
         self._wanted_until = 0.0
         self._running = False
         self._closed = False
@@ -120,7 +125,7 @@ class Watcher:
         self.addresses: frozenset[str] = frozenset()
         self._ids: dict[str, str] = {}
         self._earlier = earlier
-        self._looked_until = 0.0  # in Unix time
+        self._polled_until = 0.0  # in Unix time
 
     def next(self, after: int = 0, timeout_seconds: float = 10.0) -> NumberedPicture:
         """Block until there is a picture with a number above `after`, and return it. On timeout return the latest one.
@@ -128,21 +133,21 @@ class Watcher:
         Starts polling if it has stopped. Raises ReadTimeout if there is no picture at all.
         """
         deadline = time.monotonic() + timeout_seconds
-        with self._news:
+        with self._changed:
             self._wanted_until = time.monotonic() + IDLE_SECONDS
             if not self._running and not self._closed:
                 self._running = True
-                self._take_in_earlier()
+                self._add_earlier_events()
                 threading.Thread(target=self._run, name="geraft watcher", daemon=True).start()
-                after = max(after, self._seen.number)  # the last picture is outdated
-            while self._seen.number <= after and not self._closed:
+                after = max(after, self._latest.number)  # the last picture is outdated
+            while self._latest.number <= after and not self._closed:
                 left = deadline - time.monotonic()
                 if left <= 0:
                     break
-                self._news.wait(left)
-            if not self._seen.picture:
+                self._changed.wait(left)
+            if not self._latest.picture:
                 raise ReadTimeout("no member could be asked for its status: see the log of this process")
-            return self._seen
+            return self._latest
 
     @property
     def closed(self) -> bool:
@@ -153,31 +158,37 @@ class Watcher:
         """The argument for next() that returns the latest picture at once if it is recent, and else waits for a new
         one.
         """
-        look, number = self._look, self._seen.number
-        return number - 1 if look is not None and time.monotonic() - look.at < 2 * self._interval_seconds else number
+        sample, number = self._sample, self._latest.number
+        return (
+            number - 1 if sample is not None and time.monotonic() - sample.at < 2 * self._interval_seconds else number
+        )
 
     def events_after(self, number: int) -> list[ClusterEvent]:
         return [event for event in list(self.events) if event.number > number]
 
-    def tell(self, kind: str, sentence: str) -> None:
+    def add_event(self, kind: str, message: str) -> None:
         """Add an event."""
-        with self._news:
-            self._add(time.time(), kind, sentence)
+        with self._changed:
+            self._add(time.time(), kind, message)
 
-    def _add(self, at: float, kind: str, sentence: str) -> None:
+    def tell(self, kind: str, sentence: str) -> None:
+        """Call add_event. Released versions of geraft-web use this name."""
+        self.add_event(kind, sentence)
+
+    def _add(self, at: float, kind: str, message: str) -> None:
         number = self.events[-1].number + 1 if self.events else 1
-        self.events.append(ClusterEvent(number, at, kind, sentence))
+        self.events.append(ClusterEvent(number, at, kind, message))
 
-    def _take_in_earlier(self) -> None:
+    def _add_earlier_events(self) -> None:
         """Add the events that occurred while there was no viewer. Call this with the lock held."""
-        for at, kind, sentence in list(self._earlier()):
-            if at > self._looked_until:
-                self._add(at, kind, sentence)
+        for at, kind, message in list(self._earlier()):
+            if at > self._polled_until:
+                self._add(at, kind, message)
 
     def close(self) -> None:
-        with self._news:
+        with self._changed:
             self._closed = True
-            self._news.notify_all()
+            self._changed.notify_all()
 
     def _run(self) -> None:
         patience_seconds = max(self._interval_seconds, ANSWER_SECONDS) + GRACE_SECONDS
@@ -185,20 +196,20 @@ class Watcher:
         try:
             while True:
                 began = time.monotonic()
-                self._take(ClusterSample(began, self._ask_all(answers)))
-                with self._news:
+                self._record(ClusterSample(began, self._ask_all(answers)))
+                with self._changed:
                     if self._closed or time.monotonic() > self._wanted_until:
                         self._running = False
-                        self._looked_until = time.time()
-                        self._look = None  # rates over a gap would be wrong
+                        self._polled_until = time.time()
+                        self._sample = None  # rates over a gap would be wrong
                         return
                 time.sleep(max(began + self._interval_seconds - time.monotonic(), 0.05))
         except Exception:
             if not self._closed:
                 log.exception("stopped watching the members after an error")
-            with self._news:
+            with self._changed:
                 self._running = False
-                self._news.notify_all()
+                self._changed.notify_all()
         finally:
             answers.close()
 
@@ -227,20 +238,20 @@ class Watcher:
         self.addresses = frozenset(node["address"] for node in nodes)
         return nodes
 
-    def _take(self, look: ClusterSample) -> None:
-        before, self._look = self._look, look
-        picture = picture_of(look, before)
+    def _record(self, sample: ClusterSample) -> None:
+        before, self._sample = self._sample, sample
+        picture = picture_of(sample, before)
         if before is not None:
-            for kind, sentence in events_between(look, before):
-                self.tell(kind, sentence)
-        with self._news:
+            for kind, message in events_between(sample, before):
+                self.add_event(kind, message)
+        with self._changed:
             points = {member["id"]: point_of(member) for member in picture["members"]}
             for id, point in points.items():
                 self.points.setdefault(id, deque(maxlen=POINTS)).append(point)
             for id in self.points.keys() - points.keys():
                 del self.points[id]
-            self._seen = NumberedPicture(self._seen.number + 1, picture)
-            self._news.notify_all()
+            self._latest = NumberedPicture(self._latest.number + 1, picture)
+            self._changed.notify_all()
 
 
 def point_of(member: Figures) -> list[float | None]:

@@ -43,7 +43,7 @@ from geraft.storage.node_files import check_no_node_file
 )
 @make_timeout_option(600.0, "Time limit for the whole backup.")
 @key_option
-@click.option("--force", is_flag=True, help="Replace FILE if it exists.")
+@click.option("--force", is_flag=True, help="Replace FILE if it exists, unless it is a file of a node.")
 @click.option(
     "--keep",
     type=click.IntRange(min=1),

@@ -19,14 +19,14 @@ from geraft.files import make_directory, make_private, sync
 from geraft.pb import geraft_pb2 as pb
 
 CHUNK_BYTES = 1024 * 1024
-INDEX_MOST = 1 << 56
+BACKUP_INDEX_MAX = 1 << 56
 """Highest log index that is accepted in a backup. No real cluster reaches it."""
 SEALED = "backup"
 SEALED_MAGIC = b"geraft encrypted 1\n"
 """Copy of the constant in geraft.security.at_rest, which takes long to import."""
 NAME = re.compile(r"(\d{4}-\d\d-\d\dT\d\d-\d\d-\d\d\.\d{6}Z)-(\d+)\.geraft")
 NAMED_TIME = "%Y-%m-%dT%H-%M-%S.%fZ"
-CLOCKS_DIFFER = timedelta(hours=1)
+CLOCK_TOLERANCE = timedelta(hours=1)
 """Largest difference between two clocks that both count as correct."""
 
 
@@ -75,7 +75,7 @@ class BackupDirectory:
             except FileNotFoundError:
                 return []
         found = [match for path in paths if (match := NAME.fullmatch(path.rpartition("/")[2]))]
-        latest = f"{now + CLOCKS_DIFFER:{NAMED_TIME}}"
+        latest = f"{now + CLOCK_TOLERANCE:{NAMED_TIME}}"
         return [match[0] for match in sorted(found, key=lambda match: (match[1] <= latest, match[1], int(match[2])))]
 
     def keep(self, count: int, now: datetime) -> list[str]:
@@ -137,7 +137,7 @@ def decrypted_backup(file: Path, key_file: Path | None) -> Iterator[Path]:
             yield file
             return
         if key_file is None:
-            raise Failed(f"{file} is encrypted: name the file with its key with --key-file")
+            raise Failed(f"{file} is encrypted: pass the file that holds its key to --key-file")
         from geraft.security.at_rest import keys_in, unseal
 
         opened.seek(0)
@@ -198,7 +198,7 @@ def read_verified_head(file: Path) -> pb.BackupHead:
         check_level(level_in_session_table(head.sessions))
     except BadRecord as error:
         raise Failed(f"{file} can't be restored by this release: {error}") from None
-    if head.snapshot.last_entry.index > INDEX_MOST:
+    if head.snapshot.last_entry.index > BACKUP_INDEX_MAX:
         raise Failed(
             f"{file} is not a valid backup of geraft: no cluster reaches entry {head.snapshot.last_entry.index}"
         )

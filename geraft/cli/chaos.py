@@ -16,7 +16,7 @@ from geraft.admin.local_cluster import directory_on_disk
 from geraft.storage import LOG_NAMES
 
 if TYPE_CHECKING:
-    from geraft.testing.chaos import Outcome, Setting
+    from geraft.testing.chaos import ChaosOutcome, ChaosSetting
 
 
 class FaultKindsParam(ParamType[tuple[str, ...]]):
@@ -151,7 +151,7 @@ def chaos(
       geraft chaos --faults kill,mute,deafen --nodes 3
       geraft chaos --check /tmp/geraft-chaos-1/history.jsonl
     """
-    from geraft.testing.chaos import KINDS, Setting
+    from geraft.testing.chaos import KINDS, ChaosSetting
 
     if list_faults:
         width = max(map(len, KINDS))
@@ -163,7 +163,7 @@ def chaos(
         return
     if namespaces:
         _enter_namespace()
-    setting = Setting(
+    setting = ChaosSetting(
         seed=seed,
         seconds=seconds,
         nodes=nodes,
@@ -205,7 +205,7 @@ def _enter_namespace() -> None:
     os.execvp("unshare", ["unshare", "--net", sys.executable, "-m", "geraft", *sys.argv[1:]])
 
 
-def _run(directory: Path, setting: Setting, quiet: bool) -> Outcome:
+def _run(directory: Path, setting: ChaosSetting, quiet: bool) -> ChaosOutcome:
     from geraft.testing.chaos import Chaos
     from geraft.testing.cluster import DidNotStart
 
@@ -219,13 +219,13 @@ def _run(directory: Path, setting: Setting, quiet: bool) -> Outcome:
         raise Failed(str(error)) from error
 
 
-def _finish(outcome: Outcome) -> None:
+def _finish(outcome: ChaosOutcome) -> None:
     click.echo(f"\n{outcome}\n")
     click.echo(outcome.summary())
     if not outcome.good:
         raise Failed(
             f"see nodes/*.log, plan.json and history.jsonl in {outcome.directory};"
-            f" geraft chaos --check {outcome.directory / 'history.jsonl'} looks at the history again"
+            f" geraft chaos --check {outcome.directory / 'history.jsonl'} checks the history again"
         )
 
 
@@ -241,4 +241,8 @@ def _check(history: Path) -> None:
     report = check(operations, KeyValue())
     click.echo(str(report))
     if report.verdict is not Verdict.OK:
-        raise Failed(f"the history in {history} is not linearizable" if report.part else "undecided")
+        raise Failed(
+            f"the history in {history} is not linearizable"
+            if report.part
+            else "undecided: the check reached its time or memory limit"
+        )

@@ -110,7 +110,7 @@ def structures_over(kind: Any, cluster: Any) -> Structures:
     from geraft.structures import Structures
 
     if not isinstance(kind, type) or not issubclass(kind, Structures):
-        raise Failed("the class of the cluster is no subclass of Structures: call its queries in a shell")
+        raise Failed("the class of the cluster is not a subclass of Structures: call its queries in a shell")
     return kind.over(cluster)
 
 

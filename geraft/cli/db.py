@@ -112,7 +112,7 @@ def import_(
 @db.command()
 @click.argument("file", type=click.Path(dir_okay=False, readable=False, path_type=Path))
 @_database_options
-@click.option("--force", is_flag=True, help="Replace FILE if it exists.")
+@click.option("--force", is_flag=True, help="Replace FILE if it exists, unless it is a file of a node.")
 @click.option("--stale", is_flag=True, help="Export the copy of this node without a leader. It may lack commits.")
 def export(
     file: Path,
@@ -167,7 +167,7 @@ def _opened(
     directory = site.directory if site is not None else str(data_dir)
     storage = storage_in(directory)
     if not os.path.exists(storage.path) and not (site is not None and may_create):
-        raise Failed(f"{directory} holds no node: name the directory of one that has run")
+        raise Failed(f"{directory} holds no node: name the directory of a node that has run")
     is_running = is_held(storage.lock_path)
     with explain_state_errors(directory):
         if site is not None:
@@ -219,7 +219,7 @@ def _run(directory: str, storage: DiskStorage, factory: Callable[[], Any] | None
         )
     with open_log_store(Path(storage.path)) as (store, state):
         if state.identity is None:
-            raise Failed(f"{directory} holds no node: name the directory of one that has run")
+            raise Failed(f"{directory} holds no node: name the directory of a node that has run")
         _check_class(_make_structures(factory), store, state)
     id, tls = state.identity.node_id, current_credentials()
     return opening.open(directory, factory, id=id, secret="", tls=tls, timeout_seconds=timeout_seconds)
@@ -249,7 +249,9 @@ def _check_class(app: ObjectApp, storage: RaftStorage, state: StoredState) -> No
                     return
                 other = call.owner
     if other:
-        raise Failed(f"the log has calls of the class {other}, not of {app.kind._geraft_name}: name it with --app")
+        raise Failed(
+            f"the log has calls of the class {other}, not of {app.kind._geraft_name}: pass that class to --app"
+        )
 
 
 def _make_structures(factory: Callable[[], Any]) -> ObjectApp:
@@ -258,7 +260,7 @@ def _make_structures(factory: Callable[[], Any]) -> ObjectApp:
 
     app: ObjectApp = make_app(factory)
     if not issubclass(getattr(app, "kind", object), Structures):
-        raise Failed("the class of the node is no subclass of Structures, so it has no databases")
+        raise Failed("the class of the node is not a subclass of Structures, so it has no databases")
     return app
 
 

@@ -101,12 +101,12 @@ class Demo:
         from geraft.client import Client
 
         kind = filesystem_of(self.directory)
-        say(f"Three nodes, their data in {self.directory}" + (f" ({kind})" if kind else ""))
+        report(f"Three nodes, their data in {self.directory}" + (f" ({kind})" if kind else ""))
         with self.cluster, Client(self.cluster.addresses, tls=self.cluster.credentials_of(ADMIN)) as client:
             leader = leader_among(client, self.cluster.addresses)
-            say(f"{leader.id} leads term {leader.term}. {self.callers} clients write {self.writes:,} values.")
+            report(f"{leader.id} leads term {leader.term}. {self.callers} clients write {self.writes:,} values.")
             threads = [
-                threading.Thread(target=self._write_on, args=(client,), daemon=True) for _ in range(self.callers)
+                threading.Thread(target=self._keep_writing, args=(client,), daemon=True) for _ in range(self.callers)
             ]
             started = time.monotonic()
             with ProgressDisplay(self.writes) as progress:
@@ -121,10 +121,10 @@ class Demo:
                 progress.show(len(self.acknowledged))
             took = time.monotonic() - started
             retried = f"; {self.retried} calls had an unknown outcome and were repeated" if self.retried else ""
-            say(f"{len(self.acknowledged):,} writes acknowledged in {took:.1f} s{retried}.")
+            report(f"{len(self.acknowledged):,} writes acknowledged in {took:.1f} s{retried}.")
             self._wait_until_all_applied(client)
             lost = self._compare(client)
-        say(f"acknowledged {len(self.acknowledged)}, lost {lost}")
+        report(f"acknowledged {len(self.acknowledged)}, lost {lost}")
         if lost:
             raise Failed(f"{lost} acknowledged writes are not on every node")
 
@@ -136,7 +136,7 @@ class Demo:
     def value(self, number: int) -> bytes:
         return hashlib.shake_128(b"%d %d" % (self.seed, number)).digest(VALUE_BYTES)
 
-    def _write_on(self, client: Client) -> None:
+    def _keep_writing(self, client: Client) -> None:
         """Write values until none is left. Each key has a single value, so a write may be repeated."""
         from geraft.kv import commands
 
@@ -171,14 +171,14 @@ class Demo:
         dead = self.cluster.nodes[old.id]
         killed_at = time.monotonic()
         dead.kill()
-        progress.say(f"Killed {old.id}, the leader, with SIGKILL after {len(self.acknowledged):,} writes.")
+        progress.report(f"Killed {old.id}, the leader, with SIGKILL after {len(self.acknowledged):,} writes.")
 
         new = leader_among(client, [address for address in self.cluster.addresses if address != old.address])
         elected_at = time.monotonic()
         seen = len(self.acknowledged)
         self._wait_until_acknowledged(min(self.writes, seen + 1), progress)
         silence = longest_silence([moment for moment, _ in list(self.acknowledged)], killed_at)
-        progress.say(
+        progress.report(
             f"{new.id} took over in term {new.term}: known after {(elected_at - killed_at) * 1000:,.0f} ms,"
             f" {silence * 1000:,.0f} ms without an acknowledged write."
         )
@@ -196,7 +196,7 @@ class Demo:
                 raise Failed(f"{old.id} did not catch up within {STALL_SECONDS:.0f} s")
             progress.show(len(self.acknowledged))
             time.sleep(0.01)
-        progress.say(
+        progress.report(
             f"Started {old.id} again. It had missed {max(0, target - old.last_log_index):,} entries"
             f" and caught up with them in {(time.monotonic() - restarted_at) * 1000:,.0f} ms, its start included."
         )
@@ -241,12 +241,12 @@ class Demo:
             contents[member] = list(self._read_all(client, address))
             held = dict(contents[member])
             missing = {number for number in numbers if held.get(self.key(number)) != self.value(number)}
-            say(f"{member}: {len(numbers) - len(missing):,} of {len(numbers):,} acknowledged values read back.")
+            report(f"{member}: {len(numbers) - len(missing):,} of {len(numbers):,} acknowledged values read back.")
             lost |= missing
         first, *others = contents.values()
         if any(other != first for other in others):
             raise Failed(f"the nodes differ; acknowledged {len(numbers)}, lost {len(lost)}")
-        say("The three nodes hold the same data.")
+        report("The three nodes hold the same data.")
         return len(lost)
 
     def _read_all(self, client: Client, address: str) -> Iterator[tuple[str, bytes]]:
@@ -292,7 +292,7 @@ class ProgressDisplay:
     def __init__(self, total: int) -> None:
         self._total = total
         self._bar: rich.progress.Progress | None = None
-        self._told = 0
+        self._tenths_reported = 0
 
     def __enter__(self) -> Self:
         if sys.stdout.isatty():
@@ -315,16 +315,16 @@ class ProgressDisplay:
     def show(self, count: int) -> None:
         if self._bar is not None:
             self._bar.update(self._task, completed=count)
-        elif count * 10 // self._total > self._told:
-            self._told = count * 10 // self._total
-            say(f"  {count:,} of {self._total:,} acknowledged")
+        elif count * 10 // self._total > self._tenths_reported:
+            self._tenths_reported = count * 10 // self._total
+            report(f"  {count:,} of {self._total:,} acknowledged")
 
-    def say(self, text: str) -> None:
+    def report(self, text: str) -> None:
         if self._bar is not None:
             self._bar.console.print(text, highlight=False)
         else:
-            say(text)
+            report(text)
 
 
-def say(text: str) -> None:
+def report(text: str) -> None:
     click.echo(text)

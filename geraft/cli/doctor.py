@@ -82,12 +82,12 @@ def doctor(
       geraft doctor --app shop.wsgi
     """
     findings: list[Finding] = []
-    for finding in _look(directory, members, seeds, module, group, timeout_seconds):
+    for finding in _collect_findings(directory, members, seeds, module, group, timeout_seconds):
         if finding in findings:  # about an address that is listed, and that the running cluster has too
             continue
         findings.append(finding)
         if not as_json:
-            click.echo(f"{finding.about}: {one_line(finding.sentence)}")
+            click.echo(f"{finding.about}: {one_line(finding.message)}")
             click.echo(f"    {one_line(finding.advice)}")
     if as_json:
         click.echo(json.dumps({"findings": [finding._asdict() for finding in findings]}, indent=2))
@@ -100,7 +100,7 @@ def doctor(
         raise Failed(f"{serious} of {len(findings)} findings {'is' if serious == 1 else 'are'} serious")
 
 
-def _look(
+def _collect_findings(
     directory: Path | None,
     members: dict[str, str] | None,
     seeds: tuple[str, ...] | None,

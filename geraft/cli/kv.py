@@ -112,9 +112,9 @@ def delete(key: str, seeds: tuple[str, ...], group: str, timeout_seconds: float)
 @cluster_options
 @timeout_option
 def cas(key: str, value: str, expect: str | None, seeds: tuple[str, ...], group: str, timeout_seconds: float) -> None:
-    """Compare and set: set KEY to VALUE if it has the expected value.
+    """Compare and set: set KEY to VALUE if KEY has the expected value.
 
-    Exits with 1 if it has another one.
+    Exits with 1 if it has another value.
 
     \b
     Example: create a key, then change it unless another client has changed it
@@ -209,7 +209,9 @@ def watch(
         try:
             for change in changes:
                 if isinstance(change, FellBehind):
-                    raise Failed("too much has changed since that entry: list the keys, then watch without --after")
+                    raise Failed(
+                        "changes since that entry are no longer available: list the keys, then watch without --after"
+                    )
                 key, value, _ = change
                 if as_json:
                     shown = {"deleted": True} if value is None else _json_value(value)
@@ -238,7 +240,7 @@ def _client_of_store(seeds: tuple[str, ...], timeout_seconds: float, group: str)
     """Provide a client. Raises Failed if the cluster runs another app: a key-value command would stay in its log."""
     with client_of(seeds, timeout_seconds, group) as client:
         if other := other_app_than_kv(client):
-            raise Failed(f"the cluster holds a {other}, and no key-value store: geraft data shows structures")
+            raise Failed(f"the cluster holds a {other}, not a key-value store: geraft data shows structures")
         yield client
 
 
@@ -248,5 +250,5 @@ def _write(command: bytes, seeds: tuple[str, ...], group: str, timeout_seconds: 
     with _client_of_store(seeds, timeout_seconds, group) as client:
         reply = commands.decode_command_reply(client.apply(command))
     if reply.refused:
-        raise Failed(f"the store rejected it: {reply.refused}")
+        raise Failed(f"the store rejected the command: {reply.refused}")
     return reply

@@ -65,6 +65,8 @@ def dump(place: Path, first: int, last: int | None, as_json: bool, tables: Path 
     PATH is the data directory of a node, or the store itself. The node must be stopped, as a running one locks its
     store. An SQLite store can also be read with any SQL tool while the node runs; see docs/storage.md.
 
+    With --json, each command appears as base64 and, if possible, as text. Commands of databases have only a short text.
+
     \b
     Example
       geraft log dump n1
@@ -81,7 +83,7 @@ def dump(place: Path, first: int, last: int | None, as_json: bool, tables: Path 
         if tables is not None:
             with open_tables(tables) as database:
                 count = write_tables(database, _store(state), entries)
-            click.echo(f"{tables} has {count} entries of {_whose(state)}")
+            click.echo(f"{tables} has {count} entries of {_describe_owner(state)}")
             return
         _print_state(state, as_json)
         for entry in entries:
@@ -150,7 +152,7 @@ def _store(state: StoredState) -> dict[str, Any]:
     }
 
 
-def _whose(state: StoredState) -> str:
+def _describe_owner(state: StoredState) -> str:
     identity = state.identity
     return f"node {identity.node_id} of cluster {identity.cluster_id}" if identity else "new store without a node"
 
@@ -164,7 +166,7 @@ def _print_state(state: StoredState, as_json: bool) -> None:
         voted = "excluded from votes, as this store has lost acknowledged entries"
     held = state.last_entry.index - state.first_index + 1
     entries = f"entries {state.first_index} to {state.last_entry.index}" if held else "no entries"
-    click.echo(f"{_whose(state)}: {entries}; term {state.ballot.term}, {voted}")
+    click.echo(f"{_describe_owner(state)}: {entries}; term {state.ballot.term}, {voted}")
     for snapshot in state.snapshots:
         click.echo(f"snapshot of entry {snapshot.last_entry.index}, {snapshot.size_bytes} bytes")
     if held:
@@ -188,7 +190,7 @@ def _entry(batch: EntryBatch, index: int, command: bytes) -> dict[str, Any]:
         verdict = decode_verdict(command)
         return entry | {"about": verdict.entry_index, "accepted": verdict.accepted}
     if batch.kind.name == "SESSION":
-        does, command = _of_session(command, index)
+        does, command = _describe_session_entry(command, index)
         entry |= does
         if "who" in does:
             entry["kind"] = "act"
@@ -204,7 +206,7 @@ def _entry(batch: EntryBatch, index: int, command: bytes) -> dict[str, Any]:
     return entry
 
 
-def _of_session(encoded: bytes, index: int) -> tuple[dict[str, Any], bytes]:
+def _describe_session_entry(encoded: bytes, index: int) -> tuple[dict[str, Any], bytes]:
     """Describe the effect of an entry on a session or feed. If the entry is a write, also return the app's command."""
     from geraft.pb import geraft_pb2 as pb
 
@@ -305,14 +307,14 @@ def open_tables(path: Path) -> Iterator[Database]:
                 database.table("stores").create(STORES, pk="node_id")
                 database.table("entries").create(ENTRIES, pk=("node_id", "entry_index"))
                 database.table("entries").enable_fts(["text"], create_triggers=True)
-        elif not _are_ours(database):
-            raise Failed(f"{path} has other tables than those of log dumps: name a new file")
+        elif not _has_only_dump_tables(database):
+            raise Failed(f"{path} has tables that do not belong to a log dump: name a new file")
         yield database
     finally:
         database.close()
 
 
-def _are_ours(database: Database) -> bool:
+def _has_only_dump_tables(database: Database) -> bool:
     try:
         return all(
             name in database.table_names() and list(database.table(name).columns_dict) == list(columns)

@@ -124,12 +124,14 @@ def change_membership(voters: str, learners: str, seeds: tuple[str, ...], group:
     """
     with client_of(seeds, timeout_seconds, group) as client:
         client.change_membership(
-            voters=_named(voters), learners=_named(learners) if learners else {}, timeout_seconds=timeout_seconds
+            voters=_parse_members(voters),
+            learners=_parse_members(learners) if learners else {},
+            timeout_seconds=timeout_seconds,
         )
         _print_members(client)
 
 
-def _named(text: str) -> dict[str, str]:
+def _parse_members(text: str) -> dict[str, str]:
     """Parse "n1,n2=host:port" into addresses by id, "" for a member without one."""
     members: dict[str, str] = {}
     for part in filter(None, map(str.strip, text.split(","))):

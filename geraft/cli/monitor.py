@@ -31,7 +31,7 @@ COLUMNS = (
     "waiting",
     "heard",
 )
-LEAST_FIRST = ("applied/s", "commits/s", "heard", "waiting", "applied", "log", "term", "committed", "address")
+DISPENSABLE_COLUMNS = ("applied/s", "commits/s", "heard", "waiting", "applied", "log", "term", "committed", "address")
 """Columns that a narrow terminal leaves out, in this order."""
 PLAIN_WIDTH = 1000
 """Width of a frame that is not printed to a terminal, so that no line is folded."""
@@ -134,7 +134,7 @@ def _sample(seeds: tuple[str, ...], timeout_seconds: float, group: str) -> Sampl
 def frame(now: Sample, before: Sample | None, width: int = PLAIN_WIDTH) -> RenderableType:
     """Render one frame. Rates are computed between the two samples, and are left out if `before` is None.
 
-    width: width of the terminal. If it is too narrow for all columns, those in LEAST_FIRST are left out first.
+    width: width of the terminal. If it is too narrow for all columns, those in DISPENSABLE_COLUMNS are left out first.
     """
     from rich.console import Group
     from rich.text import Text
@@ -171,7 +171,7 @@ def frame(now: Sample, before: Sample | None, width: int = PLAIN_WIDTH) -> Rende
         cells[COLUMNS.index("lag")].stylize("yellow" if lag else "")
         rows.append((cells, "bold green" if node is leader else ""))
     columns = {name: [cells[at] for cells, _ in rows] for at, name in enumerate(COLUMNS)}
-    lines = render_table(columns, COLUMNS[:3], width=width, dispensable=LEAST_FIRST)
+    lines = render_table(columns, COLUMNS[:3], width=width, dispensable=DISPENSABLE_COLUMNS)
     for line, style in zip(lines, ["bold", *(style for _, style in rows)], strict=True):
         line.style = style
     notes = [

@@ -61,7 +61,7 @@ def plugins(as_json: bool) -> None:
             click.echo(f"    {KINDS[plugin.group]} {one_line(plugin.name)}{state}")
     failed = sum(plugin.error is not None for plugin in found)
     if failed:
-        raise Failed(f"{failed} of {len(found)} failed")
+        raise Failed(f"{failed} of {len(found)} plugins failed")
 
 
 @click.command()
@@ -83,7 +83,9 @@ def new_plugin(name: str) -> None:
     if directory.exists():
         raise Failed(f"{name} exists already: choose another name, or move it away")
     if name in VERBS:
-        raise Failed(f"geraft {name} exists already, and the plugin adds a verb of its name: choose another name")
+        raise Failed(
+            f"geraft {name} exists already, and the plugin would add a verb of the same name: choose another name"
+        )
     added = installed.names(installed.PAGES) | installed.names(installed.VERBS)
     if name in added:
         raise Failed(f"{added[name]} adds {name} already: choose another name")

@@ -103,7 +103,7 @@ def replay(
     made = make_app(factory)
     if not isinstance(made, RaftApp | SimpleRaftApp):
         raise Failed(
-            f"the factory created a {type(made).__name__}, which is no ReplicatedObject, SimpleRaftApp or RaftApp"
+            f"the factory created a {type(made).__name__}, which is not a ReplicatedObject, SimpleRaftApp or RaftApp"
         )
     if snapshot_to is not None and not isinstance(made, SimpleRaftApp | DiskRaftApp):
         raise click.UsageError(
@@ -155,10 +155,10 @@ def replay(
             answer = app.process_read(asked)
             click.echo(for_terminal(answer) if sys.stdout.isatty() else answer)
         if shown is not None:
-            print_data(structures_over(getattr(made, "kind", None), _ReadsOf(app)), shown, 0)
+            print_data(structures_over(getattr(made, "kind", None), _LocalQueries(app)), shown, 0)
 
 
-class _ReadsOf:
+class _LocalQueries:
     """Replaces the cluster behind a replicated object: answers the object's queries from an app in this process."""
 
     def __init__(self, app: RaftApp) -> None:
@@ -168,7 +168,7 @@ class _ReadsOf:
         return self._app.process_read(request)
 
     def apply(self, command: bytes, *_: Any, **__: Any) -> bytes:
-        raise Failed("a replay applies only the commands of the log")
+        raise Failed("a replay can't run new commands: it applies only those of the log")
 
     commit = apply
 

@@ -456,7 +456,9 @@ def make_app_and_storage(
 
     made = KeyValueApp() if factory is None else make_app(factory)
     if not isinstance(made, RaftApp | SimpleRaftApp):
-        raise Failed(f"--app created a {type(made).__name__}, which is no ReplicatedObject, SimpleRaftApp or RaftApp")
+        raise Failed(
+            f"--app created a {type(made).__name__}, which is not a ReplicatedObject, SimpleRaftApp or RaftApp"
+        )
     directory = None if storage == "memory" else data_dir
     if isinstance(made, SimpleRaftApp):
         beside = MemoryRepository() if directory is None else FileRepository(directory / "snapshots")
@@ -483,7 +485,8 @@ def _durable_storage(storage: str, data_dir: Path, sync: str) -> RaftStorage:
     for other, name in logs.items():
         if other != storage and (data_dir / name).exists():
             raise click.UsageError(
-                f"{data_dir} holds a log of --storage {other}: with a new one the node would lose its vote and entries"
+                f"{data_dir} holds a log of --storage {other}: with a new store the node would lose its vote and"
+                " entries"
             )
     path = data_dir / logs[storage]
     if storage == "sqlite":

@@ -97,7 +97,7 @@ def simulate(
     from geraft.testing.simulation import Simulation, SimulationFailed
 
     if (app is None) != (file is None):
-        raise click.UsageError("--app and --commands need each other")
+        raise click.UsageError("--app and --commands must be used together")
     app_factory = _find(app) if app is not None else None
     commands = _read(app_factory, utf8_of(file.read())) if file is not None else None
     if commands == []:
@@ -161,6 +161,6 @@ def _find(app: str) -> Callable[[], Any]:
     if not isinstance(made, SimpleRaftApp | DiskRaftApp):
         kind = type(made).__name__
         raise click.UsageError(
-            f"--app {app} created a {kind}, which is no SimpleRaftApp, DiskRaftApp or ReplicatedObject"
+            f"--app {app} created a {kind}, which is not a SimpleRaftApp, DiskRaftApp or ReplicatedObject"
         )
     return factory  # type: ignore[no-any-return]

@@ -18,8 +18,8 @@ def check(tls: Tls, now: float) -> Iterator[Finding]:
     path = tls.certificate_path
     for secret in tls.secret_paths:
         if os.path.exists(secret) and os.stat(secret).st_mode & 0o077:
-            sentence = f"other users of this machine can read {secret}"
-            yield Finding("certificate", sentence, f"chmod 600 {secret}", serious=False)
+            message = f"other users of this machine can read {secret}"
+            yield Finding("certificate", message, f"chmod 600 {secret}", serious=False)
     try:
         days = (tls.credentials.expires_at - now) / DAY
     except ssl.SSLCertVerificationError as error:

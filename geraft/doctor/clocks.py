@@ -17,10 +17,10 @@ UNITS = ((365.25 * 86400, "year"), (86400.0, "day"), (3600.0, "hour"), (60.0, "m
 def check(statuses: Iterable[Mapping[str, Any]]) -> Iterator[Finding]:
     """Yield the problems of clocks. statuses: the fields of each member's NodeStatus."""
     for leader in statuses:
-        for id, sentence in _wrong_clocks(leader):
+        for id, message in _wrong_clocks(leader):
             yield Finding(
                 id,
-                f"{sentence}: once a majority has such clocks, all apps get a wrong date and time",
+                f"{message}: once a majority has such clocks, all apps get a wrong date and time",
                 "set its clock, and run a time service on each machine, such as chrony or systemd-timesyncd",
             )
         if ahead := _time_ahead(leader):
@@ -36,7 +36,7 @@ def summarize_clocks(statuses: Iterable[Mapping[str, Any]]) -> str:
     """Describe the clocks in one line. Returns "" if there is no leader that compares them."""
     for leader in statuses:
         if leader.get("role") == "leader":
-            wrong = [sentence for _, sentence in _wrong_clocks(leader)]
+            wrong = [message for _, message in _wrong_clocks(leader)]
             if ahead := _time_ahead(leader):
                 wrong.append(ahead)
             return "; ".join(wrong) or ("their clocks agree" if leader["peers"] else "")

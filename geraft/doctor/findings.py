@@ -13,7 +13,7 @@ class Finding(NamedTuple):
     """
 
     about: str
-    sentence: str
+    message: str
     advice: str
     serious: bool = True
 

@@ -113,7 +113,7 @@ class LogWriter(WorkerThread):
                 self.latency.note(monotonic() - self._began)
             for batch in batches:
                 if batch.trace and self.traced is not None:
-                    self.traced.tell(batch.last_index, batch.trace, self._began)
+                    self.traced.record_span(batch.last_index, batch.trace, self._began)
         for send in then:
             self._transport.send(send.to, send.message)
         last_entry = batches[-1].last_entry if batches else reset.last_entry if reset is not None else None

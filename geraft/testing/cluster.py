@@ -68,7 +68,7 @@ def wait_until(what: str, condition: Callable[[], T], timeout_seconds: float = 3
         except GeraftError as error:
             last = error
         if time.monotonic() > deadline:
-            raise AssertionError(f"not within {timeout_seconds} s: {what}; at last: {last!r}")
+            raise AssertionError(f"not within {timeout_seconds} s: {what}; last result: {last!r}")
         time.sleep(pause)
         pause = min(2 * pause, 0.1)  # leave processor time to the process that is waited for
 
@@ -128,9 +128,11 @@ class NodeProcess:
     def running(self) -> bool:
         return self._process is not None and self._process.poll() is None
 
-    def said(self) -> str:
+    def read_log(self) -> str:
         """Return the whole log output so far."""
         return self.log_path.read_text(errors="replace") if self.log_path.exists() else ""
+
+    said = read_log  # the name in earlier releases
 
     def start(self) -> None:
         """Start the process and return at once."""
@@ -163,7 +165,7 @@ class NodeProcess:
         select.select([self._process.stdout], [], [], START_TIMEOUT_SECONDS)
         if self._process.poll() is not None or not self._process.stdout.readline():
             self.kill()
-            lines = self.said().strip().splitlines()
+            lines = self.read_log().strip().splitlines()
             raise DidNotStart(f"{self.id}: {lines[-1] if lines else 'it printed no error'}")
 
     def kill(self) -> None:

@@ -85,7 +85,7 @@ class Difference:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Outcome:
+class DeterminismResult:
     """Result of check_determinism, with counts of the comparisons that it made.
 
     states: number of entries after which states were compared. copies, folds: number of copied and folded snapshots
@@ -113,6 +113,9 @@ class Outcome:
         return "\n".join([f"not deterministic: {tried}{note}", *lines])
 
 
+Outcome = DeterminismResult  # the name in earlier releases
+
+
 def assert_deterministic(
     app_factory: AppFactory | str,
     commands: Iterable[bytes],
@@ -120,7 +123,7 @@ def assert_deterministic(
     queries: Iterable[bytes] = (),
     items_of: ItemsOf | None = None,
     timeout_seconds: float = 60.0,
-) -> Outcome:
+) -> DeterminismResult:
     """Run check_determinism(). Raises AssertionError if any replay differs."""
     outcome = check_determinism(
         app_factory, commands, queries=queries, items_of=items_of, timeout_seconds=timeout_seconds
@@ -137,7 +140,7 @@ def check_determinism(
     queries: Iterable[bytes] = (),
     items_of: ItemsOf | None = None,
     timeout_seconds: float = 60.0,
-) -> Outcome:
+) -> DeterminismResult:
     """Replay the commands under all conditions that may differ between nodes, and report the first difference of each
     replay.
 
@@ -175,14 +178,16 @@ def check_determinism(
         "restores": _spread(len(log) - 1, RESTORES_ONCE_MAX),
     }
     with ThreadPoolExecutor(max_workers=2) as threads:
-        answers = list(threads.map(lambda surroundings: _ask(job, surroundings, timeout_seconds), SURROUNDINGS))
+        answers = list(
+            threads.map(lambda surroundings: _run_in_process(job, surroundings, timeout_seconds), SURROUNDINGS)
+        )
     first = answers[0]
     items_of = items_of or _ITEMS_OF.get(first["state_of"])
     reference = first["replays"][0]
     # The replays that show a cause best come first: an app that reads the clock also differs after a snapshot.
     replays = [*first["replays"][:2], *(answer["replays"][0] for answer in answers[1:]), *first["replays"][2:]]
     found = (_compare(reference, replay, log, items_of) for replay in replays)
-    return Outcome(
+    return DeterminismResult(
         differences=tuple(difference for difference in found if difference),
         commands=len(log),
         states=len(reference["states"]),
@@ -218,7 +223,7 @@ SURROUNDINGS = (
 )
 
 
-def _ask(job: dict[str, Any], surroundings: Surroundings, timeout_seconds: float) -> dict[str, Any]:
+def _run_in_process(job: dict[str, Any], surroundings: Surroundings, timeout_seconds: float) -> dict[str, Any]:
     """Run the job in a process with these conditions."""
     with tempfile.TemporaryDirectory(prefix="geraft-check-") as directory:
         job_path, result_path = Path(directory, "job"), Path(directory, "result")
@@ -234,7 +239,7 @@ def _ask(job: dict[str, Any], surroundings: Surroundings, timeout_seconds: float
             )
         except subprocess.TimeoutExpired:
             raise TimeoutError(
-                f"replaying the commands took longer than {timeout_seconds} s: give fewer of them, or more time"
+                f"replaying the commands took longer than {timeout_seconds} s: use fewer commands or a longer timeout"
             ) from None
         if done.returncode != 0 or not result_path.exists():
             lines = done.stderr.strip().splitlines() or [f"its process ended with exit code {done.returncode}"]
@@ -358,7 +363,7 @@ class _Replica:
             self.app = made
         else:
             raise ConfigError(
-                f"the factory gave a {type(made).__name__}, no ReplicatedObject, SimpleRaftApp or RaftApp"
+                f"the factory returned a {type(made).__name__}, not a ReplicatedObject, SimpleRaftApp or RaftApp"
             )
         self.hears_time = overrides_time_passed(self.app)
         self._on_disk = self.app if isinstance(self.app, DiskRaftApp) else None
@@ -377,7 +382,7 @@ class _Replica:
         try:
             reply, snapshot_request = self.app.process_write(command, entry)
             if not isinstance(reply, bytes):
-                raise TypeError(f"process_write must give bytes, not {type(reply).__name__}")
+                raise TypeError(f"process_write must return bytes, not {type(reply).__name__}")
         except Refused as refused:
             return f"{_REFUSED}{refused}"
         except Exception as error:
@@ -526,14 +531,14 @@ class _Replayer:
             replica.commit(entry)
             yield entry
 
-    def _look(self, replica: _Replica, entry: int, replay: dict[str, Any]) -> None:
+    def _record_state(self, replica: _Replica, entry: int, replay: dict[str, Any]) -> None:
         """Record the answers to the queries, and the state if it can be read at this entry."""
         copy = replica.copy(entry)
         if copy is not None:
             replay["states"][entry] = _encode(b"".join(copy))
-        self._ask(replica, entry, replay)
+        self._run_in_process(replica, entry, replay)
 
-    def _ask(self, replica: _Replica, entry: int, replay: dict[str, Any]) -> None:
+    def _run_in_process(self, replica: _Replica, entry: int, replay: dict[str, Any]) -> None:
         replay["answers"][entry] = [replica.read(query) for query in self.queries]
 
     def _installed(self, chunks: Iterable[bytes], entry: int) -> _Replica:
@@ -546,7 +551,7 @@ class _Replayer:
             replica = self._new()
             for entry in self._entries(replica, replay, write=write):
                 if entry in self.checkpoints:
-                    self._look(replica, entry, replay)
+                    self._record_state(replica, entry, replay)
         return replay
 
     def without_refused(self, first: dict[str, Any]) -> list[dict[str, Any]]:
@@ -569,7 +574,7 @@ class _Replayer:
                 if copy is not None:
                     replica = self._installed(copy, checkpoint)
                     self.copies += 1
-                    self._look(replica, checkpoint, replay)
+                    self._record_state(replica, checkpoint, replay)
         return replay
 
     def copied_once(self, restored: int) -> dict[str, Any]:
@@ -583,10 +588,10 @@ class _Replayer:
             if copy is not None:
                 replica = self._installed(copy, restored)
                 self.copies += 1
-                self._look(replica, restored, replay)
+                self._record_state(replica, restored, replay)
                 for entry in self._entries(replica, replay, restored + 1):
                     if entry in self.checkpoints:
-                        self._look(replica, entry, replay)
+                        self._record_state(replica, entry, replay)
         return replay
 
     def folded(self, first: _Replica) -> list[dict[str, Any]]:
@@ -613,14 +618,14 @@ class _Replayer:
                 folder.app.fold_snapshot(before or None, self.commands[before:entry], entry)
                 replica = self._installed(self._folded(folder, entry, each), entry)
                 folder.app.delete_snapshot(before)
-                self._ask(replica, entry, each)
+                self._run_in_process(replica, entry, each)
                 before = entry
         last = len(self.commands)
         with self._replay("with the whole log folded into one snapshot") as whole:
             whole["entry"] = last
             folder = self._new()
             folder.app.fold_snapshot(None, self.commands, last)
-            self._ask(self._installed(self._folded(folder, last, whole), last), last, whole)
+            self._run_in_process(self._installed(self._folded(folder, last, whole), last), last, whole)
         return [each, whole]
 
     def _folded(self, folder: _Replica, entry: int, replay: dict[str, Any]) -> list[bytes]:

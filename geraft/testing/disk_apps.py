@@ -36,7 +36,7 @@ LosePower = Callable[[Path, random.Random, Mapping[str, int]], None]
 
 
 @dataclass(frozen=True, kw_only=True)
-class Survived:
+class CrashCounts:
     """Counts of the crashes that were checked. older: number of disks whose state was older than the last commit."""
 
     commits: int
@@ -85,7 +85,7 @@ def assert_survives_crashes(
     lose_power: LosePower | None = None,
     disks_max: int = 60,
     seed: int = 1,
-) -> Survived:
+) -> CrashCounts:
     """Apply the commands, and check that the app recovers from each disk that a crash could have left meanwhile.
 
     make_app: returns an unopened app that stores its data in the directory. directory: an empty directory for the run
@@ -202,7 +202,7 @@ class _Run:
     def _ask(self, app: DiskRaftApp) -> list[bytes]:
         return [app.process_read(query) for query in self._queries]
 
-    def check_all(self, make_app: MakeApp, directory: Path, moments: Iterable[_Moment]) -> Survived:
+    def check_all(self, make_app: MakeApp, directory: Path, moments: Iterable[_Moment]) -> CrashCounts:
         count = older = 0
         last = max(self._answers)
         for where, snapshot_index, write_to in moments:
@@ -223,7 +223,7 @@ class _Run:
             shutil.rmtree(disk)
             count += 1
             older += reached < last
-        return Survived(commits=len(self._answers), disks=count, older=older)
+        return CrashCounts(commits=len(self._answers), disks=count, older=older)
 
     def _check(self, app: DiskRaftApp, where: str, disk: Path) -> int:
         """Check that the app continues correctly from the disk; return the entry that its state had reached."""
@@ -250,3 +250,6 @@ class _Run:
         app.commit({RECORD: b"%d" % last}, last)
         assert self._ask(app) == self._answers[last], f"{where}, and went on: the end is another one; see {disk}"
         return reached
+
+
+Survived = CrashCounts  # the name in earlier releases

@@ -76,8 +76,8 @@ class ForkedProcess:
                 poll = select.poll()
                 poll.register(self._ended, select.POLLIN)
                 if poll.poll(None if timeout is None else 1000 * timeout):
-                    told = os.read(self._ended, 100)
-                    self.returncode = int(told or b"-9")  # the pipe is empty if the fork server was killed
+                    exit_code = os.read(self._ended, 100)
+                    self.returncode = int(exit_code or b"-9")  # the pipe is empty if the fork server was killed
                     os.close(self._ended)
             return self.returncode
 
@@ -226,14 +226,14 @@ def run_program(
             with process.stdout, process.stdin:
                 process.stdin.write(stdin)
                 process.stdin.close()
-                said = process.stdout.read()
+                printed = process.stdout.read()
             code = process.wait()
         finally:
             ending.cancel()
         if late.is_set():
             raise subprocess.TimeoutExpired([program, *arguments], timeout_seconds)
         errors.seek(0)
-        return subprocess.CompletedProcess([program, *arguments], code, said, errors.read())
+        return subprocess.CompletedProcess([program, *arguments], code, printed, errors.read())
 
 
 def run_script(
@@ -295,7 +295,7 @@ def _fork_for(control: socket.socket) -> list[str] | None:
             words, environment, directory, new_session = json.loads(request)
             if new_session:
                 os.setsid()
-            _become(words[0], environment, directory, descriptors)
+            _set_up_child(words[0], environment, directory, descriptors)
             return list(words)
         children[os.pidfd_open(pid)] = pid, descriptors.pop()
         for descriptor in descriptors:
@@ -303,7 +303,7 @@ def _fork_for(control: socket.socket) -> list[str] | None:
         control.send(b"%d" % pid)
 
 
-def _become(program: str, environment: dict[str, str], directory: str, descriptors: list[int]) -> None:
+def _set_up_child(program: str, environment: dict[str, str], directory: str, descriptors: list[int]) -> None:
     """Set up this forked child as if the program had just been started, with the descriptors as its standard
     streams."""
     os.close(descriptors.pop())

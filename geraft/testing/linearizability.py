@@ -360,11 +360,11 @@ class _Shrinker:
         ordered = sorted(part.values(), key=lambda operation: operation.called)
         return _Search(ordered, self._model, self._state, self._deadline, SHRINK_CONFIGURATIONS_MAX).run()
 
-    def _is_riddle(self, chosen: Iterable[int]) -> bool:
+    def _is_illegal_without_failing_answer(self, chosen: Iterable[int]) -> bool:
         """Whether the chosen operations have no valid order even if the failing operation's answer is ignored."""
         return self._verdict(chosen, failing_answered=False) is not Verdict.OK
 
-    def _saviours(self, chosen: set[int], *, failing_answered: bool = True) -> Iterator[int]:
+    def _explaining_operations(self, chosen: set[int], *, failing_answered: bool = True) -> Iterator[int]:
         """Yield each omitted operation that might make a valid order possible if it took effect at any time; latest
         first.
         """
@@ -374,7 +374,7 @@ class _Shrinker:
                 if verdict is not Verdict.ILLEGAL:
                     yield number
 
-    def _saviours_together(self, chosen: set[int]) -> set[int]:
+    def _explaining_chain(self, chosen: set[int]) -> set[int]:
         """Return a shortest chain of other operations that could follow the chosen ones and explain the failing answer;
         an empty set if none is found.
         """
@@ -411,13 +411,15 @@ class _Shrinker:
             if self._verdict(chosen) is not Verdict.ILLEGAL:
                 conflicts = (number for number in others if self._verdict({*chosen, number}) is Verdict.ILLEGAL)
                 found = list(conflicts)
-                wanted = next((number for number in found if not self._is_riddle({*chosen, number})), None)
+                wanted = next(
+                    (number for number in found if not self._is_illegal_without_failing_answer({*chosen, number})), None
+                )
                 chosen.add(wanted if wanted is not None else (found or others)[0])
-            elif self._is_riddle(chosen):
-                chosen.add(next(self._saviours(chosen, failing_answered=False), others[0]))
+            elif self._is_illegal_without_failing_answer(chosen):
+                chosen.add(next(self._explaining_operations(chosen, failing_answered=False), others[0]))
             else:
-                saviour = next(self._saviours(chosen), None)
-                saviours = {saviour} if saviour is not None else self._saviours_together(chosen)
+                saviour = next(self._explaining_operations(chosen), None)
+                saviours = {saviour} if saviour is not None else self._explaining_chain(chosen)
                 if not saviours:
                     return chosen
                 chosen |= saviours
@@ -432,8 +434,12 @@ class _Shrinker:
                 if time.monotonic() > self._deadline:
                     return chosen
                 rest = chosen - {number}
-                shows_it = self._verdict(rest) is Verdict.ILLEGAL and not self._is_riddle(rest)
-                if shows_it and next(self._saviours(rest), None) is None and not self._saviours_together(rest):
+                shows_it = self._verdict(rest) is Verdict.ILLEGAL and not self._is_illegal_without_failing_answer(rest)
+                if (
+                    shows_it
+                    and next(self._explaining_operations(rest), None) is None
+                    and not self._explaining_chain(rest)
+                ):
                     chosen, changed = rest, True
         return chosen
 
@@ -468,7 +474,7 @@ def picture(operations: Sequence[Operation], failing: Operation | None = None) -
 
 
 @dataclass(eq=False, slots=True)
-class Call:
+class OpenCall:
     """An operation that is under way. The caller sets `output` before the `with` block ends."""
 
     client: str
@@ -486,16 +492,16 @@ class Recorder:
     def __init__(self) -> None:
         self._lock = _native_lock()
         self._finished: list[Operation] = []
-        self._open: set[Call] = set()
+        self._open: set[OpenCall] = set()
 
     @contextmanager
-    def operation(self, client: str, input: Any) -> Iterator[Call]:
+    def operation(self, client: str, input: Any) -> Iterator[OpenCall]:
         """Record the `with` block as one call.
 
         An exception that excludes any effect (NothingHappened, Rejected) removes the call from the history. After any
         other exception its outcome is unknown. The exception is raised again in both cases.
         """
-        call = Call(client, input, time.monotonic_ns())
+        call = OpenCall(client, input, time.monotonic_ns())
         with self._lock:
             self._open.add(call)
         returned: int | None = None
@@ -519,6 +525,9 @@ class Recorder:
         return sorted(history, key=lambda operation: operation.called)
 
 
-def _operation(call: Call, returned: int | None) -> Operation:
+def _operation(call: OpenCall, returned: int | None) -> Operation:
     output = None if returned is None else call.output
     return Operation(client=call.client, called=call.called, returned=returned, input=call.input, output=output)
+
+
+Call = OpenCall  # the name in earlier releases

@@ -60,7 +60,7 @@ class Namespaces:
 
     def __init__(self, nodes: Sequence[str], outside: str) -> None:
         if not inside_own_namespace():
-            raise NamespacesUnavailable("this process shares its network with others: run it by `unshare --net`")
+            raise NamespacesUnavailable("this process shares its network with others: run it with `unshare --net`")
         self._outside = outside
         self._numbers = {node: number for number, node in enumerate(nodes, start=1)}
         self._numbers[outside] = _OUTSIDE_NUMBER

@@ -92,14 +92,14 @@ def _parse(number: int, line: str, target: Any) -> tuple[str, list[Any], dict[st
     try:
         call = ast.parse(line.strip(), mode="eval").body
         if not isinstance(call, ast.Call) or not isinstance(call.func, ast.Name):
-            raise ValueError("no call of a method")
+            raise ValueError("it is not a method call")
         args = [ast.literal_eval(one) for one in call.args]
         kwargs = {one.arg or "**": ast.literal_eval(one.value) for one in call.keywords}
     except (ValueError, SyntaxError) as error:
         raise ConfigError(f'line {number} must be a call with literals, as deposit("ann", 500): {error}') from None
     if call.func.id not in type(target)._geraft_methods:
         has = ", ".join(type(target)._geraft_methods)
-        raise ConfigError(f"line {number}: {call.func.id} is no command or query; there are {has}")
+        raise ConfigError(f"line {number}: {call.func.id} is not a command or query; the methods are {has}")
     return call.func.id, args, kwargs
 
 
@@ -143,8 +143,8 @@ def _arguments(method: Any, rng: random.Random) -> dict[str, Any]:
         return {name: _value(hints[name], rng) for name in method.parameters}
     except (NameError, KeyError, TypeError) as error:
         raise ConfigError(
-            f"no arguments can be made up for {method.attribute}, as its annotations say too little ({error}): give the"
-            " commands yourself"
+            f"no arguments can be generated for {method.attribute}, as its annotations are too vague ({error}):"
+            " pass the commands yourself"
         ) from None
 
 
@@ -189,4 +189,4 @@ def _value(hint: Any, rng: random.Random) -> Any:
     for plain in (list, tuple, set, frozenset):
         if isinstance(kind, type) and issubclass(plain, kind):
             return plain(item[0] for item in items)
-    raise TypeError(f"{hint!r} is nothing that a call can have")
+    raise TypeError(f"{hint!r} is not a type that a call can carry")

@@ -536,7 +536,7 @@ Content = tuple[StoredState, list[Entry]]
 
 
 @dataclass(frozen=True, kw_only=True)
-class Survived:
+class PowerLossCounts:
     """Counts of the power failures that were checked.
 
     points: number of points of the run at which the power failed. disks: number of disks on which the store was opened.
@@ -572,7 +572,7 @@ def assert_survives_power_loss(
     random_disks: int = 3,
     second_losses: float = 0.02,
     kills: float = 0.1,
-) -> Survived:
+) -> PowerLossCounts:
     """Make the calls, and check the store on each disk that a power failure could have left meanwhile.
 
     make_storage: returns an unopened store that keeps its data in the directory. directory: an empty directory for the
@@ -622,7 +622,7 @@ def assert_survives_power_loss(
             in_recovery += _lose_power_while_opening(check, disk, allowed, rng)
         disks += 1
         under_way += check(disk, allowed)
-    return Survived(
+    return PowerLossCounts(
         calls=len(calls),
         kills=kill_count,
         points=len(power.recording.changes) + 1,
@@ -743,3 +743,6 @@ def _content_on(
 def _shown(content: Content) -> str:
     state, entries = content
     return f"{len(entries)} entries after {state.base} up to {state.last_entry}, {state.ballot}, {state.identity}"
+
+
+Survived = PowerLossCounts  # the name in earlier releases

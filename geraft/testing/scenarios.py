@@ -142,7 +142,7 @@ def replay(text: str) -> str:
     story = Story()
     blocks = parse(text)
     for block in blocks:
-        block.output = story.tell(block.commands)
+        block.output = story.run_block(block.commands)
     return render(blocks)
 
 
@@ -185,7 +185,7 @@ class Story:
         self.tokens = 0
         self.lines: list[str] = []
 
-    def tell(self, commands: Iterable[str]) -> list[str]:
+    def run_block(self, commands: Iterable[str]) -> list[str]:
         """Carry out the commands of one block; return the lines that they print, "ok" if none."""
         self.lines = []
         for line in commands:
@@ -219,7 +219,7 @@ class Story:
         That entry contains the ids of their stores, unless stores=unknown is given.
         """
         if self.servers:
-            raise ScenarioError("a story is one of a single cluster")
+            raise ScenarioError("a scenario can create only one cluster")
         names = [str(number) for number in range(1, int(count) + 1)]
         known = {"known": True, "stores=unknown": False}[stores]
         batch = bootstrap_batch(configuration_of({id: f"store{id}" if known else "" for id in names}))
@@ -257,7 +257,7 @@ class Story:
             self._fill_disk(id, words)
             self._start(id)
         else:
-            raise ScenarioError(f"a disk stalls, resumes or holds, it can't {verb!r}")
+            raise ScenarioError(f"unknown action {verb!r} for a disk: use stalls, resumes or holds")
 
     def do_tick(self, ids: str, duration: str) -> None:
         """tick ID[,ID...]|all DURATION: advance only these servers' clocks, and deliver no message.
@@ -573,7 +573,7 @@ class Story:
                 return
             self.network.remove(packet)
             self._arrive(packet)
-        raise ScenarioError(f"still not quiet after {DELIVERIES_MAX} messages")
+        raise ScenarioError(f"servers keep sending after {DELIVERIES_MAX} messages")
 
     def _arrive(self, packet: InFlight) -> None:
         if self.servers[packet.receiver].raft is not None:

@@ -318,7 +318,7 @@ def page_of(status: NodeStatus, measured: Measurements | None = None, names: Col
     return generate_latest(registry.restricted_registry(names) if names else registry)
 
 
-class Port:
+class MetricsPort:
     """Serves /metrics in the process that runs a node, until another process takes the node over."""
 
     def __init__(self, port: int, address: str) -> None:
@@ -344,7 +344,7 @@ class Port:
             threading.Thread(target=self._serve, name="geraft metrics", daemon=True).start()
 
     def _serve(self) -> None:
-        told = False
+        has_reported = False
         while True:
             with self._lock:
                 if not self._nodes or self._server is not None:
@@ -352,9 +352,9 @@ class Port:
                 try:
                     self._server, _ = start_http_server(self._port, addr=self._address)
                 except OSError as error:  # usually the process that ran the node before still holds the port
-                    if not told:
+                    if not has_reported:
                         log.warning("no metrics on port %d yet: %s; it is tried again", self._port, error)
-                    told = True
+                    has_reported = True
             time.sleep(AGAIN_SECONDS)
 
     def _stopped(self, node: RaftNode, **_: Any) -> None:
@@ -368,7 +368,7 @@ class Port:
 
 
 _exporter: Exporter | None = None
-_port: Port | None = None
+_port: MetricsPort | None = None
 
 
 def connect() -> None:
@@ -380,5 +380,8 @@ def connect() -> None:
     port = from_environment("GERAFT_PROMETHEUS_PORT", whole_number(1, 65535), 0, "a port, such as 9464")
     if port and _port is None:
         _exporter.measures_from_start = True
-        _port = Port(port, from_environment("GERAFT_PROMETHEUS_ADDRESS", str, "127.0.0.1", "an address"))
+        _port = MetricsPort(port, from_environment("GERAFT_PROMETHEUS_ADDRESS", str, "127.0.0.1", "an address"))
         _port.connect()
+
+
+Port = MetricsPort  # the name in earlier releases

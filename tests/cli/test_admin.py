@@ -85,16 +85,16 @@ def put_surely(geraft: Command, address: str) -> None:
 def test_cluster_info_shows_leader_and_members(geraft: Command, cluster: LocalCluster) -> None:
     put_surely(geraft, cluster.members["n1"])
 
-    def told(node: str, *arguments: str) -> str:
+    def reported(node: str, *arguments: str) -> str:
         return geraft("cluster-info", "--seeds", cluster.members[node], "--timeout", "10", *arguments).stdout
 
-    def told_of_one_term() -> tuple[dict[str, Any], str] | None:
-        as_json, table = told("n3", "--json"), told("n2")
+    def reports_of_one_term() -> tuple[dict[str, Any], str] | None:
+        as_json, table = reported("n3", "--json"), reported("n2")
         info = json.loads(as_json) if as_json else {}  # empty while that node is suspended
         agreed = info.get("leader_id") and f"term {info['term']}\n" in table and "(leader)" in table
         return (info, table) if agreed else None
 
-    info, table = wait_until("n2 and n3 know the leader too", told_of_one_term)
+    info, table = wait_until("n2 and n3 know the leader too", reports_of_one_term)
     assert {member["id"]: member["address"] for member in info["members"]} == cluster.members
     assert cluster.members[info["leader_id"]] == info["leader_address"]
     assert f"{info['leader_id']} at {info['leader_address']}  (leader)" in table
@@ -201,9 +201,9 @@ def test_logs_of_other_storages_are_dumped_and_replayed(geraft: Command, tmp_pat
 
 def test_missing_or_locked_store_is_a_one_line_error(geraft: Command, cluster: LocalCluster, tmp_path: Path) -> None:
     (tmp_path / "empty").mkdir()
-    for place, sentence in ((tmp_path / "empty", "holds no log store"), (cluster.directory / "n1", "process")):
+    for place, message in ((tmp_path / "empty", "holds no log store"), (cluster.directory / "n1", "process")):
         done = geraft("log", "dump", str(place))
-        assert done.returncode == 1 and sentence in done.stderr
+        assert done.returncode == 1 and message in done.stderr
         assert_one_line(done.stderr)
     assert list((tmp_path / "empty").iterdir()) == [], "nothing was made there"
 
@@ -274,12 +274,12 @@ def test_truncated_log_is_replayed_from_a_snapshot(geraft: Command, tmp_path: Pa
 
 def test_invalid_replay_is_a_one_line_error(geraft: Command, stopped: LocalCluster) -> None:
     place = str(stopped.directory / "n1")
-    for arguments, sentence in (
+    for arguments, message in (
         (("geraft.kv:KeyValueApp", "--to", "9999"), "the log ends at entry"),
         (("geraft.kv:NoSuchApp",), "can't be found"),
         (("cli_broken_app:Broken",), "can't be found"),
         (("geraft.kv:KeyValueApp", "--read-base64", "?"), "--read-base64"),
     ):
         done = geraft("replay", place, *arguments)
-        assert done.returncode in (1, 2) and sentence in done.stderr, done.stderr
+        assert done.returncode in (1, 2) and message in done.stderr, done.stderr
         assert_one_line(done.stderr)

@@ -158,7 +158,7 @@ def snapshot_of(term: int = 1, index: int = 5) -> pb.Snapshot:
 
 
 @pytest.mark.parametrize(
-    ("made", "sentence"),
+    ("made", "message"),
     [
         (backup_of(snapshot_of(index=2**64 - 1)), "not a valid backup"),
         (backup_of(snapshot_of(index=2**63 - 1)), "not a valid backup"),
@@ -185,13 +185,13 @@ def snapshot_of(term: int = 1, index: int = 5) -> pb.Snapshot:
     ],
 )
 def test_restore_rejects_forged_backups_and_creates_nothing(
-    geraft: Command, tmp_path: Path, made: bytes, sentence: str
+    geraft: Command, tmp_path: Path, made: bytes, message: str
 ) -> None:
     (tmp_path / "file").write_bytes(made)
     place = tmp_path / "new"
     one = ("--id", "n1", "--data-dir", str(place), "--bootstrap", "n1=127.0.0.1:1")
     done = geraft("restore", str(tmp_path / "file"), *one)
-    assert done.returncode == 1 and sentence in done.stderr
+    assert done.returncode == 1 and message in done.stderr
     assert_one_line(done.stderr)
     assert "\x1b" not in done.stderr and not place.exists()
 
@@ -345,7 +345,7 @@ def test_encrypted_backup_needs_its_key(geraft: Command, tmp_path: Path) -> None
         assert geraft("backup", str(forged), "--seeds", address).returncode == 0
     assert b"secret" not in file.read_bytes() and b"color" not in file.read_bytes()
     restore = ("restore", str(file), "--id", "n1", "--data-dir", str(tmp_path / "n1"), "--bootstrap", f"n1={address}")
-    assert "is encrypted: name the file with its key with --key-file" in geraft(*restore).stderr
+    assert "is encrypted: pass the file that holds its key to --key-file" in geraft(*restore).stderr
     wrong = tmp_path / "wrong.key"
     wrong.write_text("0c" * 32)
     assert "a key that is not among those given" in geraft(*restore, "--key-file", str(wrong)).stderr

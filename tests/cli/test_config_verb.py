@@ -23,8 +23,8 @@ def test_config_set_changes_all_members_without_an_election(cluster: LocalCluste
         leader = before.leader_id
         rarer = run_here("config", "set", "heartbeat_interval_seconds=0.3", "election_timeout_seconds=3", *seeds)
         assert rarer.returncode == 0, rarer.stderr
-        told = [line.split()[0] for line in rarer.stdout.splitlines()]
-        assert sorted(told) == ["n1", "n2", "n3"] and told[-1] == leader
+        reported = [line.split()[0] for line in rarer.stdout.splitlines()]
+        assert sorted(reported) == ["n1", "n2", "n3"] and reported[-1] == leader
         got = run_here("config", "get", "election_timeout_seconds", "heartbeat_interval_seconds", "--json", *seeds)
         wanted = {"heartbeat_interval_seconds": 0.3, "election_timeout_seconds": 3}
         assert json.loads(got.stdout) == dict.fromkeys(["n1", "n2", "n3"], wanted) | {leader: wanted}
@@ -36,13 +36,13 @@ def test_config_set_changes_all_members_without_an_election(cluster: LocalCluste
 
 def test_rejected_setting_changes_nothing(cluster: LocalCluster) -> None:
     seeds = ("--seeds", cluster.members["n1"], "--timeout", "20")
-    for change, sentence in {
+    for change, message in {
         "heartbeat_interval_seconds=5": "at least four times",
         "no_such=1": "there is no setting 'no_such'",
         "read_threads=9": "restart the node",
     }.items():
         done = run_here("config", "set", "phi_threshold=12", change, *seeds)
-        assert done.returncode == 1 and sentence in done.stderr and "nothing was changed" in done.stderr
+        assert done.returncode == 1 and message in done.stderr and "nothing was changed" in done.stderr
         assert_one_line(done.stderr)
     assert "phi_threshold = 8\n" in run_here("config", "get", "phi_threshold", *seeds).stdout
     assert run_here("config", "set", "phi_threshold", *seeds).returncode == 2

@@ -291,7 +291,7 @@ def test_class_of_a_stopped_node_is_never_guessed(stopped: Stopped, tmp_path: Pa
     assert "holds no node" in failed(run_here(*export, "--data-dir", str(tmp_path), *APP))
     export += ("--data-dir", str(stopped.directory))
     assert "name its class" in failed(run_here(*export))
-    assert "no subclass of Structures" in failed(run_here(*export, "--app", "geraft.kv:KeyValueApp"))
+    assert "not a subclass of Structures" in failed(run_here(*export, "--app", "geraft.kv:KeyValueApp"))
     assert "of a Structures, not of a Shop" in failed(run_here(*export, "--app", f"{__name__}:Shop"))
     assert list(tmp_path.iterdir()) == []
 

@@ -72,12 +72,12 @@ def test_kv_watch_continues_after_an_entry(node: RaftNode) -> None:
     node.apply(commands.delete("user/a"), timeout_seconds=30.0)
     node.apply(commands.put("user/c", b"4"), timeout_seconds=30.0)
     assert watched("--after", after).output.splitlines() == ["user/c\t4", "user/a"]
-    told = [json.loads(line) for line in watched("--after", after, "--json").output.splitlines()]
-    assert [(one["key"], one.get("value"), one.get("deleted", False)) for one in told] == [
+    reported = [json.loads(line) for line in watched("--after", after, "--json").output.splitlines()]
+    assert [(one["key"], one.get("value"), one.get("deleted", False)) for one in reported] == [
         ("user/c", "4", False),
         ("user/a", None, True),
     ]
-    assert watched("--after", str(told[-1]["after"])).output == "user/c\t4\n", (
+    assert watched("--after", str(reported[-1]["after"])).output == "user/c\t4\n", (
         "the last entry may contain several changes, so it is read again"
     )
     behind = watched("--after", "1")

@@ -49,8 +49,8 @@ def test_log_tables_match_the_json_dump(tmp_path: Path) -> None:
         store, *entries = [json.loads(line) for line in dump(directory, "--json").output.splitlines()]
         rows = list(database["entries"].rows_where("node_id = ?", [id], order_by="entry_index"))
         for row, entry in zip(rows, entries, strict=True):
-            told = {name: row[name] for name in ("term", "kind", "at", "text", "does", "number", "feed", "upto")}
-            assert told == {name: entry.get(name) for name in told} and row["entry_index"] == entry["index"]
+            reported = {name: row[name] for name in ("term", "kind", "at", "text", "does", "number", "feed", "upto")}
+            assert reported == {name: entry.get(name) for name in reported} and row["entry_index"] == entry["index"]
         assert [row["does"] for row in rows if row["feed"]] == ["opens", "marks", "drops"]
         assert all(row["at"].startswith("20") for row in rows if row["kind"] == "command")
         (kept,) = database["stores"].rows_where("node_id = ?", [id])

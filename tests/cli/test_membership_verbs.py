@@ -47,7 +47,7 @@ def test_membership_verbs_change_the_cluster() -> None:
 
 
 @pytest.mark.parametrize(
-    ("arguments", "sentence"),
+    ("arguments", "message"),
     [
         (("remove-server", "n1"), "without a voter"),
         (("remove-server", "n7"), "no member is called 'n7'"),
@@ -60,13 +60,13 @@ def test_membership_verbs_change_the_cluster() -> None:
         (("add-server", "n7", "nowhere"), "host:port"),
     ],
 )
-def test_rejected_membership_change_is_a_one_line_error(arguments: tuple[str, ...], sentence: str) -> None:
+def test_rejected_membership_change_is_a_one_line_error(arguments: tuple[str, ...], message: str) -> None:
     (address,) = free_addresses(1)
     with node("n1", address, bootstrap={"n1": address}) as n1:
         n1.wait_for_leader()
         output = geraft(*arguments, "--seeds", address)
     assert output.startswith("exit ")
-    assert sentence in output
+    assert message in output
     assert len(output.strip().splitlines()) == 1
 
 

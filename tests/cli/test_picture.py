@@ -32,7 +32,7 @@ def test_lag_under_a_new_leader_comes_from_the_members() -> None:
 
 
 @pytest.mark.parametrize(
-    ("nodes", "state", "sentence"),
+    ("nodes", "state", "message"),
     [
         ([node("n1", "leader"), node("n2"), gone("n3")], "impaired", "leads"),
         ([node("n2", explanation="no leader: 1 of 3 voters answers"), gone("n1")], "no leader", "1 of 3 voters"),
@@ -40,9 +40,9 @@ def test_lag_under_a_new_leader_comes_from_the_members() -> None:
         ([node("n1", "leader", apply_error="entry 7: disk full"), node("n2")], "impaired", "leads"),
     ],
 )
-def test_picture_names_the_state_of_an_impaired_cluster(nodes: list[dict[str, Any]], state: str, sentence: str) -> None:
+def test_picture_names_the_state_of_an_impaired_cluster(nodes: list[dict[str, Any]], state: str, message: str) -> None:
     picture = picture_of(ClusterSample(11.0, nodes), SOUND)
-    assert picture["state"] == state and sentence in picture["explanation"]
+    assert picture["state"] == state and message in picture["explanation"]
 
 
 def test_picture_names_slow_members_with_the_reason() -> None:
@@ -62,8 +62,8 @@ def test_events_between_two_samples_are_reported_once() -> None:
         node("n2", "leader", term=5, measured=measured(leader_silent=1)),
         node("n3", snapshot_index=90),
     ]
-    told = [sentence for _, sentence in events_between(ClusterSample(11.0, elected), SOUND)]
-    assert told == [
+    reported = [message for _, message in events_between(ClusterSample(11.0, elected), SOUND)]
+    assert reported == [
         "n2 leads term 5 (no message from the leader)",
         "n1 does not answer: Connection refused",
         "n3: a snapshot of entry 90",

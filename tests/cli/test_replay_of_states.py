@@ -52,5 +52,5 @@ def run(*arguments: str) -> str:
 def test_replay_reports_states_that_differ_from_the_cluster(place: Path) -> None:
     assert "state hashes are compared; a majority had" in run("log", "dump", str(place))
     assert "the state is that of a majority of the cluster, up to" in run("replay", str(place), "geraft.kv:KeyValueApp")
-    told = run("replay", str(place), f"{__name__}:Forgetful")
-    assert "the state differs from that of a majority of the cluster at entry" in told
+    reported = run("replay", str(place), f"{__name__}:Forgetful")
+    assert "the state differs from that of a majority of the cluster at entry" in reported

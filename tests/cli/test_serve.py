@@ -231,12 +231,12 @@ def test_serve_runs_an_app_of_the_user(tmp_path: Path) -> None:
         ("nowhere:App", 2, "No module named 'nowhere'"),
         ("own:App", 2, "has no attribute 'App'"),
         ("own:COUNT", 2, "not a class or function"),
-        ("own:nothing", 1, "no ReplicatedObject, SimpleRaftApp or RaftApp"),
+        ("own:nothing", 1, "not a ReplicatedObject, SimpleRaftApp or RaftApp"),
         ("own.py:Counter", 2, "change to its directory and use own:Counter"),
         ("../site/own.py:Counter", 2, "change to its directory and use own:Counter"),
         ("broken:App", 2, "can't be imported: SyntaxError: "),
         ("failing:App", 2, "/failing.py, line 3)"),
-        ("own:picky", 1, "the app can't be made: TypeError: "),
+        ("own:picky", 1, "the app can't be created: TypeError: "),
     ],
 )
 def test_invalid_app_is_a_one_line_error(
@@ -261,5 +261,5 @@ def test_rejected_node_is_not_reported_as_ready(monkeypatch: pytest.MonkeyPatch)
 
     with node("n1", {"n1": first}) as founder, node("n2", {"n1": first, "n2": second}) as stranger:
         assert describe_readiness([founder], first) == f"is ready on {first}"
-        told = describe_readiness([stranger], second)
-    assert told.startswith(f"runs on {second}, but the cluster rejects it (n1 belongs to cluster ")
+        reported = describe_readiness([stranger], second)
+    assert reported.startswith(f"runs on {second}, but the cluster rejects it (n1 belongs to cluster ")

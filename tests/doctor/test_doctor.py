@@ -236,9 +236,9 @@ FAULTS: dict[str, tuple[Callable[[], Any], str]] = {
 
 @pytest.mark.parametrize("fault", FAULTS)
 def test_each_fault_gives_one_finding(fault: str) -> None:
-    judge, told = FAULTS[fault]
+    judge, reported = FAULTS[fault]
     (finding,) = judge()
-    assert re.match(told, f"{finding.about}: {finding.sentence}"), finding
+    assert re.match(reported, f"{finding.about}: {finding.message}"), finding
     assert finding.advice
 
 
@@ -272,10 +272,10 @@ def test_clock_steps_are_detected(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize(
-    ("count", "told"), [(0.0032, "3.2 ms"), (1.2e11, "120 GB"), (2.5e-7, "250 ns"), (0, "0 s"), (5, "5 s")]
+    ("count", "reported"), [(0.0032, "3.2 ms"), (1.2e11, "120 GB"), (2.5e-7, "250 ns"), (0, "0 s"), (5, "5 s")]
 )
-def test_values_are_formatted_with_unit_prefixes(count: float, told: str) -> None:
-    assert with_unit(count, told[-1]) == told
+def test_values_are_formatted_with_unit_prefixes(count: float, reported: str) -> None:
+    assert with_unit(count, reported[-1]) == reported
 
 
 @pytest.mark.slow
@@ -289,7 +289,7 @@ def test_probe_imports_a_program(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
         "from ssl import SSLContext\nclass Own(SSLContext): pass\nfrom gevent import monkey; monkey.patch_all()\n"
     )
     (finding,) = application.check(application.probe("late"))
-    assert "gevent patches too late: 'late (" in finding.sentence
+    assert "gevent patches too late: 'late (" in finding.message
     (tmp_path / "busy.py").write_text(
         "import threading, time\n"
         "threading.Thread(target=time.sleep, args=(60,), name='poll prices', daemon=True).start()\n"
@@ -299,7 +299,7 @@ def test_probe_imports_a_program(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     assert "nothing_of_that_name" in application.probe("wrong").error
 
 
-def test_probe_tells_a_blocked_port_from_a_stopped_node(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_probe_distinguishes_a_blocked_port_from_a_stopped_node(monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         address = f"127.0.0.1:{server.getsockname()[1]}"
         assert addresses.probe({"n1": address})["n1"].connect_error == ""
@@ -329,4 +329,4 @@ def test_probe_tells_a_blocked_port_from_a_stopped_node(monkeypatch: pytest.Monk
 def test_sqlite_versions_with_the_wal_reset_bug_are_found(version: tuple[int, ...], has_it: bool) -> None:
     found = list(machine.check_sqlite(version))
     assert [finding.about for finding in found] == ["disk"] * has_it
-    assert all("WAL-reset bug" in finding.sentence and not finding.serious for finding in found)
+    assert all("WAL-reset bug" in finding.message and not finding.serious for finding in found)

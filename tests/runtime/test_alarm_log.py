@@ -9,10 +9,10 @@ def test_number_of_logged_alarms_is_limited(caplog: pytest.LogCaptureFixture) ->
     now = 5.0
     alarms = AlarmLog("n1", lambda: now)
     for number in range(1000):
-        alarms.tell(f"entry {number} conflicts")
+        alarms.report(f"entry {number} conflicts")
     said = [record.getMessage() for record in caplog.records]
     assert said[:ALARMS_MAX] == [f"n1: entry {number} conflicts" for number in range(ALARMS_MAX)]
     assert said[ALARMS_MAX:] == ["n1: further alarms are not logged for up to 60 s"]
     now += ALARM_PERIOD_SECONDS
-    alarms.tell("another one")
+    alarms.report("another one")
     assert caplog.records[-1].getMessage() == "n1: another one"

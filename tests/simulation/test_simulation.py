@@ -62,7 +62,7 @@ def test_transfers_of_leaders_that_followers_cannot_call_are_safe(monkeypatch: p
 
     def keep_connected(mail: SimulatedMail, peer: str) -> bool:
         raft = mail._server.raft
-        return not mail._world.injector.raging or raft is None or peer != raft.leader_id
+        return not mail._world.injector.is_active or raft is None or peer != raft.leader_id
 
     monkeypatch.setattr(SimulatedMail, "keep_connected", keep_connected)
     monkeypatch.setattr("geraft.runtime.reports.readiness.UNREACHABLE_SECONDS", 0.25)

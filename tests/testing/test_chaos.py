@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from geraft.errors import NoLeader, OutcomeUnknown
-from geraft.testing.chaos import KINDS, Chaos, Fault, Setting, make_plan, read_history
+from geraft.testing.chaos import KINDS, Chaos, ChaosSetting, Fault, make_plan, read_history
 from geraft.testing.chaos.history import Journal, read_journal, write_history
 from geraft.testing.chaos.plan import ALL, LEADER, MOST, ONE, SOME, victims
 from geraft.testing.linearizability import Operation, Verdict, check
@@ -47,7 +47,7 @@ def test_a_plan_plays_every_kind_and_leaves_time_to_recover() -> None:
 
 
 def test_unknown_kind_of_fault_is_rejected() -> None:
-    with pytest.raises(ValueError, match="'earthquake' is no kind"):
+    with pytest.raises(ValueError, match="'earthquake' is not a kind"):
         make_plan(1, 60, ["earthquake"])
 
 
@@ -138,7 +138,7 @@ def test_history_is_read_as_it_was_written(tmp_path: Path) -> None:
 def test_invalid_history_file_is_rejected(tmp_path: Path, content: str) -> None:
     path = tmp_path / "history"
     path.write_text(content)
-    with pytest.raises(ValueError, match="is no history of geraft chaos"):
+    with pytest.raises(ValueError, match="is not a history of geraft chaos"):
         read_history(path)
 
 
@@ -155,7 +155,7 @@ def answered(history: Iterable[Operation], since: float = 0.0, until: float = in
 @pytest.mark.timeout(300)
 def test_answers_during_chaos_are_linearizable(tmp_path: Path) -> None:
     lines: list[str] = []
-    setting = Setting(
+    setting = ChaosSetting(
         seed=8,
         seconds=18,
         nodes=3,
@@ -200,7 +200,7 @@ def test_answers_during_chaos_are_linearizable(tmp_path: Path) -> None:
 def test_cluster_survives_every_kind_of_fault(tmp_path: Path, tls: bool) -> None:
     plans = ((seed, make_plan(seed, 150)) for seed in range(100))
     seed = next(seed for seed, plan in plans if {fault.kind for fault in plan} == set(KINDS))
-    outcome = Chaos(tmp_path, Setting(seed=seed, seconds=150, tls=tls)).run()
+    outcome = Chaos(tmp_path, ChaosSetting(seed=seed, seconds=150, tls=tls)).run()
     assert outcome.good, str(outcome)
 
 

@@ -124,7 +124,7 @@ def test_unsupported_app_is_rejected() -> None:
         assert_deterministic("geraft.kv", WORDS)
     with pytest.raises(ConfigError, match="no_such_module"):
         assert_deterministic("no_such_module:App", WORDS)
-    with pytest.raises(ConfigError, match="no ReplicatedObject, SimpleRaftApp or RaftApp"):
+    with pytest.raises(ConfigError, match="not a ReplicatedObject, SimpleRaftApp or RaftApp"):
         assert_deterministic("builtins:dict", WORDS)
 
 

@@ -17,8 +17,8 @@ from geraft.testing.fork_server import ForkedProcess, start_forked
 ROOT = Path(__file__).resolve().parents[2]
 APP = """
 import os, sys
-told = [hash("a"), os.environ.get("COLOR"), os.getcwd(), sys.argv[1], "HOME" in os.environ]
-print(*told, flush=True)
+reported = [hash("a"), os.environ.get("COLOR"), os.getcwd(), sys.argv[1], "HOME" in os.environ]
+print(*reported, flush=True)
 """
 """The module of an app without a class, so the command exits with code 2."""
 

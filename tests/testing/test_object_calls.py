@@ -61,7 +61,7 @@ def test_calls_are_read_as_in_python() -> None:
         ("add", "line 1 must be a call"),
         ("add(", "line 1"),
         ("add(open('x'))", "with literals"),
-        ("__init__()", "no command or query; there are add, count"),
+        ("__init__()", "not a command or query; the methods are add, count"),
     ):
         with pytest.raises(ConfigError, match=says):
             read_calls(Right, [line])
@@ -77,7 +77,7 @@ def test_calls_are_generated_from_annotations() -> None:
         def add(self, word) -> None:  # type: ignore[no-untyped-def]
             ...
 
-    with pytest.raises(ConfigError, match="made up for add"):
+    with pytest.raises(ConfigError, match="generated for add"):
         make_up(Vague)
 
 

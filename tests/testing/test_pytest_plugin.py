@@ -108,7 +108,7 @@ def test_it():
 
 
 @pytest.mark.slow
-def test_real_processes_of_the_size_that_the_marker_says(tmp_path: Path) -> None:
+def test_real_processes_of_the_size_given_by_the_marker(tmp_path: Path) -> None:
     done = run_pytest(
         tmp_path,
         """

@@ -55,7 +55,7 @@ COLUMNS: Mapping[str, Column] = {
     "log size": Column(_of("log_size_bytes"), decimal),
     "snapshot": Column(_of("snapshot_size_bytes"), decimal),
 }
-LEAST_FIRST = (
+DISPENSABLE_COLUMNS = (
     *("snapshot", "log size", "answer ms", "applied", "log", "term", "address"),
     *("waiting", "heard", "write ms", "commits/s", "lag", "role"),
 )

@@ -13,7 +13,7 @@ from rich.text import Text
 from geraft.admin.command import one_line
 from geraft.admin.picture import Figures, headline
 from geraft.admin.watcher import ClusterEvent
-from geraft.cli.monitoring.columns import COLUMNS, LEAST_FIRST, role_of
+from geraft.cli.monitoring.columns import COLUMNS, DISPENSABLE_COLUMNS, role_of
 from geraft.cli.monitoring.screen import Screen, ScreenPage, TransferPrompt
 from geraft.cli.table import render_table
 from geraft.common.versions import describe_cluster_level
@@ -177,7 +177,7 @@ def _notes(picture: Figures, problems: dict[str, str], width: int) -> list[Text]
 
 def _event(event: ClusterEvent) -> Text:
     clock = time.strftime("%H:%M:%S", time.localtime(event.at))
-    return Text.assemble((f"{clock}  ", "dim"), (one_line(event.sentence), "red" if event.kind == "bad" else ""))
+    return Text.assemble((f"{clock}  ", "dim"), (one_line(event.message), "red" if event.kind == "bad" else ""))
 
 
 def _table(screen: Screen, problems: Iterable[str], width: int, rows_max: int, blocks: str) -> list[Text]:
@@ -189,7 +189,7 @@ def _table(screen: Screen, problems: Iterable[str], width: int, rows_max: int, b
         for name, column in COLUMNS.items()
     }
     names = [name for name, column in COLUMNS.items() if column.is_name]
-    dispensable = [name for name in LEAST_FIRST if name != screen.sort]
+    dispensable = [name for name in DISPENSABLE_COLUMNS if name != screen.sort]
     titles, *rows = (row.plain for row in render_table(cells, names, width=width - 2, dispensable=dispensable))
     plot_width = min(width - len(titles) - 4, PLOT_WIDTH_MAX)  # without the two marks and a gap
 
@@ -217,12 +217,12 @@ def _member(screen: Screen, width: int, blocks: str) -> list[Text]:
     """Render the state of one member as text and figures, with plots beside the figures if there is room."""
     picture = screen.picture
     member = next(member for member in picture["members"] if member["id"] == screen.chosen)
-    sentences = [one_line(member["explanation"])]
-    sentences += [f"It is slow: {one['sentence']}." for one in picture["slow"] if one["id"] == member["id"]]
+    messages = [one_line(member["explanation"])]
+    messages += [f"It is slow: {one['sentence']}." for one in picture["slow"] if one["id"] == member["id"]]
     term = f", term {member['term']}" if "term" in member else ""
     lines = [
         *_wrapped(Text(f"{member['id']} at {member['address']}: {role_of(member)}{term}", "bold"), width),
-        *(line for sentence in sentences for line in _wrapped(Text(sentence), width)),
+        *(line for message in messages for line in _wrapped(Text(message), width)),
         Text(),
     ]
     points = screen.points.get(member["id"], ())

@@ -165,13 +165,13 @@ class TraceSpans:
         under_way = self._under_way
         while under_way and under_way[0][0] <= index:
             last_index, context, began = under_way.popleft()
-            self.tell(last_index, context, began)
+            self.record_span(last_index, context, began)
 
     def forget(self) -> None:
         """Discard the spans in progress, because their step will not end on this node."""
         self._under_way.clear()
 
-    def tell(self, index: int, context: bytes, began: float) -> None:
+    def record_span(self, index: int, context: bytes, began: float) -> None:
         """Record a span from `began` (by monotonic()) until now."""
         ended = time.time()
         began = ended - (monotonic() - began)

@@ -117,7 +117,7 @@ class RaftSignals:
         log.info("%s: entries after %d.%d were replaced by the leader's", self._label, *effect.last)
 
     def _alarm(self, effect: Alarm) -> None:
-        self._alarms.tell(effect.message)
+        self._alarms.report(effect.message)
 
 
 ALARMS_MAX = 20
@@ -134,13 +134,13 @@ class AlarmLog:
         self._count = 0
         self._until = 0.0
 
-    def tell(self, sentence: str) -> None:
+    def report(self, message: str) -> None:
         now = self._clock()
         if now >= self._until:
             self._count, self._until = 0, now + ALARM_PERIOD_SECONDS
         self._count += 1
         if self._count <= ALARMS_MAX:
-            log.error("%s: %s", self._label, sentence)
+            log.error("%s: %s", self._label, message)
         if self._count == ALARMS_MAX:
             log.error("%s: further alarms are not logged for up to %.0f s", self._label, self._until - now)
 

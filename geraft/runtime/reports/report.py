@@ -62,13 +62,13 @@ class StatusReporter:
         if sender in self._parts.raft.configuration.members:
             self._heard_at[sender] = monotonic()
 
-    def refused(self, peer: str, sentence: str, *, passing: bool) -> None:
+    def refused(self, peer: str, message: str, *, passing: bool) -> None:
         """Record and log a refused connection. passing: whether the cause is temporary."""
-        sentence = printable(sentence)  # it may come from the other side
-        if self.refusals.get(peer) != sentence:
+        message = printable(message)  # it may come from the other side
+        if self.refusals.get(peer) != message:
             level = logging.INFO if passing else logging.ERROR
-            log.log(level, "%s: refused by or refusing %s: %s", self._label, peer, sentence)
-            self.refusals[peer] = sentence
+            log.log(level, "%s: refused by or refusing %s: %s", self._label, peer, message)
+            self.refusals[peer] = message
 
     # Reports
 
@@ -172,7 +172,7 @@ class StatusReporter:
             explanation += f"; {difference}"
         not_ready_reason = parts.readiness.not_ready_reason
         if not_ready_reason and raft.leader_id and not (apply_error or fetch or raft.is_removed):
-            explanation += f"; is not ready: {not_ready_reason}"  # the sentence already has the other reasons
+            explanation += f"; is not ready: {not_ready_reason}"  # the explanation already has the other reasons
         return NodeStatus(
             id=raft.id,
             address=self._life.address,
@@ -315,25 +315,27 @@ def explain(
     """
     if raft.role is Role.LEADER:
         lagging = [
-            _how_it_lags(raft, peer)
+            _describe_lag(raft, peer)
             for peer in peers
             if peer.match_index < raft.commit_index or not peer.connected or peer.refusal
         ]
-        sentence = "leads, all members are up to date" if not lagging else f"leads; {', '.join(lagging)}"
+        message = "leads, all members are up to date" if not lagging else f"leads; {', '.join(lagging)}"
         if change := explain_change(raft):
-            sentence += f"; the membership changes: {change}"
+            message += f"; the membership changes: {change}"
     elif raft.is_removed:
-        sentence = explain_no_leader(raft, peers)
+        message = explain_no_leader(raft, peers)
     elif raft.leader_id:
         refusal = next((peer.refusal for peer in peers if peer.id == raft.leader_id), "")
         learning = " as a learner" if membership_of(raft) == "learner" else ""
-        sentence = f"follows {raft.leader_id}{learning}" + (f", in vain: {refusal}" if refusal else "")
+        message = f"follows {raft.leader_id}{learning}" + (
+            f", but the connection is refused: {refusal}" if refusal else ""
+        )
         if fetch is not None:
-            sentence += f"; fetches a snapshot: {fetch.offset} of {fetch.size_bytes or 'unknown'} bytes have arrived"
+            message += f"; fetches a snapshot: {fetch.offset} of {fetch.size_bytes or 'unknown'} bytes have arrived"
     else:
-        sentence = explain_no_leader(raft, peers)
-    waits = _what_waits(raft, waiting, done_index)
-    parts = [sentence, *explain_lost(raft), waits, apply_error, snapshot_error, storage_warning]
+        message = explain_no_leader(raft, peers)
+    waits = _describe_waiting(raft, waiting, done_index)
+    parts = [message, *explain_lost(raft), waits, apply_error, snapshot_error, storage_warning]
     return "; ".join(dict.fromkeys(filter(None, parts)))  # without duplicates: errors may have the same cause
 
 
@@ -347,24 +349,24 @@ def explain_lost(raft: Raft) -> list[str]:
     ]
 
 
-def _how_it_lags(raft: Raft, peer: PeerStatus) -> str:
+def _describe_lag(raft: Raft, peer: PeerStatus) -> str:
     """Describe how far the peer lags behind this leader, and why it gets no entries."""
     progress, lacks = raft.progress_of(peer.id), raft.log.last_entry.index - peer.match_index
-    told = []
+    facts = []
     if progress is not None and progress.state is ReplicationState.SNAPSHOT:
-        told.append(f"lacks {counted(lacks, 'entry', 'entries')} and needs a snapshot")
+        facts.append(f"lacks {counted(lacks, 'entry', 'entries')} and needs a snapshot")
     elif peer.match_index and lacks:
-        told.append(f"lacks {counted(lacks, 'entry', 'entries')}")
+        facts.append(f"lacks {counted(lacks, 'entry', 'entries')}")
     elif peer.connected and not peer.match_index and not peer.refusal:
-        told.append("has not reported yet what it holds")
+        facts.append("has not reported yet what it holds")
     if not peer.connected:
         silence = f"was heard {peer.heard_seconds_ago:.0f} s ago" if peer.heard_seconds_ago is not None else ""
-        told.append(f"is not connected and {silence or 'was never heard'}")
-    how = ", ".join(told) or "gets no entries"
+        facts.append(f"is not connected and {silence or 'was never heard'}")
+    how = ", ".join(facts) or "gets no entries"
     return f"{peer.id} {how}" + (f" ({peer.refusal})" if peer.refusal else "")
 
 
-def _what_waits(raft: Raft, waiting: WaitingCounts, done_index: int) -> str:
+def _describe_waiting(raft: Raft, waiting: WaitingCounts, done_index: int) -> str:
     """Describe the waiting entries and callers; "" if there are none."""
     parts = []
     if raft.role is Role.LEADER and (uncommitted := raft.log.last_entry.index - raft.commit_index) > 0:
@@ -388,8 +390,8 @@ def _reasons(peers: Iterable[PeerStatus]) -> list[str]:
     """Describe why each of the peers does not answer. Peers with the same reason share one message."""
     alike: dict[str, list[PeerStatus]] = {}
     for peer in peers:
-        told = re.sub(rf"\b{re.escape(peer.id)}\b", "", peer.refusal) if peer.refusal else f"{peer.id} is silent"
-        alike.setdefault(told, []).append(peer)
+        reason = re.sub(rf"\b{re.escape(peer.id)}\b", "", peer.refusal) if peer.refusal else f"{peer.id} is silent"
+        alike.setdefault(reason, []).append(peer)
     reasons = []
     for first, *others in alike.values():
         also = f"; the same holds for {', '.join(f'{peer.id} at {peer.address}' for peer in others)}" if others else ""

@@ -129,8 +129,8 @@ class Watchdog:
         waiting = [id for id, progress in followers.items() if progress.state is ReplicationState.SNAPSHOT]
         has_older = raft.snapshot is not None and raft.snapshot.index >= raft.log.base.index
         if waiting and failures and not has_older and not raft.is_transferring:
-            sentence = "%s: %s can't catch up, as no snapshot can be read or made here: looking for a voter to lead"
-            log.error(sentence, self._label, " and ".join(waiting))
+            message = "%s: %s can't catch up, as no snapshot can be read or made here: looking for a voter to lead"
+            log.error(message, self._label, " and ".join(waiting))
             self._transfer_leadership()
         self._snapshot_manager.make()
 

@@ -10,6 +10,20 @@ run.py       Chaos: runs all of it together, and reports the result
 from geraft.testing.chaos.callers import Load
 from geraft.testing.chaos.history import read_history
 from geraft.testing.chaos.plan import KINDS, Fault, make_plan
-from geraft.testing.chaos.run import Chaos, Outcome, Setting
+from geraft.testing.chaos.run import Chaos, ChaosOutcome, ChaosSetting
 
-__all__ = ["KINDS", "Chaos", "Fault", "Load", "Outcome", "Setting", "make_plan", "read_history"]
+__all__ = [
+    "KINDS",
+    "Chaos",
+    "ChaosOutcome",
+    "ChaosSetting",
+    "Fault",
+    "Load",
+    "Outcome",
+    "Setting",
+    "make_plan",
+    "read_history",
+]
+
+
+Outcome, Setting = ChaosOutcome, ChaosSetting  # the name in earlier releases

@@ -31,7 +31,7 @@ class Played:
     """The record of a fault that was injected, or whose injection failed. Times are those of time.monotonic()."""
 
     fault: Fault
-    met: tuple[str, ...]
+    affected: tuple[str, ...]
     leader: str
     """The leader when the fault began, "" if none was known."""
     began: float
@@ -44,7 +44,7 @@ class Played:
     """
 
     def __str__(self) -> str:
-        names = ", ".join(f"{node} (leads)" if node == self.leader else node for node in self.met)
+        names = ", ".join(f"{node} (leads)" if node == self.leader else node for node in self.affected)
         return f"{self.fault.kind} {names or 'no node, as all are in use'}"
 
 
@@ -57,7 +57,7 @@ class Player:
 
     cluster: LinkedCluster | NamespacedCluster
     began: float
-    say: Callable[[str], None]
+    report: Callable[[str], None]
     played: list[Played] = field(default_factory=list)
     ending: threading.Event = field(default_factory=threading.Event)
     _lock: threading.Lock = field(default_factory=threading.Lock)
@@ -76,7 +76,7 @@ class Player:
         for thread in self._threads:
             thread.join()
 
-    def in_hand(self, node: str) -> bool:
+    def is_controlled(self, node: str) -> bool:
         """Whether a fault currently controls the node's process. If so, it is not an error that the process is down."""
         with self._lock:
             return node in self._in_hand
@@ -86,19 +86,19 @@ class Player:
         return [played for played in self.played if not played.ended]
 
     def _play(self, fault: Fault) -> None:
-        played = Played(fault=fault, met=(), leader=self._leader(), began=time.monotonic())
+        played = Played(fault=fault, affected=(), leader=self._leader(), began=time.monotonic())
         try:
-            with self._chosen(fault, played.leader) as met:
-                played.met = tuple(met)
+            with self._chosen(fault, played.leader) as affected:
+                played.affected = tuple(affected)
                 self.played.append(played)
-                self.say(f"{played} for {fault.seconds:.1f} s")
-                if met:
-                    self._do(fault, met, played)
+                self.report(f"{played} for {fault.seconds:.1f} s")
+                if affected:
+                    self._do(fault, affected, played)
         except Exception as error:
             played.error = f"{type(error).__name__}: {error}"
         finally:
             played.ended = time.monotonic()
-        self.say(f"{played} is over" + (f", in vain: {played.error}" if played.error else ""))
+        self.report(f"{played} is over" + (f", with an error: {played.error}" if played.error else ""))
 
     def _leader(self) -> str:
         try:
@@ -116,88 +116,88 @@ class Player:
             return
         with self._lock:
             free = [node for node in self.cluster.members if not takes_process or node not in self._in_hand]
-            met = victims(fault, free, leader)
+            affected = victims(fault, free, leader)
             if takes_process:
-                self._in_hand.update(met)
+                self._in_hand.update(affected)
         try:
-            yield met
+            yield affected
         finally:
             if takes_membership:
                 self._membership.release()
             if takes_process:
                 with self._lock:
-                    self._in_hand.difference_update(met)
+                    self._in_hand.difference_update(affected)
 
-    def _do(self, fault: Fault, met: list[str], played: Played) -> None:
+    def _do(self, fault: Fault, affected: list[str], played: Played) -> None:
         cluster, links, rng = self.cluster, self.cluster.links, random.Random(fault.draw)
-        others = sorted(set(cluster.members) - set(met))
-        says = [(node, other) for node in met for other in others]
-        hears = [(other, node) for node, other in says]
-        a_link = [rng.choice(says)] if says else []
-        addresses = [cluster.address(node) for node in met]
+        others = sorted(set(cluster.members) - set(affected))
+        outgoing = [(node, other) for node in affected for other in others]
+        incoming = [(other, node) for node, other in outgoing]
+        a_link = [rng.choice(outgoing)] if outgoing else []
+        addresses = [cluster.address(node) for node in affected]
         proxies = links if isinstance(links, Links) else None
         match fault.kind:
             case "kill":
-                for node in met:
+                for node in affected:
                     cluster.kill(node)
                 self._last(fault)
-                cluster.start(*met)
+                cluster.start(*affected)
             case "stop":
-                for node in met:
+                for node in affected:
                     cluster.nodes[node].terminate()
-                for node in met:
+                for node in affected:
                     cluster.nodes[node].wait_until_ended()
                 self._last(fault)
-                cluster.start(*met)
+                cluster.start(*affected)
             case "pause":
-                for node in met:
+                for node in affected:
                     cluster.pause(node)
                 try:
                     self._last(fault)
                 finally:
-                    for node in met:
+                    for node in affected:
                         cluster.resume(node)
             case "isolate" | "split":
-                self._last(fault, links.cut([*says, *hears]))
+                self._last(fault, links.cut([*outgoing, *incoming]))
             case "mute":
-                self._last(fault, links.cut(says))
+                self._last(fault, links.cut(outgoing))
             case "deafen":
-                self._last(fault, links.cut(hears))
+                self._last(fault, links.cut(incoming))
             case "part":
                 self._last(fault, links.cut([*a_link, *((hearer, sayer) for sayer, hearer in a_link)]))
             case "one-way":
                 self._last(fault, links.cut(a_link))
             case "flap":
-                self._again_and_again(fault, FLAP_SECONDS, lambda: self._cut_for(FLAP_SECONDS / 2, [*says, *hears]))
+                self._repeat(fault, FLAP_SECONDS, lambda: self._cut_for(FLAP_SECONDS / 2, [*outgoing, *incoming]))
             case "slow" if proxies is not None:
-                self._last(fault, proxies.slow([*says, *hears], *SLOW_SECONDS))
+                self._last(fault, proxies.slow([*outgoing, *incoming], *SLOW_SECONDS))
             case "half-open" if proxies is not None:
-                for node, other in says:
+                for node, other in outgoing:
                     ends = (node, other)
                     proxies.half_open(*(ends if rng.random() < 0.5 else ends[::-1]))
                 self._last(fault)
             case "reset" if proxies is not None:
-                self._again_and_again(fault, RESET_SECONDS, lambda: [proxies.reset(*pair) for pair in says])
+                self._repeat(fault, RESET_SECONDS, lambda: [proxies.reset(*pair) for pair in outgoing])
             case "no-callers":
-                self._last(fault, links.cut([pair for node in met for pair in ((node, OUTSIDE), (OUTSIDE, node))]))
+                self._last(fault, links.cut([pair for node in affected for pair in ((node, OUTSIDE), (OUTSIDE, node))]))
             case "mute-to-callers":
-                self._last(fault, links.cut([(node, OUTSIDE) for node in met]))
+                self._last(fault, links.cut([(node, OUTSIDE) for node in affected]))
             case "transfer":
-                self._again_and_again(
+                self._repeat(
                     fault, TRANSFER_SECONDS, lambda: self._ask(played, lambda client: client.transfer_leadership())
                 )
             case "snapshot":
-                self._again_and_again(
+                self._repeat(
                     fault,
                     SNAPSHOT_SECONDS,
                     lambda: self._take_snapshots(played, addresses),
                 )
             case "remove":
-                self._ask(played, lambda client: client.remove_server(met[0], timeout_seconds=ADMIN_SECONDS))
+                self._ask(played, lambda client: client.remove_server(affected[0], timeout_seconds=ADMIN_SECONDS))
                 self._last(fault)
                 self._make_all_voters()
             case "demote":
-                self._ask(played, lambda client: client.demote(met[0], timeout_seconds=ADMIN_SECONDS))
+                self._ask(played, lambda client: client.demote(affected[0], timeout_seconds=ADMIN_SECONDS))
                 self._last(fault)
                 self._make_all_voters()
             case "shrink":
@@ -205,11 +205,11 @@ class Player:
                 self._last(fault)
                 self._make_all_voters()
             case "replace":
-                cluster.kill(met[0])
+                cluster.kill(affected[0])
                 # Remove the node before it returns with an empty store, so that no quorum relies on the data it lost.
-                self._until_done(lambda client: client.remove_server(met[0], timeout_seconds=ADMIN_SECONDS))
+                self._until_done(lambda client: client.remove_server(affected[0], timeout_seconds=ADMIN_SECONDS))
                 self._last(fault)
-                cluster.replace(met[0])
+                cluster.replace(affected[0])
                 self._make_all_voters()
             case kind:
                 raise ValueError(f"unknown kind of fault: {kind}")
@@ -253,7 +253,7 @@ class Player:
                 stack.enter_context(one)
             self.ending.wait(fault.seconds)
 
-    def _again_and_again(self, fault: Fault, every_seconds: float, what: Callable[[], object]) -> None:
+    def _repeat(self, fault: Fault, every_seconds: float, what: Callable[[], object]) -> None:
         until = time.monotonic() + fault.seconds
         while time.monotonic() < until and not self.ending.is_set():
             what()

@@ -15,7 +15,7 @@ from typing import Any
 from gevent import monkey
 
 from geraft.errors import NothingHappened, Rejected
-from geraft.testing.linearizability import Call, Operation
+from geraft.testing.linearizability import OpenCall, Operation
 from geraft.testing.models import CompareAndSet, Delete, Get, KeyValueInput, Put
 
 _native_lock = monkey.get_original("_thread", "allocate_lock")
@@ -40,22 +40,22 @@ class Journal:
         """Time of the last acknowledged write; before the first one, the start of the journal."""
 
     @contextmanager
-    def operation(self, client: str, input: KeyValueInput) -> Iterator[Call]:
+    def operation(self, client: str, input: KeyValueInput) -> Iterator[OpenCall]:
         """Record the `with` block as one call, as linearizability.Recorder does."""
         with self._lock:
             self._count += 1
             number = self._count
-        call = Call(client, input, time.monotonic_ns())
+        call = OpenCall(client, input, time.monotonic_ns())
         self._write(call=number, client=client, at=call.called, input=_encode_input(input))
         ended: dict[str, Any] = {}
         try:
             yield call
             ended = {"output": _encode_output(call.output)}
         except (NothingHappened, Rejected) as error:
-            ended = {"refused": type(error).__name__, "said": str(error)}
+            ended = {"refused": type(error).__name__, "message": str(error)}
             raise
         except BaseException as error:
-            ended = {"unknown": type(error).__name__, "said": str(error)}
+            ended = {"unknown": type(error).__name__, "message": str(error)}
             raise
         finally:
             at = time.monotonic_ns()
@@ -161,7 +161,7 @@ def read_history(path: Path) -> list[Operation]:
                 for record in map(json.loads, file)
             ]
         except (ValueError, KeyError, AttributeError, TypeError) as error:
-            raise ValueError(f"{path} is no history of geraft chaos: {error}") from None
+            raise ValueError(f"{path} is not a history of geraft chaos: {error}") from None
 
 
 def _encode_input(input: KeyValueInput) -> list[str | None]:
@@ -186,7 +186,7 @@ def _decode_input(record: list[Any]) -> KeyValueInput:
             return Delete(key)
         case ["cas", key, expected, value]:
             return CompareAndSet(key, None if expected is None else expected.encode(), value.encode())
-    raise ValueError(f"{record!r} is no call")
+    raise ValueError(f"{record!r} is not a call")
 
 
 def _encode_output(output: Any) -> Any:

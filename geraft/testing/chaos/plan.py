@@ -67,7 +67,7 @@ def make_plan(seed: int, seconds: float, kinds: Iterable[str] = tuple(KINDS)) ->
     kinds = list(kinds)
     for kind in kinds:
         if kind not in KINDS:
-            raise ValueError(f"{kind!r} is no kind of fault; there are {', '.join(KINDS)}")
+            raise ValueError(f"{kind!r} is not a kind of fault; the kinds are {', '.join(KINDS)}")
     plan: list[Fault] = []
     deck: list[str] = []
     at = REST_SECONDS

@@ -43,7 +43,7 @@ RENEWED_SECONDS = 10.0
 
 
 @dataclass(frozen=True, kw_only=True)
-class Setting:
+class ChaosSetting:
     """Settings of a run.
 
     callers: number of callers outside the nodes. callers_inside: number of callers in each node.
@@ -69,7 +69,7 @@ class Setting:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Row:
+class FaultResult:
     """One injected fault in the table of results. Times are in seconds since the load began.
 
     silence_seconds: the longest gap without an acknowledged write that is attributed to the fault. Such a gap overlaps
@@ -86,17 +86,17 @@ class Row:
 
 
 @dataclass(kw_only=True)
-class Outcome:
+class ChaosOutcome:
     """Result of a run. The run has passed if the history is linearizable and there are no complaints.
 
     complaints: problems found outside of the history. silence: the longest time without an acknowledged write, in
     seconds, and when it began.
     """
 
-    setting: Setting
+    setting: ChaosSetting
     directory: Path
     report: Report | None = None
-    rows: list[Row] = field(default_factory=list)
+    rows: list[FaultResult] = field(default_factory=list)
     acknowledged: int = 0
     acknowledged_writes: int = 0
     unknown: Counter[str] = field(default_factory=Counter)
@@ -168,18 +168,18 @@ class Chaos:
     each line of progress.
     """
 
-    def __init__(self, directory: Path, setting: Setting, say: Callable[[str], None] = lambda line: None) -> None:
+    def __init__(self, directory: Path, setting: ChaosSetting, say: Callable[[str], None] = lambda line: None) -> None:
         self.directory = directory
         self.setting = setting
         self.plan: list[Fault] = make_plan(setting.seed, setting.seconds, self._kinds())
-        self.outcome = Outcome(setting=setting, directory=directory)
-        self._say = say
+        self.outcome = ChaosOutcome(setting=setting, directory=directory)
+        self._print = say
         self._journals = directory / "callers"
         self._began = time.monotonic()
         self._certificates = Certificates(directory / "certificates") if setting.tls else None
         self._renewed = self._began
 
-    def run(self) -> Outcome:
+    def run(self) -> ChaosOutcome:
         """Run the cluster and return the result. Raises DidNotStart if the cluster can't be started."""
         outcome = self.outcome
         self._journals.mkdir(parents=True)
@@ -240,10 +240,10 @@ class Chaos:
         """
         self._began = time.monotonic()
         outside = OutsideCallers(list(cluster.members.values()), self._load(self.setting.callers), cluster.credentials)
-        player = Player(cluster, self._began, self._tell)
+        player = Player(cluster, self._began, self._report)
         playing = threading.Thread(target=player.play, args=(self.plan,), name="the plan")
         playing.start()
-        told = 0.0
+        reported_at = 0.0
         try:
             while playing.is_alive() or self._now() < self.setting.seconds:
                 time.sleep(0.1)
@@ -252,11 +252,11 @@ class Chaos:
                 if self._certificates is not None and time.monotonic() - self._renewed > RENEWED_SECONDS:
                     self._renewed = time.monotonic()
                     self._certificates.renew(CERTIFICATE_SECONDS)
-                if self._now() - told >= PROGRESS_SECONDS:
-                    told = self._now()
+                if self._now() - reported_at >= PROGRESS_SECONDS:
+                    reported_at = self._now()
                     journal = outside.journal
                     under_way = "; ".join(map(str, player.under_way)) or "no fault"
-                    self._tell(
+                    self._report(
                         f"callers outside: acknowledged {journal.acknowledged}, unknown {journal.unknown},"
                         f" refused {journal.refused}; {under_way}"
                     )
@@ -285,16 +285,16 @@ class Chaos:
     def _now(self) -> float:
         return time.monotonic() - self._began
 
-    def _tell(self, what: str) -> None:
-        self._say(f"{self._now():6.1f} s  {what}")
+    def _report(self, what: str) -> None:
+        self._print(f"{self._now():6.1f} s  {what}")
 
     def _complain(self, cluster: LinkedCluster | NamespacedCluster, player: Player, outside: OutsideCallers) -> bool:
         """Record failures from which the run can't recover, and return whether there are any."""
         complaints = self.outcome.complaints
         complaints += [f"a caller outside ended: {error!r}" for error in outside.errors]
         for node in cluster.nodes.values():
-            if not node.running and not player.in_hand(node.id):
-                last = (node.said().strip().splitlines() or ["it said nothing"])[-1]
+            if not node.running and not player.is_controlled(node.id):
+                last = (node.read_log().strip().splitlines() or ["it printed no error"])[-1]
                 complaints.append(f"{node.id} ended by itself: {last}")
         return bool(complaints)
 
@@ -359,7 +359,7 @@ class Chaos:
         for path in sorted((self.directory / "nodes").glob("*.log")):
             if "Traceback (most recent call last)" in path.read_text(errors="replace"):
                 outcome.complaints.append(f"{path.name} holds a traceback")
-        self._tell(f"checking {len(seen.operations)} calls")
+        self._report(f"checking {len(seen.operations)} calls")
         report = outcome.report = check(seen.operations, KeyValue(), time_limit_seconds=CHECK_SECONDS)
         if report.part:
             path = self.directory / "key.txt"
@@ -367,9 +367,9 @@ class Chaos:
             path.write_text(_in_order(calls, int(self._began * 1e9)))
             outcome.complaints.append(f"all calls of key {report.key!r} stand in {path}")
 
-    def _row(self, played: Played, following: float, gaps: Sequence[tuple[float, float]]) -> Row:
+    def _row(self, played: Played, following: float, gaps: Sequence[tuple[float, float]]) -> FaultResult:
         end = max(played.ended, min(played.ended + SHADOW_SECONDS, following - SHADOW_SECONDS / 10))
-        return Row(
+        return FaultResult(
             what=str(played),
             at_seconds=played.began - self._began,
             seconds=played.ended - played.began,

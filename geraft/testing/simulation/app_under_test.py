@@ -169,8 +169,8 @@ class Comparison:
         first, expected = self._hashes.setdefault(index, (server, hash))
         if hash != expected:
             raise InvariantBroken(
-                f"the app's state_hash does not go by its state alone: after entry {index}, where all have the same, it"
-                f" gives {expected!r} on {first}, and {hash!r} on {server}"
+                f"the app's state_hash does not depend on its state alone: after entry {index}, where all states are"
+                f" equal, it is {expected!r} on {first}, and {hash!r} on {server}"
             )
 
     def replied(self, server: str, index: int, command: bytes, reply: bytes) -> None:

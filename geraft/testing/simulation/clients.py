@@ -21,11 +21,11 @@ class _Operation:
         self.consistency = consistency
         self.server = server
         self.floor = 0
-        self.lost_sight = False
+        self.is_abandoned = False
         self.answered = False
 
 
-class Client:
+class SimulatedClient:
     """Sends one call at a time. done: number of calls answered with a value. stopped: whether the client sends no more
     calls."""
 
@@ -102,13 +102,13 @@ class Client:
         self.world.servers[operation.server].read_here(call)
 
     def _give_up(self, operation: _Operation) -> None:
-        if not operation.answered and not operation.lost_sight:
+        if not operation.answered and not operation.is_abandoned:
             self._lost(operation)
 
     def _lost(self, operation: _Operation) -> None:
-        if operation.lost_sight:
+        if operation.is_abandoned:
             return
-        operation.lost_sight = True
+        operation.is_abandoned = True
         if operation.kind is not CallKind.READ:
             self.world.count("write with an unknown outcome")
         self._go_on()
@@ -138,11 +138,11 @@ class Client:
             self.seen[operation.key] = cell
             self.done += 1
             if write:
-                world.count("write answered before its timeout", not operation.lost_sight)
+                world.count("write answered before its timeout", not operation.is_abandoned)
                 referee.write_done(operation.key, operation.number, cell)
             elif operation.consistency is not Consistency.STALE:
                 lease = operation.consistency is Consistency.LEASE
                 referee.read_done(operation.key, operation.floor, cell, lease=lease, server=operation.server)
-        if not operation.lost_sight:
-            operation.lost_sight = True
+        if not operation.is_abandoned:
+            operation.is_abandoned = True
             self._go_on()

@@ -45,10 +45,10 @@ class ClockJumps:
         self._error_seconds = 0.0
 
     def begin(self) -> None:
-        self._world.at(self._chance.random() * PAUSE_SECONDS_MAX, self._befall)
+        self._world.at(self._chance.random() * PAUSE_SECONDS_MAX, self._inject)
 
-    def _befall(self) -> None:
-        if not self._world.injector.raging:
+    def _inject(self) -> None:
+        if not self._world.injector.is_active:
             return
         chance = self._chance
         victims = chance.sample(list(self._servers), chance.randint(1, len(self._servers)))
@@ -59,7 +59,7 @@ class ClockJumps:
             self._servers[id].wall_leap_seconds = seconds
         wrong_seconds = chance.random() * WRONG_SECONDS_MAX
         self._world.at(wrong_seconds, self._set_right)
-        self._world.at(wrong_seconds + chance.random() * PAUSE_SECONDS_MAX, self._befall)
+        self._world.at(wrong_seconds + chance.random() * PAUSE_SECONDS_MAX, self._inject)
 
     def _set_right(self) -> None:
         for server in self._servers.values():
@@ -82,7 +82,7 @@ class ClockJumps:
             self._last_slot = slot
             self._jobs.once_finish("job", b"claim")
 
-    def what_is_wrong(self) -> str:
+    def describe_problem(self) -> str:
         """Correct all clocks, and return a description of the remaining problem, or an empty string."""
         self._set_right()
         if abs(self._error_seconds) > RIGHT_SECONDS:

@@ -32,18 +32,18 @@ from geraft.replicated.sessions import SessionLimits
 from geraft.testing.scenarios import show_effect, show_message, show_persist
 from geraft.testing.simulation.agenda import Agenda
 from geraft.testing.simulation.app_under_test import AppFactory, Commands, Comparison, can_fold, simple_app_of
-from geraft.testing.simulation.clients import Client
+from geraft.testing.simulation.clients import SimulatedClient
 from geraft.testing.simulation.clock_jumps import RETURN_SECONDS, ClockJumps
 from geraft.testing.simulation.faults import Faults
 from geraft.testing.simulation.feed_readers import FeedReader
-from geraft.testing.simulation.forgetting import keep_copies, let_one_forget
+from geraft.testing.simulation.forgetting import keep_copies, let_one_lose_data
 from geraft.testing.simulation.injector import LONGEST_ELECTION_TIMEOUT_SECONDS, FaultInjector
 from geraft.testing.simulation.keepalives import KeepAlives
 from geraft.testing.simulation.later_faults import LaterFaults
 from geraft.testing.simulation.numbered_clients import NumberedClient
 from geraft.testing.simulation.referee import Referee, require
 from geraft.testing.simulation.server import SimulatedServer
-from geraft.testing.simulation.turned_bit import RENEWAL_SECONDS, compare_states, let_a_bit_turn
+from geraft.testing.simulation.turned_bit import RENEWAL_SECONDS, compare_states, let_a_bit_flip
 from geraft.testing.simulation.world import Server, World
 from geraft.testing.virtual import bootstrap_batch, configuration_of
 from geraft.threads.waiters import fail, finish
@@ -156,7 +156,7 @@ class Simulation(World):
     ) -> None:
         quiescent = quiescent or resting
         if (app_factory is None) != (commands is None or (not callable(commands) and not commands)):
-            raise ConfigError("app_factory and commands go together: an app, and what it is given")
+            raise ConfigError("app_factory and commands go together: pass both or neither")
         self.app_factory: AppFactory | None = partial(simple_app_of, app_factory) if app_factory is not None else None
         self.commands = commands
         self.comparison = Comparison(app_factory)
@@ -239,11 +239,13 @@ class Simulation(World):
         self.later_faults = LaterFaults(self, self.servers, self.injector) if compares else None
         self._jumps = ClockJumps(self, self.servers) if clock_jumps else None
         if self._jumps is not None:
-            self.referee.time_told = self._jumps.applied
+            self.referee.on_entry_time = self._jumps.applied
         self._faults_end = seconds
         self._last_number = 0
         self._arrivals: dict[tuple[str, str], float] = {}
-        self.clients: list[Client | NumberedClient] = [Client(self, self.referee) for _ in range(rng.choice((2, 6)))]
+        self.clients: list[SimulatedClient | NumberedClient] = [
+            SimulatedClient(self, self.referee) for _ in range(rng.choice((2, 6)))
+        ]
         chance = random.Random(f"numbered {seed}")  # separate, so simulations without such clients replay unchanged
         self.session_limits = SessionLimits(
             sessions_max=chance.choice((1, 1000)), writes_max=100, answer_bytes_max=chance.choice((0, 1 << 20))
@@ -332,8 +334,8 @@ class Simulation(World):
             self.calls_per_second = 1.0  # some of these clusters are so slow that no server could catch up with more
             self.wait_until(self._reunite, REUNITE_SECONDS)
         if self.later_faults is not None:
-            self.wait_until(self.later_faults.what_is_left, RENEWAL_SECONDS)
-        self.wait_until(self._what_lags, HEAL_SECONDS)
+            self.wait_until(self.later_faults.release_quarantined, RENEWAL_SECONDS)
+        self.wait_until(self._describe_missing_recovery, HEAL_SECONDS)
         done = [client.done for client in self.clients]
         self.wait_until(
             lambda: (
@@ -344,7 +346,7 @@ class Simulation(World):
             SERVED_SECONDS,
         )
         if self._jumps is not None:
-            self.wait_until(self._jumps.what_is_wrong, RETURN_SECONDS)
+            self.wait_until(self._jumps.describe_problem, RETURN_SECONDS)
         self._stay_calm(CALM_SECONDS)
         one_is_cut_off = self.nodes > 2 and self.rng.random() < 0.5
         idle = self.rng.random() < 0.5
@@ -354,18 +356,18 @@ class Simulation(World):
         if one_is_cut_off and idle:
             self._cut_minority_off()
         elif self.faults.members:
-            self._let_everyone_stand_for_election()
+            self._make_all_campaign()
             return
         if self.keepalives is not None and self.nodes > 2 and not self.faults.members:
             self._lose_the_quiescent_leader(self.keepalives)
         if one_forgets:
-            self.wait_until(self._what_lags, HEAL_SECONDS)
-            let_one_forget(self, self.servers, self.clients, self.injector, self.referee)
+            self.wait_until(self._describe_missing_recovery, HEAL_SECONDS)
+            let_one_lose_data(self, self.servers, self.clients, self.injector, self.referee)
             self._end_calls()
         elif self.later_faults is not None:
             self.injector.heal_all()
-            self.wait_until(self._what_lags, HEAL_SECONDS)
-            let_a_bit_turn(self, self.servers, self.clients, self.injector, self.referee)
+            self.wait_until(self._describe_missing_recovery, HEAL_SECONDS)
+            let_a_bit_flip(self, self.servers, self.clients, self.injector, self.referee)
             self._end_calls()
             compare_states(self.servers.values())
 
@@ -386,7 +388,7 @@ class Simulation(World):
         self.agenda.run_until(self.now + QUIET_SECONDS)
         rafts = [server.raft for server in self.servers.values() if server.raft is not None]
         missing = max(raft.commit_index for raft in rafts) - min(raft.last_applied for raft in rafts)
-        self.wait_until(self._who_is_behind, CATCH_UP_SECONDS + missing * ENTRY_SECONDS)
+        self.wait_until(self._describe_lagging_servers, CATCH_UP_SECONDS + missing * ENTRY_SECONDS)
         self._check_recovered()
 
     def end_faults_in(self, seconds: float) -> None:
@@ -567,7 +569,7 @@ class Simulation(World):
 
         self.wait_until(who_lacks, HEAL_SECONDS)
 
-    def _let_everyone_stand_for_election(self) -> None:
+    def _make_all_campaign(self) -> None:
         """Isolate all servers from each other, then reconnect them. Each server must campaign, because all are voters
         again, including former learners. After they are reconnected, they must elect one leader.
         """
@@ -580,9 +582,9 @@ class Simulation(World):
         self.injector.cut([(a, b) for a in self.servers for b in self.servers if a != b], 2 * HEAL_SECONDS)
         self.wait_until(who_is_content, HEAL_SECONDS)
         self.injector.heal_all()
-        self.wait_until(self._what_lags, HEAL_SECONDS)
+        self.wait_until(self._describe_missing_recovery, HEAL_SECONDS)
 
-    def _what_lags(self) -> str:
+    def _describe_missing_recovery(self) -> str:
         """Return why the cluster has not recovered: a server is down, there is not exactly one leader, or a server does
         not follow it. Returns an empty string if the cluster has recovered."""
         rafts: list[Raft] = [server.raft for server in self.servers.values() if server.raft is not None]
@@ -596,7 +598,7 @@ class Simulation(World):
                 return f"{raft.id} does not follow {leaders[0].id} after the faults ended"
         return ""
 
-    def _who_is_behind(self) -> str:
+    def _describe_lagging_servers(self) -> str:
         """Describe the servers that have not applied all committed entries. Returns an empty string if there are
         none."""
         rafts = [server.raft for server in self.servers.values() if server.raft is not None]
@@ -607,7 +609,7 @@ class Simulation(World):
     def _check_recovered(self) -> None:
         """Check liveness: there is one leader, all servers hold and have applied its committed entries, and all calls
         are answered."""
-        lag = self._what_lags()
+        lag = self._describe_missing_recovery()
         require(not lag, lag)
         rafts: list[Raft] = [server.raft for server in self.servers.values() if server.raft is not None]
         (leader,) = [raft for raft in rafts if raft.role is Role.LEADER]
@@ -661,7 +663,7 @@ class Simulation(World):
 
     def snapshot_seconds(self) -> float:
         """Return the seconds until the next piece of a snapshot arrives."""
-        return self.rng.expovariate(1 / self._snapshot_mean) if self.injector.raging else 0.001
+        return self.rng.expovariate(1 / self._snapshot_mean) if self.injector.is_active else 0.001
 
     def disk_seconds(self, server: Server) -> float:
         seconds = self.rng.expovariate(1 / self.disk_mean)
@@ -679,7 +681,7 @@ class Simulation(World):
 
     def _delay(self, sender: str, to: str) -> float:
         delay = self.injector.delay(self.latency)
-        if not (self.faults.reordering and self.injector.raging):  # a live stream delivers in order
+        if not (self.faults.reordering and self.injector.is_active):  # a live stream delivers in order
             arrival = self._arrivals[sender, to] = max(self._arrivals.get((sender, to), 0.0), self.now + delay)
             delay = arrival - self.now
         return delay
@@ -691,14 +693,14 @@ class Simulation(World):
         reaches = injector.reaches(sender, to)
         if self.tracing:
             self.log(sender, f"-> {to} {show_message(message)}{'' if reaches else ' (lost)'}")
-        if injector.raging and type(message) is RequestVoteReply and message.granted and not message.pre_vote:
+        if injector.is_active and type(message) is RequestVoteReply and message.granted and not message.pre_vote:
             injector.voted(sender)
         if not reaches or injector.holds_back(sender, to, message):
             return
         self.at(self._delay(sender, to), self.arrive, to, message)
-        if injector.raging and self.faults.duplicates and self.rng.random() < 0.01:
+        if injector.is_active and self.faults.duplicates and self.rng.random() < 0.01:
             self.at(self._delay(sender, to), self.arrive, to, message)
-        if injector.raging and self.faults.duplicates and type(message) is OfferSnapshot:
+        if injector.is_active and self.faults.duplicates and type(message) is OfferSnapshot:
             self.at(self.chance.uniform(0.1, 4.0), self.arrive, to, message)  # may arrive after the transfer
 
     def arrive(self, to: str, message: PeerMessage) -> None:
@@ -728,7 +730,7 @@ class Simulation(World):
             check(answer)
             self.log(leader_id, f"-> {origin.id} {answer}")
             # The answer has a connection of its own, which may stall while appends pass.
-            stall_seconds = self.rng.uniform(0.0, 0.5) if self.injector.raging and self.rng.random() < 0.2 else 0.0
+            stall_seconds = self.rng.uniform(0.0, 0.5) if self.injector.is_active and self.rng.random() < 0.2 else 0.0
             self.at(self._delay(leader_id, origin.id) + stall_seconds, origin.at_once, come_back, answer)
 
         if self.injector.reaches(origin.id, leader_id):

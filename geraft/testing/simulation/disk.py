@@ -89,11 +89,11 @@ class SimulatedDisk(MemoryStorage):
 
 class SimulatedFiles(MemoryRepository):
     """The snapshots of a server, which survive a crash. saved: called with each stored snapshot before any other
-    component.
+    component sees it.
 
-    fails: called before and after each snapshot is stored, returns whether the disk fails then. damaged: indexes of the
-    snapshots that differ from the log store's records. A snapshot that replaces a damaged one counts as sound once its
-    record is stored.
+    fails: called before and after each snapshot is stored; returns whether the disk fails at that point. damaged:
+    indexes of the snapshots that differ from the log store's records. A snapshot that replaces a damaged one counts as
+    intact once its record is stored.
     """
 
     def __init__(self, saved: Callable[[int, bytes], None], fails: Callable[[], bool]) -> None:

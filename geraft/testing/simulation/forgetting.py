@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from geraft.core.entries import VOTING_DISABLED
-from geraft.testing.simulation.clients import Client
+from geraft.testing.simulation.clients import SimulatedClient
 from geraft.testing.simulation.injector import FaultInjector
 from geraft.testing.simulation.numbered_clients import NumberedClient
 from geraft.testing.simulation.referee import Referee, require
@@ -32,10 +32,10 @@ def keep_copies(world: World, servers: Iterable[SimulatedServer]) -> None:
         world.at(world.chance.uniform(0.0, world.seconds), server.keep_copy)
 
 
-def let_one_forget(
+def let_one_lose_data(
     world: World,
     servers: Mapping[str, SimulatedServer],
-    clients: Iterable[Client | NumberedClient],
+    clients: Iterable[SimulatedClient | NumberedClient],
     injector: FaultInjector,
     referee: Referee,
 ) -> None:
@@ -65,8 +65,8 @@ def let_one_forget(
     referee.forgets(victim.id)
     victim.return_to_copy()
     world.count("server that lost acknowledged data")
-    world.wait_until(lambda: _what_is_unnoticed(victim), NOTICE_SECONDS)
-    if away and all(_lacks_what_is_committed(server, leader) for server in away):
+    world.wait_until(lambda: _describe_undetected_loss(victim), NOTICE_SECONDS)
+    if away and all(_lacks_committed_entries(server, leader) for server in away):
         # The leader has no majority left, whatever the victim replies. The referee checks that the leader steps down.
         world.agenda.run_until(world.now + chance.choice((0.0, world.patience_seconds + 0.5)))
         _leave_alone(world, injector, leader, [victim, *away])
@@ -82,13 +82,13 @@ def let_one_forget(
     world.wait_until(who_may_vote, NOTICE_SECONDS)
 
 
-def _lacks_what_is_committed(server: SimulatedServer, leader: SimulatedServer) -> bool:
+def _lacks_committed_entries(server: SimulatedServer, leader: SimulatedServer) -> bool:
     """Whether the server lacks committed entries. If no client wrote, it lacks none and may rightly be elected."""
     raft, leading = server.raft, leader.raft
     return raft is not None and leading is not None and raft.log.last_entry.index < leading.commit_index
 
 
-def _what_is_unnoticed(victim: SimulatedServer) -> str:
+def _describe_undetected_loss(victim: SimulatedServer) -> str:
     if victim.disk.ballot.voted_for == VOTING_DISABLED:
         return ""
     return f"{victim.id} does not detect that its store lacks acknowledged data"

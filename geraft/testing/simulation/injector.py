@@ -45,7 +45,7 @@ class FaultInjector(Injector):
         self.world = world
         self.servers = servers
         self.faults = faults
-        self.raging = False
+        self.is_active = False
         self.loss = 0.0
         self.slow_disks: dict[str, float] = {}
         self._rng = world.rng
@@ -62,8 +62,8 @@ class FaultInjector(Injector):
         self._kept_out = ""  # the leader that stays paused until another server could win an election
 
     def begin(self) -> None:
-        self.raging = True
-        self.world.at(self._until_next() * self._rng.random(), self._befall)
+        self.is_active = True
+        self.world.at(self._until_next() * self._rng.random(), self._inject)
         if self.faults.storms and self.faults.crashes and self._rng.random() < 0.3:
             self._young_leaders_die_until = self._rng.uniform(0, 4)  # includes the first leader
         self._ends_with_candidate = self.faults.partitions and self._rng.random() < 0.3
@@ -71,7 +71,7 @@ class FaultInjector(Injector):
     def end(self) -> None:
         """End all faults: restore links and disk speed, and deliver the messages held back. The simulation itself
         resumes paused servers and repairs broken disks."""
-        self.raging = False
+        self.is_active = False
         self.loss = 0.0
         self.slow_disks.clear()
         self._young_leaders_die_until = self._voters_die_until = 0.0
@@ -102,7 +102,7 @@ class FaultInjector(Injector):
     def delay(self, latency: float) -> float:
         rng = self._rng
         delay = latency * (0.5 + rng.random())
-        if self.raging and rng.random() < 0.03:
+        if self.is_active and rng.random() < 0.03:
             delay += min(rng.expovariate(2.0), 2.5)
         return delay
 
@@ -111,8 +111,8 @@ class FaultInjector(Injector):
     def _until_next(self) -> float:
         return self._rng.expovariate(self.faults.per_second)
 
-    def _befall(self) -> None:
-        if not self.raging:
+    def _inject(self) -> None:
+        if not self.is_active:
             return
         world, faults, rng = self.world, self.faults, self._rng
         victims = world.leaders() if rng.random() < 0.5 else list(self.servers)
@@ -138,19 +138,19 @@ class FaultInjector(Injector):
             (faults.storms and faults.crashes, self._voters_die),
             (faults.storms and faults.crashes, self._restart_each),
             (faults.storms and faults.crashes and several, self._restart_beside_one_cut_off),
-            (faults.storms and faults.tunings and several, self._tune_and_strike),
-            (faults.storms and faults.tunings and several, self._tune_and_strike),
+            (faults.storms and faults.tunings and several, self._tune_and_cut_leader_off),
+            (faults.storms and faults.tunings and several, self._tune_and_cut_leader_off),
             (faults.storms and faults.reordering and several, self._hold_entries),
             (faults.storms and faults.partitions and several, self._isolate_again_and_again),
-            (faults.storms and faults.partitions and several, self._topple),
-            (faults.storms and faults.partitions and several, self._topple),
+            (faults.storms and faults.partitions and several, self._cut_off_writing_leader),
+            (faults.storms and faults.partitions and several, self._cut_off_writing_leader),
             (faults.storms and faults.disks and several, self._outpace_disk),
             (faults.storms and faults.reordering and several, self._hold_messages),
         ]
         allowed = [kind for allowed, kind in kinds if allowed]
         if allowed:
             rng.choice(allowed)(victim)
-        world.at(self._until_next(), self._befall)
+        world.at(self._until_next(), self._inject)
 
     def _crash(self, victim: SimulatedServer) -> None:
         if victim.raft is None:
@@ -162,7 +162,7 @@ class FaultInjector(Injector):
             self.world.restart_later(victim)
 
     def _crash_soon(self, victim: SimulatedServer, back_after: float) -> None:
-        if victim.raft is not None and self.raging:
+        if victim.raft is not None and self.is_active:
             victim.crash()
             self.world.at(back_after, self.world.start, victim)
 
@@ -202,11 +202,11 @@ class FaultInjector(Injector):
         self.world.log("", "cut: " + " ".join(f"{a}->{b}" for a, b in sorted(links)))
         if self._rng.random() < 0.5:
             for a, b in sorted(links):
-                self._tell_of_stream(a, PeerDisconnected(peer=b))
+                self._report_stream(a, PeerDisconnected(peer=b))
         if self._endings.random() < 0.3:  # as if a firewall refused connections to the peer
             for a, b in sorted(links):
                 if (b, a) in links:
-                    self._tell_of_ending(a, b)
+                    self._send_process_end(a, b)
         self.world.at(seconds, self._heal, self._cut_number)
 
     def _heal(self, number: int) -> None:
@@ -216,7 +216,7 @@ class FaultInjector(Injector):
         if links:
             self.world.log("", "work again: " + " ".join(f"{a}->{b}" for a, b in sorted(links)))
         for a, b in sorted(links):
-            self._tell_of_stream(a, PeerConnected(peer=b))
+            self._report_stream(a, PeerConnected(peer=b))
 
     def heal_all(self) -> None:
         for number in list(self._cuts):
@@ -229,19 +229,19 @@ class FaultInjector(Injector):
     def process_ended(self, id: str) -> None:
         for other in self.servers:
             if other != id and not {(other, id), (id, other)} & self._cut and self._endings.random() < 0.8:
-                self._tell_of_ending(other, id)
+                self._send_process_end(other, id)
 
-    def _tell_of_ending(self, id: str, peer: str) -> None:
+    def _send_process_end(self, id: str, peer: str) -> None:
         server = self.servers[id]
         if server.raft is not None:
             self.world.count("a server detected the end of a process")
-            server.later(self._endings.random() * 0.1, self._hear_of_ending, server, peer)
+            server.later(self._endings.random() * 0.1, self._receive_process_end, server, peer)
 
-    def _hear_of_ending(self, server: SimulatedServer, peer: str) -> None:
+    def _receive_process_end(self, server: SimulatedServer, peer: str) -> None:
         server.put(PeerExited(peer=peer))
         server.tick_soon()
 
-    def _tell_of_stream(self, id: str, event: PeerConnected | PeerDisconnected) -> None:
+    def _report_stream(self, id: str, event: PeerConnected | PeerDisconnected) -> None:
         server = self.servers[id]
         if server.raft is not None:
             server.later(self._rng.random() * 0.1, server.put, event)
@@ -291,7 +291,7 @@ class FaultInjector(Injector):
         """Return the settings for the next start of a server. They may have changed while the server was down."""
         settings = self.world.settings
         chance = random.Random(f"settings {self.world.seed} {id} {self.servers[id].life}")  # keeps the history as it is
-        if not (self.raging and self.faults.tunings and chance.random() < 0.5):
+        if not (self.is_active and self.faults.tunings and chance.random() < 0.5):
             return settings
         return replace(settings, election_timeout_seconds=chance.choice((0.6, LONGEST_ELECTION_TIMEOUT_SECONDS)))
 
@@ -316,7 +316,7 @@ class FaultInjector(Injector):
         store_id = self.servers[id].store_id
         foreign = f"{id}.test:{rng.randint(1, 9)}"
         if world.chance.random() < 0.3:
-            self._ask_for_what_is_refused(victim, victim.raft, world.chance.choice(chosen), foreign)
+            self._request_invalid_change(victim, victim.raft, world.chance.choice(chosen), foreign)
             return
         change: MembershipChange = rng.choice(
             (
@@ -331,7 +331,7 @@ class FaultInjector(Injector):
         )
         world.ask_for(victim, change, rng.uniform(1.0, 4.0))
 
-    def _ask_for_what_is_refused(self, victim: SimulatedServer, raft: Raft, id: str, foreign: str) -> None:
+    def _request_invalid_change(self, victim: SimulatedServer, raft: Raft, id: str, foreign: str) -> None:
         """Request a change that must be refused, or one that names a server that was never started."""
         world = self.world
         known = raft.configuration.members.get(id)
@@ -346,7 +346,7 @@ class FaultInjector(Injector):
         alive = [other for other in voters if self.servers[other].raft is not None]
         if len(alive) < len(voters):  # without a live voter, the remaining ones might be no quorum
             admin_requests += [(RemoveServer(id=other), 2.0) for other in alive]
-        stays = id in raft.configuration.incoming_ids and not raft.is_changing_members and victim.has_no_news
+        stays = id in raft.configuration.incoming_ids and not raft.is_changing_members and victim.has_no_pending_work
         if raft.role is Role.LEADER and known is not None and known.store_id and stays:
             # A member's id with a foreign store id, as of another cluster or an empty store. The timeout of 0 s lets
             # only this leader handle the request, and only while the member exists: a removed id may be reused.
@@ -362,7 +362,7 @@ class FaultInjector(Injector):
 
     def leads(self, id: str) -> None:
         server = self.servers[id]
-        if self.raging and self.faults.members and self.world.chance.random() < 0.3:
+        if self.is_active and self.faults.members and self.world.chance.random() < 0.3:
             self._change_members(server)  # before an entry of its term is committed
         if self._successor_dies and self._successor_dies != server.id:
             # Its log then ends with entries of its own term that no other server has: figure 3.7 (b).
@@ -390,12 +390,12 @@ class FaultInjector(Injector):
 
     def campaigns(self, id: str) -> None:
         """Handle the start of a campaign. For some seeds, cut the candidate off and end all faults 0.4 s later."""
-        if self._ends_with_candidate and self.world.now > self.world.seconds / 3 and self.raging:
+        if self._ends_with_candidate and self.world.now > self.world.seconds / 3 and self.is_active:
             self.cut(self.around(id), 0.4)
             self.world.end_faults_in(0.4)
 
     def changes_configuration(self, id: str) -> None:
-        if self.raging and self.faults.storms and self.faults.partitions and self._rng.random() < 0.4:
+        if self.is_active and self.faults.storms and self.faults.partitions and self._rng.random() < 0.4:
             self.cut(self.around(id), self._rng.uniform(1.0, 4.0))
 
     def _voters_die(self, _: SimulatedServer) -> None:
@@ -420,7 +420,7 @@ class FaultInjector(Injector):
             self.world.at(seconds, self._crash_soon, server, rng.uniform(0.02, 0.3))
             seconds += rng.uniform(0.05, 0.6)
 
-    def _tune_and_strike(self, victim: SimulatedServer) -> None:
+    def _tune_and_cut_leader_off(self, victim: SimulatedServer) -> None:
         """Change election timeouts shortly before the leader is cut off.
 
         A follower must honour a lease that it granted before the change. It must not grant a lease that is longer than
@@ -450,7 +450,7 @@ class FaultInjector(Injector):
                     world.at(strike_in + rng.random() * 0.1, self._crash_soon, server, rng.uniform(0.01, 0.2))
             case _:  # longer, on the leader alone
                 world.at(0.1, self._tune_to, self.servers[leaders[0]], longest)
-        world.at(strike_in, self._cut_if_raging, self.around(leaders[0]), rng.uniform(1.5, 3.0))
+        world.at(strike_in, self._cut_if_active, self.around(leaders[0]), rng.uniform(1.5, 3.0))
 
     def _restart_beside_one_cut_off(self, victim: SimulatedServer) -> None:
         """Cut one follower off from the leader's messages, so that it campaigns. Meanwhile the other followers restart
@@ -478,8 +478,8 @@ class FaultInjector(Injector):
             if link not in self._held_entries:
                 seconds = rng.uniform(0.3, 2.0)
                 self._held_entries[link] = []
-                world.at(seconds, self._tell_of_stream, id, PeerDisconnected(peer=link[1]))
-                world.at(seconds + 0.1, self._tell_of_stream, id, PeerConnected(peer=link[1]))
+                world.at(seconds, self._report_stream, id, PeerDisconnected(peer=link[1]))
+                world.at(seconds + 0.1, self._report_stream, id, PeerConnected(peer=link[1]))
                 world.at(seconds + rng.uniform(0.2, 0.6), self._let_entries_go, link)
 
     def _let_entries_go(self, link: Link) -> None:
@@ -487,7 +487,7 @@ class FaultInjector(Injector):
             self.world.arrive(to, message)
 
     def _tune_to(self, victim: SimulatedServer, timeout: float) -> None:
-        if victim.raft is not None and self.raging:
+        if victim.raft is not None and self.is_active:
             self.world.log(victim.id, f"is tuned to an election timeout of {timeout} s")
             victim.tune(replace(self.world.settings, election_timeout_seconds=timeout))
 
@@ -501,14 +501,14 @@ class FaultInjector(Injector):
                 links = [link for link in links if link[end] == id]
             seconds = 0.0
             for _ in range(rng.randint(1, 3)):
-                self.world.at(seconds, self._cut_if_raging, links, rng.uniform(0.9, 2.4))
+                self.world.at(seconds, self._cut_if_active, links, rng.uniform(0.9, 2.4))
                 seconds += rng.uniform(2.0, 4.0)
 
-    def _cut_if_raging(self, links: list[Link], seconds: float) -> None:
-        if self.raging:
+    def _cut_if_active(self, links: list[Link], seconds: float) -> None:
+        if self.is_active:
             self.cut(links, seconds)
 
-    def _topple(self, victim: SimulatedServer) -> None:
+    def _cut_off_writing_leader(self, victim: SimulatedServer) -> None:
         """Cut the leader off from its followers while it accepts writes. It returns when another server leads."""
         rng, world = self._rng, self.world
         for id in world.leaders():

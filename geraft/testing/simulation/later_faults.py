@@ -31,14 +31,14 @@ class LaterFaults:
         self._chance = random.Random(f"quarantines {world.seed}")
 
     def begin(self) -> None:
-        self._world.at(self._chance.random() * PAUSE_SECONDS_MAX, self._befall)
+        self._world.at(self._chance.random() * PAUSE_SECONDS_MAX, self._inject)
 
-    def _befall(self) -> None:
-        if not self._world.injector.raging:
+    def _inject(self) -> None:
+        if not self._world.injector.is_active:
             return
         if self._chance.random() < 0.3:
             self._injector.depose()
-        elif not who_is_in_quarantine(self._servers):
+        elif not quarantined_ids(self._servers):
             leaders = self._world.leaders()
             ids = leaders if leaders and self._chance.random() < 0.3 else list(self._servers)
             victim = self._servers[self._chance.choice(ids)]
@@ -46,27 +46,27 @@ class LaterFaults:
                 victim.at_once(self._put_into_quarantine, victim)
         elif self._chance.random() < 0.4:
             self.ask_for_other_states()
-        self._world.at(self._chance.random() * PAUSE_SECONDS_MAX, self._befall)
+        self._world.at(self._chance.random() * PAUSE_SECONDS_MAX, self._inject)
 
     def _put_into_quarantine(self, victim: SimulatedServer) -> None:
-        if not who_is_in_quarantine(self._servers):  # the victim may have been paused since it was chosen
+        if not quarantined_ids(self._servers):  # the victim may have been paused since it was chosen
             victim.enter_quarantine()
 
     def ask_for_other_states(self) -> None:
         """Request a snapshot from each server in quarantine, which makes it install the state of another server."""
-        for id in who_is_in_quarantine(self._servers):
+        for id in quarantined_ids(self._servers):
             server = self._servers[id]
             server.at_once(server.take_snapshot)
 
-    def what_is_left(self) -> str:
+    def release_quarantined(self) -> str:
         """Request new states for the servers that are still in quarantine after the faults.
 
         Returns an error message that names these servers, or an empty string if there are none.
         """
-        ids = who_is_in_quarantine(self._servers)
+        ids = quarantined_ids(self._servers)
         self.ask_for_other_states()
         return f"{ids} do not get the state of another server after the faults ended" if ids else ""
 
 
-def who_is_in_quarantine(servers: Mapping[str, SimulatedServer]) -> list[str]:
+def quarantined_ids(servers: Mapping[str, SimulatedServer]) -> list[str]:
     return [id for id, server in servers.items() if server.raft is not None and server.raft.diverged]

@@ -56,7 +56,7 @@ class SimulatedMail(PeerTransport, QuiescenceTransport, NodeNetwork):
         world, server = self._world, self._server
         server.may_lose_power()
         server.later(world.turn_seconds(), self._pull, leader_id, sink)
-        if world.injector.raging and world.faults.crashes and world.rng.random() < 0.8:
+        if world.injector.is_active and world.faults.crashes and world.rng.random() < 0.8:
             victim = world.servers[world.rng.choice((server.id, server.id, leader_id))]
             world.at(world.rng.uniform(0, 0.05), victim.crash_and_return, victim.life)
 
@@ -81,7 +81,7 @@ class SimulatedMail(PeerTransport, QuiescenceTransport, NodeNetwork):
             sink.fail("another snapshot")
             return
         piece = content[sink.offset :][: world.rng.choice((1, 10, 1000))]
-        if piece and world.injector.raging and world.faults.disks and world.chance.random() < 0.05:
+        if piece and world.injector.is_active and world.faults.disks and world.chance.random() < 0.05:
             piece = with_a_bit_turned(piece, world.chance)
             server.arrives_damaged = sink
         sink.put(piece)

@@ -73,9 +73,9 @@ class NumberedClient:
             return
         write.attempts += 1
         name = SessionWrite(write.session, write.number, write.number)  # all lower numbers are answered
-        self._ask(write.kind, write.message, name, partial(self._came_of, write), partial(self._answered, write))
+        self._ask(write.kind, write.message, name, partial(self._on_outcome, write), partial(self._answered, write))
 
-    def _came_of(self, write: _Write, outcome: Any) -> None:
+    def _on_outcome(self, write: _Write, outcome: Any) -> None:
         """Handle the outcome of the newest attempt, which is None after a timeout."""
         world = self.world
         if outcome is None or (isinstance(outcome, OutcomeUnknown) and not isinstance(outcome, SessionExpired)):
@@ -112,7 +112,7 @@ class NumberedClient:
         kind: CallKind,
         message: bytes,
         name: SessionWrite,
-        came_of: Callable[[Any], None],
+        on_outcome: Callable[[Any], None],
         answered: Callable[[Any], None] = lambda outcome: None,
     ) -> None:
         """Send a call once, to a random server.
@@ -124,14 +124,14 @@ class NumberedClient:
         id = rng.choice(list(world.servers))
         server = world.servers[id]
         if server.raft is None:
-            world.at(0.1, came_of, NothingHappened("nobody listens"))
+            world.at(0.1, on_outcome, NothingHappened("nobody listens"))
             return
         over: list[bool] = []
 
         def end(outcome: Any) -> None:
             if not over:
                 over.append(True)
-                came_of(outcome)
+                on_outcome(outcome)
 
         def sink(calls: list[RemoteCall]) -> None:
             (call,) = calls

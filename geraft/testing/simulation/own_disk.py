@@ -18,7 +18,7 @@ class _Committed(NamedTuple):
     records: Mapping[str, bytes]
 
 
-class AppDisk:
+class SimulatedAppDisk:
     """Data that a server's app has written. It outlives the process, but a power failure may lose the last commits."""
 
     def __init__(self) -> None:
@@ -41,7 +41,9 @@ class RegistersOnDisk(DiskRaftApp):
     simulate a failure.
     """
 
-    def __init__(self, app: RaftApp, registers: Registers, disk: AppDisk, may_fail: Callable[[], None]) -> None:
+    def __init__(
+        self, app: RaftApp, registers: Registers, disk: SimulatedAppDisk, may_fail: Callable[[], None]
+    ) -> None:
         self._app = app
         self._registers = registers
         self._disk = disk

@@ -44,16 +44,16 @@ STALL_SECONDS = 10.0
 """Default of Config.storage_stall_seconds."""
 
 
-class PowerLoss(BaseException):
+class PowerFailed(BaseException):
     """Ends the code that runs on a server when its power fails. A BaseException, so that no `except Exception` catches
     it."""
 
 
-class AppTrouble(Exception):
+class InjectedAppError(Exception):
     """An injected exception of the app, raised before the app has changed anything."""
 
 
-class NothingMore(Exception):
+class InboxEmpty(Exception):
     """The inbox is empty, so a real node loop would wait now."""
 
 
@@ -65,12 +65,12 @@ class CountingSnapshotManager(SnapshotManager):
     def _request_applied_state(self, take_state: Callable[[int, bytes], None]) -> None:
         app_under_test = self.server.app_under_test
 
-        def tell(index: int, sessions: bytes) -> None:
+        def report(index: int, sessions: bytes) -> None:
             if app_under_test is not None:
                 app_under_test.compare(index)  # a later fold of this index must give the same state
             take_state(index, sessions)
 
-        super()._request_applied_state(tell)
+        super()._request_applied_state(report)
 
     def _report_failure(self, index: int, error: Exception) -> None:
         if isinstance(error, StorageCorrupt) and is_of_wrong_state(error):
@@ -117,7 +117,7 @@ class AgendaInbox(Inbox):
 
     def wait(self) -> None:
         if not self.items:
-            raise NothingMore
+            raise InboxEmpty
 
     def close(self) -> list[Any]:
         self.closed = True
@@ -134,23 +134,23 @@ class AgendaQueue(SimpleQueue[Any]):
     """
 
     def __init__(self, put: Callable[[], None]) -> None:
-        self._told = put
-        self.taken: int | None = None
+        self._on_put = put
+        self.takeable: int | None = None
 
     def put(self, item: Any, block: bool = True, timeout: float | None = None) -> None:
         super().put(item)
         if item is not END:
-            self._told()
+            self._on_put()
 
     def get_nowait(self) -> Any:
-        if self.taken is not None:
-            if self.taken == 0:
+        if self.takeable is not None:
+            if self.takeable == 0:
                 raise Empty
-            self.taken -= 1
+            self.takeable -= 1
         return super().get_nowait()
 
 
-class LaterReaders(ReadWorkers):
+class DelayedReaders(ReadWorkers):
     """Runs the app's reads shortly after they were requested, in place of the read threads."""
 
     server: Server
@@ -228,7 +228,7 @@ class CheckedApplierEvents(NodeApplierEvents):
         super().state_hashed(made)
 
     def apply_failed(self, index: int, attempt: int, error: BaseException) -> None:
-        if not isinstance(error, AppTrouble):
+        if not isinstance(error, InjectedAppError):
             raise error
         self.server.world.count("app raised and the command was repeated")
         super().apply_failed(index, attempt, error)
@@ -244,7 +244,7 @@ class CheckedApplierEvents(NodeApplierEvents):
         super().installed(snapshot)
 
 
-OF_THE_LOOP = (
+NODE_LOOP_SIGNALS = (
     signals.role_changed,
     signals.leader_changed,
     signals.committed,
@@ -273,14 +273,16 @@ class CheckingDispatcher(SignalDispatcher):
         return works and self._server.stays_awake
 
     def send(self, signal: Signal, **fields: Any) -> None:
-        if signal not in OF_THE_LOOP:
+        if signal not in NODE_LOOP_SIGNALS:
             return
         self._server.may_lose_power()
         if signal is signals.role_changed:
             self._server.tick_soon()
         elif signal is signals.committed:
             first = fields["first_index"]
-            assert first == self.committed_index + 1, f"committed tells of {first} after {self.committed_index}"
+            assert first == self.committed_index + 1, (
+                f"the signal committed reports {first} after {self.committed_index}"
+            )
             self.committed_index = fields["last_index"]
 
 
@@ -322,7 +324,7 @@ class SimulatedParts(NodeComponents):
     events_kind = FragileEvents
     applier_kind = PromptApplier
     applier_events_kind = CheckedApplierEvents
-    readers_kind = LaterReaders
+    readers_kind = DelayedReaders
     snapshot_manager_kind = CountingSnapshotManager
     raft_kind = Watched
 
@@ -330,7 +332,7 @@ class SimulatedParts(NodeComponents):
     events: FragileEvents
     applier: PromptApplier
     applier_events: CheckedApplierEvents
-    readers: LaterReaders
+    readers: DelayedReaders
     snapshot_manager: CountingSnapshotManager
     dispatcher: CheckingDispatcher
 
@@ -403,7 +405,7 @@ class SimulatedParts(NodeComponents):
     def lose_power(self) -> list[Any]:
         """Empty the queue of the log writer at a power failure, and return the items that waited in it."""
         waiting: list[Any] = []
-        self._disk_queue.taken = None
+        self._disk_queue.takeable = None
         while (item := self.log_writer.take_more()) is not None:
             waiting.append(item)
         return waiting
@@ -411,7 +413,7 @@ class SimulatedParts(NodeComponents):
     def end_workers(self) -> None:
         """End the workers and drop their queued work. The node's life cycle calls this at its end, and does not
         wait."""
-        self._disk_queue.taken = None
+        self._disk_queue.takeable = None
         if self._fetch_held is not None:
             self._fetch_held.fetch.cancel()
         for worker in (self.applier, self.snapshot_manager, self.log_reader, self.log_writer):
@@ -422,7 +424,7 @@ class SimulatedParts(NodeComponents):
     def _disk_has_work(self) -> None:
         self._server.may_lose_power()
         if self._write_due_at is None:
-            self._disk_queue.taken = self._disk_queue.qsize()
+            self._disk_queue.takeable = self._disk_queue.qsize()
             seconds = self._world.disk_seconds(self._server)
             self._write_due_at = self._world.now + seconds
             if seconds > STALL_SECONDS:
@@ -512,7 +514,7 @@ class SimulatedParts(NodeComponents):
     def _app_may_fail(self) -> None:
         if self._server.app_errors_due and self.events.is_open:  # an error during the start would end the start
             self._server.app_errors_due -= 1
-            raise AppTrouble("the simulated app raises an error")
+            raise InjectedAppError("the simulated app raises an error")
 
     def _state_is(self, snapshot: Snapshot) -> None:
         self.applied_index = snapshot.index

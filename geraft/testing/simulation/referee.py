@@ -135,7 +135,7 @@ TIME_SLACK_SECONDS = 2.0
 """How far an entry's time may be ahead of true time, because clocks drift."""
 
 
-TOLD_SECONDS = 0.25
+NOTIFY_SECONDS = 0.25
 """Time limit after a pause of its process for notifying a leader's application that the node may be deposed."""
 
 
@@ -156,12 +156,12 @@ CHANGES = {
 }
 
 
-def require(holds: bool, sentence: str) -> None:
+def require(holds: bool, message: str) -> None:
     if not holds:
-        raise InvariantBroken(sentence)
+        raise InvariantBroken(message)
 
 
-def decide(ids: Collection[str], configuration: Configuration) -> bool:
+def is_quorum(ids: Collection[str], configuration: Configuration) -> bool:
     """Whether these servers are a majority of the voters; in a joint configuration, of both sets of voters.
 
     This does not use the quorum code of the core, because the referee checks that code.
@@ -191,7 +191,7 @@ class Watched(Raft):
         self.reads_asked: dict[int, tuple[int, int, bool]] = {}
         self.leads_since = 0.0
         self.change_began_at = 0  # last index of the log when the current change was requested
-        self.configuration_told = self.log.configuration_index  # index of the one last reported as in force
+        self.configuration_reported = self.log.configuration_index  # index of the one last reported as in force
         self.removed_by = 0  # index of the configuration known to have removed this server
 
     def compared(self) -> tuple[Any, ...]:
@@ -248,7 +248,7 @@ class Referee:
         self._works: dict[str, int] = {}  # by server: its process, while notified that it leads alone
         self._offered: dict[tuple[str, str], tuple[int, EntryId]] = {}  # by leader and follower: term and last entry
         self._state_wanted: dict[tuple[str, str], float] = {}  # by leader and follower: last request for another state
-        self._told_votes: dict[tuple[str, int], str] = {}
+        self._reported_votes: dict[tuple[str, int], str] = {}
         self._applied: dict[int, bytes] = {}
         self._truth = Registers(lambda index, command: MakeSnapshot.NONE, self.index_of)  # state that apps must reach
         self._states: list[tuple[int, bytes]] = [(0, self._truth.cells())]  # its states after each command
@@ -256,7 +256,7 @@ class Referee:
         self._promised_at: dict[int, int] = {}  # number by index, of writes answered when committed
         self._nothing_happened: set[int] = set()
         self._floor: dict[bytes, int] = {}
-        self.time_told: Callable[[EntryTime], None] | None = None
+        self.on_entry_time: Callable[[EntryTime], None] | None = None
         """In simulations with clock jumps, a function that is called once with the time of each entry."""
         self._times: dict[int, EntryTime] = {}  # by index: log time at the first server that applied the entry
         self._first_answers: dict[tuple[int, int], bytes | int] = {}  # by session and number
@@ -300,8 +300,8 @@ class Referee:
         """Check the log time with which a server has applied a batch. It must be the same on all servers, and not ahead
         of true time."""
         now, drift = server.world.now, server.world.faults.clock_drift
-        if self.time_told is not None and batch.last_index not in self._times:
-            self.time_told(time)
+        if self.on_entry_time is not None and batch.last_index not in self._times:
+            self.on_entry_time(time)
         for index in (batch.first_index, batch.last_index):
             first = self._times.setdefault(index, time)
             require(first == time, f"{server.id} applies entry {index} at {time}, and another server did at {first}")
@@ -310,7 +310,7 @@ class Referee:
             time.elapsed_us <= to_microseconds(longest),
             f"entry {batch.first_index} has the time {time}, but it is {now:.3f} s",
         )
-        if self.time_told is not None:
+        if self.on_entry_time is not None:
             return  # the clocks of a majority may be wrong
         true_wall_us = to_microseconds(server.world.wall_clock() + TIME_SLACK_SECONDS)
         require(time.wall_us <= true_wall_us, f"entry {batch.first_index} goes by the one wall clock that is ahead")
@@ -323,7 +323,7 @@ class Referee:
         log = raft.log
         leader = raft.leadership
         if leader is not None and leader.exclusive_lease_in_use:  # as node.lease_seconds() returns it
-            self._told_sole(raft, leader.exclusive_until_seconds)
+            self._record_exclusive_lease(raft, leader.exclusive_until_seconds)
         before = raft.seen
         raft.seen = after = raft.compared()
         kind = type(event)
@@ -331,7 +331,7 @@ class Referee:
             self.history.check(raft)
             if raft.leader_id and raft.leader_id != self.history.leaders.get(raft.term):
                 raise InvariantBroken(
-                    f"{raft.id} follows {raft.leader_id} in term {raft.term}, whose leader is not that one"
+                    f"{raft.id} follows {raft.leader_id} in term {raft.term}, which has another leader"
                 )
             self._moved(raft, before)
         self._before = before
@@ -343,10 +343,10 @@ class Referee:
         judge = self._judge_event.get(kind)
         if judge is not None:
             judge(raft, event, effects)
-        if log.configuration_index != raft.configuration_told:
+        if log.configuration_index != raft.configuration_reported:
             raise InvariantBroken(
                 f"{raft.id} uses the configuration of entry {log.configuration_index}, but has reported that of entry"
-                f" {raft.configuration_told}"
+                f" {raft.configuration_reported}"
             )
 
     def _moved(self, raft: Watched, before: tuple[Any, ...]) -> None:
@@ -355,25 +355,25 @@ class Referee:
         if raft.commit_index < commit_index:
             raise InvariantBroken(f"{raft.id}: its commit index fell from {commit_index}")
         if raft.last_applied < last_applied:
-            raise InvariantBroken(f"{raft.id}: what it applied fell from {last_applied}")
+            raise InvariantBroken(f"{raft.id}: its applied index fell from {last_applied}")
         if raft.durable_index != durable_index:
             index = raft.durable_index
             term, on_disk = raft.log.term_at(index), term_in(raft.server.disk.state, index)
             if term is not None and on_disk not in (term, None):
-                raise InvariantBroken(f"{raft.id} takes {term}.{index} for durable, its disk has {on_disk}.{index}")
+                raise InvariantBroken(f"{raft.id} treats {term}.{index} as durable, but its disk has {on_disk}.{index}")
             if raft.server.disk.last_index < index:
                 raise InvariantBroken(
-                    f"{raft.id} takes {index} for durable, its disk ends at {raft.server.disk.last_index}"
+                    f"{raft.id} treats {index} as durable, but its disk ends at {raft.server.disk.last_index}"
                 )
         if raft.commit_index > self._committed:
             self._committed = raft.commit_index
             if raft.role is Role.LEADER and raft.members_with_lost_data:
-                self._check_rests_on_others(raft)
+                self._check_commit_excludes_lost_data(raft)
             if role is Role.LEADER and raft.log.term_at(commit_index + 1) != raft.term:
                 self.counters["entry of an earlier term committed by a later one"] += 1
             self.check_committed_lasts(f"{raft.id} committed {raft.log.term_at(self._committed)}.{self._committed}")
 
-    def _check_rests_on_others(self, leader: Watched) -> None:
+    def _check_commit_excludes_lost_data(self, leader: Watched) -> None:
         """Require that a majority has the committed entries on disk.
 
         Servers that the leader knows to have lost data do not count.
@@ -385,7 +385,7 @@ class Referee:
         }
         holding = {id for id, state in disks.items() if index < state.first_index or term_in(state, index) == term}
         require(
-            decide(holding, leader.configuration),
+            is_quorum(holding, leader.configuration),
             f"{leader.id} commits {term}.{index}, which only {sorted(holding)} hold"
             f" besides {sorted(leader.members_with_lost_data)}",
         )
@@ -409,7 +409,7 @@ class Referee:
                 continue
             behind = {other for other, its in states.items() if its.last_entry <= state.last_entry}
             require(
-                not decide(behind, configuration),
+                not is_quorum(behind, configuration),
                 f"{what_happened}, but {id} lacks {term}.{index} and could be elected by {sorted(behind)}"
                 " if the power failed now",
             )
@@ -432,7 +432,7 @@ class Referee:
             if self.leases_hold:
                 self._check_no_lease(raft)
                 if not self.forgetful:
-                    self._check_all_were_told(raft)
+                    self._check_earlier_leaders_notified(raft)
             raft.server.world.injector.leads(raft.id)
         elif effect.new is Role.CANDIDATE:
             if type(event) is TimeoutNow:  # from the leader that got the lease
@@ -496,7 +496,7 @@ class Referee:
             if ballot.term < raft.term or (ballot.term == raft.term and ballot.voted_for != raft.id):
                 free.add(id)
         require(
-            not decide(free, raft.configuration),
+            not is_quorum(free, raft.configuration),
             f"{raft.id} leads term {raft.term}, but {sorted(free)} could elect another in it if the power failed now",
         )
 
@@ -513,7 +513,7 @@ class Referee:
             other.now = now
             require(not leased, f"{raft.id} leads term {raft.term}, but {id} still holds a lease of term {other.term}")
 
-    def _check_all_were_told(self, raft: Watched) -> None:
+    def _check_earlier_leaders_notified(self, raft: Watched) -> None:
         """Require that the processes of earlier leaders were notified, and that their exclusive leases have expired.
 
         The lease also binds the other servers while its holder's process is paused, but a paused process may be
@@ -525,14 +525,14 @@ class Referee:
                 continue
             now = server.clock()
             require(now >= until, f"{raft.id} leads term {raft.term}, {until - now:.3f} s before {id} announced")
-            runs = max(server.paused_until, server.awake_since) + TOLD_SECONDS <= server.world.now
-            told = self._works.get(id) != process
-            require(not runs or told, f"{raft.id} leads term {raft.term}, and {id} was not told")
+            runs = max(server.paused_until, server.awake_since) + NOTIFY_SECONDS <= server.world.now
+            reported = self._works.get(id) != process
+            require(not runs or reported, f"{raft.id} leads term {raft.term}, and {id} was not notified")
             self.counters["leader warned before the end of its exclusive lease"] += 1
             deposed = server.raft is None or server.raft.leadership is None
             self.counters["deposed leader respected its exclusive lease"] += deposed
 
-    def _told_sole(self, raft: Watched, until: float) -> None:
+    def _record_exclusive_lease(self, raft: Watched, until: float) -> None:
         """Record an exclusive lease: until the given time, the server's process may assume that no other server
         leads."""
         process, before = self._sole_until.get(raft.id, (0, until))
@@ -545,7 +545,7 @@ class Referee:
     def _leader_lost(self, raft: Watched, event: Event, effect: LeaderLost) -> None:
         self._works.pop(raft.id, None)
         if raft.needs_exclusive_lease:
-            self._told_sole(raft, raft.now + effect.seconds_left)
+            self._record_exclusive_lease(raft, raft.now + effect.seconds_left)
 
     def _ticked(self, raft: Watched, event: Tick, effects: list[Effect]) -> None:
         """Check the deadlines after a tick.
@@ -568,7 +568,7 @@ class Referee:
         if (
             raft.configuration.outgoing
             and not raft.is_transferring
-            and server.clock() >= self._sole_until.get(raft.id, (0, 0.0))[1] + TOLD_SECONDS  # a lease may delay this
+            and server.clock() >= self._sole_until.get(raft.id, (0, 0.0))[1] + NOTIFY_SECONDS  # a lease may delay this
             and raft.log.configuration_index <= raft.commit_index
             and raft.log.term_at(raft.commit_index) == raft.term
         ):
@@ -578,9 +578,9 @@ class Referee:
         heard = {id for id, at in server.heard.items() if now - at <= bound}
         heard.add(raft.id)
         heard -= self.forgetful
-        if not decide(heard, raft.configuration):
+        if not is_quorum(heard, raft.configuration):
             raise InvariantBroken(
-                f"{raft.id} still leads term {raft.term}, although it received messages only of {sorted(heard)} in"
+                f"{raft.id} still leads term {raft.term}, although it received messages only from {sorted(heard)} in"
                 f" the last {bound} s"
             )
 
@@ -637,7 +637,7 @@ class Referee:
         if event is self.nonsense:
             self.counters["invalid message rejected"] += 1
         else:
-            returns = self.time_told is not None and effect.cause is AlarmCause.WALL_CLOCK
+            returns = self.on_entry_time is not None and effect.cause is AlarmCause.WALL_CLOCK
             require(
                 returns or (bool(self.forgetful) and effect.cause is AlarmCause.LOST_DATA),
                 f"{raft.id}: {effect.message}",
@@ -700,7 +700,7 @@ class Referee:
 
     def _configuration_changed(self, raft: Watched, event: Event, effect: ConfigurationChanged) -> None:
         configuration = effect.configuration
-        raft.configuration_told = effect.index
+        raft.configuration_reported = effect.index
         self.counters["joint configuration"] += bool(configuration.outgoing)
         require(bool(configuration.voters) or not raft.log.configurations, f"{raft.id}: there are no voters")
         for member in configuration.members.values():
@@ -747,8 +747,8 @@ class Referee:
         if now - max(raft.leads_since, server.awake_since) > bound:
             heard = {id for id, at in server.heard.items() if now - at <= bound} | {raft.id}
             require(
-                decide(heard, after),
-                f"{raft.id} appends a configuration that could not be committed: it received messages only of"
+                is_quorum(heard, after),
+                f"{raft.id} appends a configuration that could not be committed: it received messages only from"
                 f" {sorted(heard)} in the last {bound} s: {after}",
             )
 
@@ -771,8 +771,12 @@ class Referee:
         self.counters["append of a deposed leader answered"] += event.term < raft.term
         if event.term == raft.term and event.sender == raft.leader_id:
             answered = any(type(effect) in (Send, Persist, Alarm) for effect in effects)
-            told = event.acknowledged  # a follower that lost such entries reports it in a heartbeat reply
-            lost = told is not None and told.store_id == raft.store_id and not holds_acknowledged(raft, told.entry)
+            reported = event.acknowledged  # a follower that lost such entries reports it in a heartbeat reply
+            lost = (
+                reported is not None
+                and reported.store_id == raft.store_id
+                and not holds_acknowledged(raft, reported.entry)
+            )
             require(answered or lost, f"{raft.id} does not answer what its leader appends")
 
     def _append_answered(self, raft: Watched, reply: AppendEntriesReply, effects: list[Effect]) -> None:
@@ -820,9 +824,11 @@ class Referee:
                     raise InvariantBroken(
                         f"{server.id} reports its vote for {vote} in term {message.term}, its disk holds {ballot}"
                     )
-                told = self._told_votes.setdefault((server.id, message.term), vote)
-                if told != vote:
-                    raise InvariantBroken(f"{server.id} told {told} and {vote} of its vote in term {message.term}")
+                reported = self._reported_votes.setdefault((server.id, message.term), vote)
+                if reported != vote:
+                    raise InvariantBroken(
+                        f"{server.id} reported votes for both {reported} and {vote} in term {message.term}"
+                    )
         elif kind is OfferSnapshot:
             catalogue = server.disk.state.snapshots
             if not catalogue or catalogue[-1].index < message.last_entry.index:  # type: ignore[union-attr]
@@ -895,7 +901,7 @@ class Referee:
         """Return the index at which apps applied the command."""
         index = self._applied_at.get(number_of(command))
         if index is None:
-            raise InvariantBroken(f"{command!r} is folded into a snapshot, but no app was given it")
+            raise InvariantBroken(f"{command!r} is folded into a snapshot, but no app has applied it")
         return index
 
     def _state_at(self, index: int) -> bytes:
@@ -943,7 +949,7 @@ class Referee:
 
     def write_done(self, key: bytes, number: int, cell: Cell) -> None:
         """Check a write whose reply contains the resulting cell."""
-        require(number in self._applied_at, f"write {number} is answered, but no app was given it")
+        require(number in self._applied_at, f"write {number} is answered, but no app has applied it")
         self._floor[key] = max(self.floor(key), cell.version)
 
     def numbered_write_done(
@@ -954,7 +960,7 @@ class Referee:
         answer: None if the write was applied, but its answer is no longer stored.
         """
         applied_at = self._applied_at.get(number)
-        require(applied_at is not None, f"write {number} is answered, but no app was given it")
+        require(applied_at is not None, f"write {number} is answered, but no app has applied it")
         if answer is not None:
             require(index == applied_at, f"write {number}, applied at {applied_at}, is answered as if at {index}")
             first = self._first_answers.setdefault(name, answer)

@@ -31,8 +31,8 @@ from geraft.testing.simulation.app_under_test import AppUnderTest
 from geraft.testing.simulation.disk import SimulatedDisk, SimulatedFiles
 from geraft.testing.simulation.keepalives import BEAT_SECONDS, KeepAlives
 from geraft.testing.simulation.mail import SimulatedMail
-from geraft.testing.simulation.own_disk import AppDisk
-from geraft.testing.simulation.parts import AgendaInbox, NothingMore, PowerLoss, SimulatedParts, is_of_wrong_state
+from geraft.testing.simulation.own_disk import SimulatedAppDisk
+from geraft.testing.simulation.parts import AgendaInbox, InboxEmpty, PowerFailed, SimulatedParts, is_of_wrong_state
 from geraft.testing.simulation.referee import Referee, Watched, term_in
 from geraft.testing.simulation.register import parts_of
 from geraft.testing.simulation.world import Server, World
@@ -45,7 +45,7 @@ CLOCK_LEVEL = 2
 """First feature level at which date and time may go back."""
 
 
-class AtOnce:
+class ImmediateHub:
     """A replacement for a hub that runs each function immediately."""
 
     def spawn(self, run: Callable[..., object], *args: Any) -> None:
@@ -93,7 +93,7 @@ class SimulatedServer(Server):
         self.taken: set[int] = set()  # numbers of the calls that reached the node
         self.on_their_way: dict[int, Call] = {}  # forwarded calls, on their way to the leader or back
         self.repository = SimulatedFiles(self._snapshot_saved, self._files_fail)
-        self.app_disk = AppDisk()
+        self.app_disk = SimulatedAppDisk()
         self.disk = SimulatedDisk()
         self.disk.recorded = lambda snapshot: self.repository.recorded(snapshot)
         self.disk.watch = lambda: referee.check_committed_lasts(f"{id}'s disk dropped entries")
@@ -153,7 +153,7 @@ class SimulatedServer(Server):
         self._lifecycle = Lifecycle(self._parts, self.id)
         self._local_reads = InlineReader(self._parts, self._lifecycle)
         self._amid_effects: list[Callable[[], None]] = []
-        self._lifecycle.hub = AtOnce()
+        self._lifecycle.hub = ImmediateHub()
         self._lifecycle.network = self._mail
         self._lifecycle.start(self._begin, 0.0)
         if in_old_process and self._mail.keepalives is not None:
@@ -164,7 +164,7 @@ class SimulatedServer(Server):
         """Start as a real node does, but without threads and a hub."""
         parts, world = self._parts, self.world
         state = parts.open_store()
-        self._befall_store(state)
+        self._inject_store_faults(state)
         recorded = {each.index for each in state.snapshots}
         orphans = set(self.repository.indexes()) - recorded
         snapshot = parts.recover_app(state)
@@ -200,12 +200,12 @@ class SimulatedServer(Server):
             )
         self._lifecycle.runs()
 
-    def _befall_store(self, state: StoredState) -> None:
+    def _inject_store_faults(self, state: StoredState) -> None:
         """Inject faults into the store of a server that starts: a second bootstrap, which must be refused, or a damaged
         snapshot."""
         world = self.world
         chance = world.chance
-        if not world.injector.raging:
+        if not world.injector.is_active:
             return
         if state.identity is not None and chance.random() < 0.2:
             first = bootstrap_batch(configuration_of({self.id: ""}))
@@ -266,7 +266,7 @@ class SimulatedServer(Server):
             action(*args)
             if self._turn_due and self._prompt:
                 self._turn()
-        except PowerLoss:
+        except PowerFailed:
             self.world.count("crash between two effects")
             self.crash()
             self.world.restart_later(self)
@@ -281,7 +281,7 @@ class SimulatedServer(Server):
         if self.effects_to_crash is not None:
             self.effects_to_crash -= 1
             if self.effects_to_crash < 0:
-                raise PowerLoss
+                raise PowerFailed
 
     def _let_threads_in(self) -> None:
         actions, self._amid_effects = self._amid_effects, []
@@ -339,8 +339,8 @@ class SimulatedServer(Server):
         self.snapshots_asked.clear()
         self.on_their_way = {}
         lost, self.calls = list(self.calls.values()), {}
-        for _, tell in lost:
-            tell()
+        for _, report_loss in lost:
+            report_loss()
 
     def crash_and_return(self, life: int) -> None:
         if self.life == life and self.raft is not None:
@@ -368,8 +368,8 @@ class SimulatedServer(Server):
         assert all(transfer.done for _, transfer in self.transfers), (
             f"{self.id} stopped without an answer to a transfer"
         )
-        for _, tell in lost.values():  # calls that never reached the node
-            tell()
+        for _, report_loss in lost.values():  # calls that never reached the node
+            report_loss()
 
     def _end(self) -> None:
         self.raft = None
@@ -394,7 +394,7 @@ class SimulatedServer(Server):
         self._running = True
         try:
             self.loop.run()
-        except NothingMore:
+        except InboxEmpty:
             pass
         finally:
             self._running = False
@@ -502,7 +502,7 @@ class SimulatedServer(Server):
         finish([call], [self._local_reads.read(call.message)])
 
     @property
-    def has_no_news(self) -> bool:
+    def has_no_pending_work(self) -> bool:
         """Whether the node has no pending work, so that an item put into its inbox now would be handled first."""
         return not self._parts.inbox.items and self.paused_until <= self._agenda.now
 
@@ -539,14 +539,14 @@ class SimulatedServer(Server):
 
     def _files_fail(self) -> bool:
         world = self.world
-        return world.injector.raging and world.faults.disks and world.chance.random() < 0.05
+        return world.injector.is_active and world.faults.disks and world.chance.random() < 0.05
 
     def _wait_for_interval(self) -> None:
         seconds = self._parts.compactor.seconds_left(self.clock())
         if seconds is not None:
-            self.later(seconds, self._look_whether_to_fold)
+            self.later(seconds, self._fold_if_due)
 
-    def _look_whether_to_fold(self) -> None:
+    def _fold_if_due(self) -> None:
         if self._parts.compactor.seconds_left(self.clock()) == 0.0:
             self.world.count("fold at the interval")
         self._parts.compactor.look(self.clock())
@@ -578,7 +578,7 @@ class SimulatedServer(Server):
             if waiter.done and waiter.error is None:
                 self.world.count("snapshot requested and created", waiter.value > 0)
                 assert waiter.value >= applied_index, (
-                    f"{self.id} tells of snapshot {waiter.value}, but {applied_index} was applied when it was asked"
+                    f"{self.id} reports snapshot {waiter.value}, but {applied_index} was applied when it was asked"
                 )
         self.snapshots_asked = [asked for asked in self.snapshots_asked if not asked[1].done]
 

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from geraft.testing.simulation.clients import Client
+from geraft.testing.simulation.clients import SimulatedClient
 from geraft.testing.simulation.injector import FaultInjector
-from geraft.testing.simulation.later_faults import who_is_in_quarantine
+from geraft.testing.simulation.later_faults import quarantined_ids
 from geraft.testing.simulation.numbered_clients import NumberedClient
 from geraft.testing.simulation.referee import Referee, require
 from geraft.testing.simulation.server import SimulatedServer
@@ -28,10 +28,10 @@ WRITES_SECONDS = 0.6
 ELECTION_SECONDS = 8.0
 
 
-def let_a_bit_turn(
+def let_a_bit_flip(
     world: World,
     servers: Mapping[str, SimulatedServer],
-    clients: Iterable[Client | NumberedClient],
+    clients: Iterable[SimulatedClient | NumberedClient],
     injector: FaultInjector,
     referee: Referee,
 ) -> None:
@@ -48,10 +48,10 @@ def let_a_bit_turn(
     referee.wrong = victim.id
 
     world.wait_until(
-        lambda: "" if who_is_in_quarantine(servers) else f"{victim.id} has a changed bit, which is not detected",
+        lambda: "" if quarantined_ids(servers) else f"{victim.id} has a changed bit, which is not detected",
         NOTICE_SECONDS,
     )
-    found = who_is_in_quarantine(servers)
+    found = quarantined_ids(servers)
     require(found == [victim.id], f"{victim.id} has lost a bit, and {found} is found to be wrong")
     world.count("state that was found to be wrong")
     world.agenda.run_until(world.now + QUARANTINE_SECONDS)
@@ -61,7 +61,7 @@ def let_a_bit_turn(
     _lose_leader_beside(world, servers, injector, victim)
     victim.take_snapshot()
     world.wait_until(
-        lambda: f"{victim.id} does not get the state of another server" if who_is_in_quarantine(servers) else "",
+        lambda: f"{victim.id} does not get the state of another server" if quarantined_ids(servers) else "",
         RENEWAL_SECONDS,
     )
     referee.wrong = ""
@@ -86,7 +86,7 @@ def _lose_leader_beside(
     world.count("leader lost beside a server in quarantine that alone had an entry", last[0] > max(last[1:]))
 
     def lacks_leader() -> str:
-        may_lead = behind if who_is_in_quarantine(servers) else [victim.id, *behind]  # a snapshot may have renewed it
+        may_lead = behind if quarantined_ids(servers) else [victim.id, *behind]  # a snapshot may have renewed it
         return "" if set(world.leaders()) & set(may_lead) else f"{may_lead} elect no leader beside {victim.id}"
 
     world.wait_until(lacks_leader, ELECTION_SECONDS)

@@ -29,7 +29,7 @@ from geraft.testing.simulation.agenda import Agenda
 from geraft.testing.simulation.app_under_test import AppFactory, AppUnderTest, Commands, Comparison
 from geraft.testing.simulation.disk import SimulatedDisk, SimulatedFiles
 from geraft.testing.simulation.faults import Faults
-from geraft.testing.simulation.own_disk import AppDisk
+from geraft.testing.simulation.own_disk import SimulatedAppDisk
 from geraft.transport.members.read_questions import OnReadIndex
 from geraft.transport.services import SnapshotSink
 
@@ -58,7 +58,7 @@ class Server(ABC):
     loop: NodeLoop
     disk: SimulatedDisk
     repository: SimulatedFiles
-    app_disk: AppDisk
+    app_disk: SimulatedAppDisk
     app_under_test: AppUnderTest | None
     term: int
     life: int
@@ -159,7 +159,7 @@ class Injector(ABC):
     is_active: whether faults still occur.
     """
 
-    raging: bool
+    is_active: bool
 
     @abstractmethod
     def reaches(self, sender: str, to: str) -> bool:

@@ -79,7 +79,7 @@ def test_a_write_is_one_trace_across_the_cluster(
     else:
         three[leader_id if through == "the leader" else follower_id].apply(put("a", b"1"), 30.0)
     everywhere = {"geraft.commit": {leader_id}, "geraft.log_write": {*three}, "geraft.apply": {*three}}
-    wait_until("each node has told of its steps", lambda: steps_of(spans) == everywhere)
+    wait_until("each node has reported its steps", lambda: steps_of(spans) == everywhere)
     root = root_of(spans)
     assert root.name == "geraft.apply" and not root.attributes
     for span in spans.get_finished_spans():

@@ -142,7 +142,7 @@ def test_failing_app_and_lagging_peer_are_visible(registry: CollectorRegistry, t
     leader = three[three["n1"].wait_for_leader(20)]
     value = scraper(registry)
     gone, stays = (id for id in three if id != leader.id)
-    wait_until("it has told what it holds", lambda: value("geraft_peer_lag_entries", node=leader.id, peer=gone) == 0)
+    wait_until("it has reported its log", lambda: value("geraft_peer_lag_entries", node=leader.id, peer=gone) == 0)
     three[gone].stop(5.0)
     assert value("geraft_term", node=gone) is None, "a node that stopped has no figures"
     assert leader.status().role == "leader"

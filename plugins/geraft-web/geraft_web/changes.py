@@ -66,7 +66,7 @@ def snapshot(client: Client, id: str) -> Figures:
 
 
 @cache
-def meanings() -> dict[str, str]:
+def setting_descriptions() -> dict[str, str]:
     """Return the description of each setting from the source of Config; an empty dict if there is no source."""
     try:
         (config,) = ast.parse(getsource(Config)).body
@@ -74,9 +74,13 @@ def meanings() -> dict[str, str]:
         return {}
     assert isinstance(config, ast.ClassDef)
     found = {}
-    for setting, said in pairwise(config.body):
-        if isinstance(setting, ast.AnnAssign) and isinstance(said, ast.Expr) and isinstance(said.value, ast.Constant):
-            found[ast.unparse(setting.target)] = " ".join(str(said.value.value).split())
+    for setting, docstring in pairwise(config.body):
+        if (
+            isinstance(setting, ast.AnnAssign)
+            and isinstance(docstring, ast.Expr)
+            and isinstance(docstring.value, ast.Constant)
+        ):
+            found[ast.unparse(setting.target)] = " ".join(str(docstring.value.value).split())
     return found
 
 
@@ -104,7 +108,7 @@ def settings_of(client: Client, addresses: dict[str, str]) -> Figures:
                 "tunable": setting.tunable,
                 "equal_on_all": setting.cluster,
                 "unit": unit_of(setting.name),
-                "means": meanings().get(setting.name, ""),
+                "means": setting_descriptions().get(setting.name, ""),
             }
             for setting in known.values()
         ],

@@ -21,7 +21,7 @@ import click
 from geraft.admin.command import Failed, client_of, cluster_options
 from geraft.admin.local_cluster import LocalCluster, directory_on_disk
 
-ASKED_SECONDS = 5.0
+REQUEST_SECONDS = 5.0
 """Time limit of a request to the cluster."""
 
 
@@ -97,12 +97,12 @@ def serve(seeds: tuple[str, ...], group: str, port: int, opens: bool) -> None:
         shown = environ.get("HTTP_AUTHORIZATION", "").removeprefix("Bearer ")
         return "admin" if compare_digest(shown.encode(), key.encode()) else ""  # the nodes check the role
 
-    with client_of(seeds, ASKED_SECONDS, group) as client:
+    with client_of(seeds, REQUEST_SECONDS, group) as client:
         try:
             page = without_bodies_for_head(site(client, role=role))
             server = make_server("127.0.0.1", port, page, Server, Quiet)
         except OSError as error:
-            raise Failed(f"127.0.0.1:{port} can't be had: {error.strerror}") from None
+            raise Failed(f"can't listen on 127.0.0.1:{port}: {error.strerror}") from None
         url = f"http://127.0.0.1:{server.server_port}/#token={quote(key)}"
         click.echo(f"{url}\nCtrl-C ends it")
         try:

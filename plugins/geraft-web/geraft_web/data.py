@@ -128,7 +128,7 @@ def show_structure(store: Structures, name: str, position: int, limit: int) -> F
     return found
 
 
-DOES: dict[str, tuple[str, dict[str, str]]] = {
+OPERATIONS: dict[str, tuple[str, dict[str, str]]] = {
     "dict": ("dict", {"set": "__setitem__", "delete": "__delitem__", "clear": "clear"}),
     "set": ("set", {"add": "add", "discard": "discard", "clear": "clear"}),
     "list": ("list", {"append": "append", "clear": "clear"}),
@@ -146,10 +146,10 @@ that renews them.
 def change_structure(store: Structures, name: str, kind: str, does: str, arguments: Sequence[Any]) -> Any:
     """Carry out the operation, and return the result of the method. Raises ConfigError, and Missing for an unknown
     key."""
-    if kind not in DOES or does not in DOES[kind][1]:
-        words = "; ".join(f"{each}: {', '.join(methods)}" for each, (_, methods) in DOES.items())
-        raise ConfigError(f"kind and do must be of these: {words}")
-    given, methods = DOES[kind]
+    if kind not in OPERATIONS or does not in OPERATIONS[kind][1]:
+        words = "; ".join(f"{each}: {', '.join(methods)}" for each, (_, methods) in OPERATIONS.items())
+        raise ConfigError(f'unknown "kind" or "do"; the supported pairs are: {words}')
+    given, methods = OPERATIONS[kind]
     try:
         return plain(getattr(getattr(store, given)(name), methods[does])(*arguments))
     except WrongKind:
@@ -157,7 +157,7 @@ def change_structure(store: Structures, name: str, kind: str, does: str, argumen
     except KeyError:
         raise Missing(f"{name!r} has no {arguments[0]!r}") from None
     except (TypeError, ValueError) as error:
-        raise ConfigError(f"with is no argument list for {does} of a {kind}: {error}") from None
+        raise ConfigError(f'"with" is not a valid argument list for {does} of a {kind}: {error}') from None
 
 
 Page = tuple[list[Any], bool]

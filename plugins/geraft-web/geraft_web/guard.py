@@ -19,7 +19,7 @@ class Refusal(NamedTuple):
     """Why a request is rejected. status: the HTTP status."""
 
     status: str
-    sentence: str
+    message: str
 
 
 def refusal_of(environ: dict[str, Any], knows: Callable[[str], bool]) -> Refusal | None:

@@ -6,7 +6,7 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-from geraft_web.routes import BACKUP, EVENTS, NAMES, ROUTES, Route
+from geraft_web.routes import BACKUP, EVENTS, NAMES, ROUTES, ApiRoute
 
 
 def openapi() -> dict[str, Any]:
@@ -16,14 +16,14 @@ def openapi() -> dict[str, Any]:
         paths.setdefault(route.path, {})[route.method.lower()] = _operation(route)
     for stream in (EVENTS, BACKUP):
         answer = {"description": "As it comes.", "content": {stream.kind: {}}}
-        told: dict[str, Any] = {
-            "summary": stream.says,
+        operation: dict[str, Any] = {
+            "summary": stream.summary,
             "x-role": stream.needs,
             "responses": {"200": answer, "default": NOT_DONE},
         }
         if stream.method == "POST":
-            told["requestBody"] = _json_body({})
-        paths[stream.path] = {stream.method.lower(): told}
+            operation["requestBody"] = _json_body({})
+        paths[stream.path] = {stream.method.lower(): operation}
     return {
         "openapi": "3.1.0",
         "info": {"title": "geraft", "version": "1", "description": "A cluster of geraft, for programs without gRPC."},
@@ -58,7 +58,7 @@ def _json_body(fields: Mapping[str, tuple[type, str]]) -> dict[str, Any]:
     return {"required": True, "content": {"application/json": {"schema": schema}}}
 
 
-def _operation(route: Route) -> dict[str, Any]:
+def _operation(route: ApiRoute) -> dict[str, Any]:
     parameters = [
         {"name": name, "in": "path", "required": True, "schema": {"type": "string"}}
         for name in re.findall(r"\{(\w+)\}", route.path)
@@ -70,7 +70,7 @@ def _operation(route: Route) -> dict[str, Any]:
     names = (*route.answer, *route.may_answer)
     answer = {"type": "object", "required": list(route.answer), "properties": {name: {} for name in names}}
     operation: dict[str, Any] = {
-        "summary": route.says,
+        "summary": route.summary,
         "x-role": route.needs,
         "parameters": parameters,
         "responses": {

@@ -19,7 +19,7 @@ ROLES = ("", "read", "write", "admin")
 LIMIT_MAX = 1000
 
 
-class Request(NamedTuple):
+class ApiRequest(NamedTuple):
     """A request for a route. path: the values of the parts in braces. query, body: as received; the body is decoded for
     routes that expect JSON."""
 
@@ -54,7 +54,7 @@ NAMES: dict[type, str] = {str: "string", bool: "boolean", dict: "object", list: 
 
 
 @dataclass(frozen=True)
-class Route:
+class ApiRoute:
     """One kind of request of the API.
 
     needs: the required role.
@@ -69,8 +69,8 @@ class Route:
     method: str
     path: str
     needs: str
-    says: str
-    run: Callable[[Request], Any]
+    summary: str
+    run: Callable[[ApiRequest], Any]
     answer: tuple[str, ...] = ()
     query: Mapping[str, str] = field(default_factory=dict)
     body: Mapping[str, tuple[type, str]] | str = field(default_factory=dict)
@@ -98,76 +98,80 @@ PAGED = {"limit": f"At most so many, up to {LIMIT_MAX}; {data.PAGE} by default."
 MEMBERS = ("cluster_id", "term", "leader_id", "members")
 
 
-def _status(asked: Request) -> Any:
+def _status(request: ApiRequest) -> Any:
     """Return the status, which is at most as old as one refresh of the page."""
-    return asked.watcher.next(asked.watcher.newest_if_fresh).picture
+    return request.watcher.next(request.watcher.newest_if_fresh).picture
 
 
-def _addresses(asked: Request) -> dict[str, str]:
+def _addresses(request: ApiRequest) -> dict[str, str]:
     """Return the addresses of all members, the leader first."""
-    info = asked.client.cluster_info()
+    info = request.client.cluster_info()
     members = sorted(info.members, key=lambda member: (member.id != info.leader_id, member.id))
     return {member.id: member.address for member in members}
 
 
-def _change(act: Callable[[Request], object], tells: Callable[[Request], str]) -> Callable[[Request], Any]:
+def _change(act: Callable[[ApiRequest], object], describe: Callable[[ApiRequest], str]) -> Callable[[ApiRequest], Any]:
     """Return a handler that changes the members, notifies all open pages, and responds with the new members."""
 
-    def run(asked: Request) -> Any:
+    def run(request: ApiRequest) -> Any:
         try:
-            act(asked)
+            act(request)
         except MembershipRefused:
-            if "id" in asked.path:
-                changes.address_of(asked.client, asked.path["id"])  # raises for an unknown id
+            if "id" in request.path:
+                changes.address_of(request.client, request.path["id"])  # raises for an unknown id
             raise
-        asked.watcher.tell("plain", f"{tells(asked)}, by {asked.caller}")
-        return changes.members_of(asked.client)
+        request.watcher.add_event("plain", f"{describe(request)}, by {request.caller}")
+        return changes.members_of(request.client)
 
     return run
 
 
-def _add(asked: Request) -> None:
-    id, address, learner = asked.field("id", str), asked.field("address", str), asked.field("learner", bool, False)
-    asked.client.add_server(id, address, learner=learner, timeout_seconds=changes.CHANGE_SECONDS)
+def _add(request: ApiRequest) -> None:
+    id, address, learner = (
+        request.field("id", str),
+        request.field("address", str),
+        request.field("learner", bool, False),
+    )
+    request.client.add_server(id, address, learner=learner, timeout_seconds=changes.CHANGE_SECONDS)
 
 
-def _tune(asked: Request) -> Any:
-    wanted = asked.field("settings", dict)
+def _tune(request: ApiRequest) -> Any:
+    wanted = request.field("settings", dict)
     if not all(type(value) in (int, float) for value in wanted.values()) or not wanted:
-        raise ConfigError("settings must be numbers by name")
-    done = list(tune_all(asked.client, _addresses(asked), wanted))
+        raise ConfigError("settings must map the names of settings to numbers")
+    done = list(tune_all(request.client, _addresses(request), wanted))
     shown = ", ".join(f"{name}={value:g}" for name, value in wanted.items())
-    asked.watcher.tell("plain", f"{shown} on {', '.join(done)}, by {asked.caller}")
+    request.watcher.add_event("plain", f"{shown} on {', '.join(done)}, by {request.caller}")
     return {"changed": done}
 
 
-def _put(asked: Request) -> Any:
-    key, value = asked.path["key"], asked.body
-    if "expect" in asked.query or "new" in asked.query:
-        expected = None if "new" in asked.query else asked.query["expect"].encode()
-        if not data.write_key(asked.client, commands.compare_and_set(key, expected, value)):
+def _put(request: ApiRequest) -> Any:
+    key, value = request.path["key"], request.body
+    if "expect" in request.query or "new" in request.query:
+        expected = None if "new" in request.query else request.query["expect"].encode()
+        if not data.write_key(request.client, commands.compare_and_set(key, expected, value)):
             raise data.Unexpected(f"{key!r} " + ("exists already" if expected is None else "has another value"))
         return {"key": key, "replaced": expected is not None}
-    return {"key": key, "replaced": data.write_key(asked.client, commands.put(key, value))}
+    return {"key": key, "replaced": data.write_key(request.client, commands.put(key, value))}
 
 
-def _delete(asked: Request) -> Any:
-    if not data.write_key(asked.client, commands.delete(asked.path["key"])):
-        raise data.Missing(f"there is no key {asked.path['key']!r}")
-    return {"key": asked.path["key"], "deleted": True}
+def _delete(request: ApiRequest) -> Any:
+    if not data.write_key(request.client, commands.delete(request.path["key"])):
+        raise data.Missing(f"there is no key {request.path['key']!r}")
+    return {"key": request.path["key"], "deleted": True}
 
 
-def _store(asked: Request) -> Any:
-    return data.structures_of(asked.client, asked.client.status().app)
+def _store(request: ApiRequest) -> Any:
+    return data.structures_of(request.client, request.client.status().app)
 
 
-def _change_structure(asked: Request) -> Any:
-    wanted = asked.field("kind", str), asked.field("do", str), asked.field("with", list, [])
-    return {"result": data.change_structure(_store(asked), asked.path["name"], *wanted)}
+def _change_structure(request: ApiRequest) -> Any:
+    wanted = request.field("kind", str), request.field("do", str), request.field("with", list, [])
+    return {"result": data.change_structure(_store(request), request.path["name"], *wanted)}
 
 
 ROUTES = (
-    Route(
+    ApiRoute(
         "GET",
         "/v1/me",
         "",
@@ -175,7 +179,7 @@ ROUTES = (
         lambda a: {"role": a.role, "caller": a.caller},
         ("role", "caller"),
     ),
-    Route(
+    ApiRoute(
         "GET",
         "/v1/status",
         "read",
@@ -184,8 +188,10 @@ ROUTES = (
         ("cluster_id", "app", "state", "explanation", "leader_id", "term", "answering", "slow", "members"),
         may_answer=("databases",),
     ),
-    Route("GET", "/v1/members", "read", "The members and the leader.", lambda a: changes.members_of(a.client), MEMBERS),
-    Route(
+    ApiRoute(
+        "GET", "/v1/members", "read", "The members and the leader.", lambda a: changes.members_of(a.client), MEMBERS
+    ),
+    ApiRoute(
         "POST",
         "/v1/members",
         "admin",
@@ -198,7 +204,7 @@ ROUTES = (
             "learner": (bool, "It stays a learner: it gets the log, and does not vote."),
         },
     ),
-    Route(
+    ApiRoute(
         "DELETE",
         "/v1/members/{id}",
         "admin",
@@ -206,7 +212,7 @@ ROUTES = (
         _change(lambda a: a.client.remove_server(a.path["id"]), lambda a: f"{a.path['id']} was removed"),
         MEMBERS,
     ),
-    Route(
+    ApiRoute(
         "POST",
         "/v1/members/{id}/promote",
         "admin",
@@ -214,7 +220,7 @@ ROUTES = (
         _change(lambda a: a.client.promote(a.path["id"]), lambda a: f"{a.path['id']} was promoted"),
         MEMBERS,
     ),
-    Route(
+    ApiRoute(
         "POST",
         "/v1/members/{id}/demote",
         "admin",
@@ -222,7 +228,7 @@ ROUTES = (
         _change(lambda a: a.client.demote(a.path["id"]), lambda a: f"{a.path['id']} was demoted"),
         MEMBERS,
     ),
-    Route(
+    ApiRoute(
         "POST",
         "/v1/members/{id}/snapshot",
         "admin",
@@ -230,7 +236,7 @@ ROUTES = (
         lambda a: changes.snapshot(a.client, a.path["id"]),
         ("id", "snapshot_index"),
     ),
-    Route(
+    ApiRoute(
         "POST",
         "/v1/leader",
         "admin",
@@ -239,7 +245,7 @@ ROUTES = (
         MEMBERS,
         body={"to": (str, "A voter's name; without one it is the voter that holds most of the log.")},
     ),
-    Route(
+    ApiRoute(
         "GET",
         "/v1/settings",
         "read",
@@ -247,7 +253,7 @@ ROUTES = (
         lambda a: changes.settings_of(a.client, _addresses(a)),
         ("settings", "silent"),
     ),
-    Route(
+    ApiRoute(
         "PATCH",
         "/v1/settings",
         "admin",
@@ -256,7 +262,7 @@ ROUTES = (
         ("changed",),
         body={"settings": (dict, "Numbers by name.")},
     ),
-    Route(
+    ApiRoute(
         "GET",
         "/v1/kv",
         "read",
@@ -265,7 +271,7 @@ ROUTES = (
         ("pairs", "next"),
         {"prefix": "Only keys that begin so.", "after": "Only keys that come after this one: next of a page.", **PAGED},
     ),
-    Route(
+    ApiRoute(
         "GET",
         "/v1/kv/{key}",
         "read",
@@ -274,7 +280,7 @@ ROUTES = (
         ("key",),
         may_answer=("value", "value_base64"),
     ),
-    Route(
+    ApiRoute(
         "PUT",
         "/v1/kv/{key}",
         "write",
@@ -284,8 +290,8 @@ ROUTES = (
         {"expect": "Only if the key has this value; else 409.", "new": "Only if there is no such key; else 409."},
         "bytes",
     ),
-    Route("DELETE", "/v1/kv/{key}", "write", "Remove a key.", _delete, ("key", "deleted")),
-    Route(
+    ApiRoute("DELETE", "/v1/kv/{key}", "write", "Remove a key.", _delete, ("key", "deleted")),
+    ApiRoute(
         "GET",
         "/v1/structures",
         "read",
@@ -298,7 +304,7 @@ ROUTES = (
             **PAGED,
         },
     ),
-    Route(
+    ApiRoute(
         "GET",
         "/v1/structures/{name}",
         "read",
@@ -308,7 +314,7 @@ ROUTES = (
         {"from": "Begin at this position: next of a page.", **PAGED},
         may_answer=("columns", "items", "facts"),
     ),
-    Route(
+    ApiRoute(
         "GET",
         "/v1/structure",
         "read",
@@ -318,7 +324,7 @@ ROUTES = (
         {"name": "The whole name.", "from": "Begin at this position: next of a page.", **PAGED},
         may_answer=("columns", "items", "facts"),
     ),
-    Route(
+    ApiRoute(
         "POST",
         "/v1/structures/{name}",
         "write",
@@ -326,12 +332,12 @@ ROUTES = (
         _change_structure,
         ("result",),
         body={
-            "kind": (str, f"One of {', '.join(data.DOES)}."),
-            "do": (str, "; ".join(f"{kind}: {', '.join(methods)}" for kind, (_, methods) in data.DOES.items())),
+            "kind": (str, f"One of {', '.join(data.OPERATIONS)}."),
+            "do": (str, "; ".join(f"{kind}: {', '.join(methods)}" for kind, (_, methods) in data.OPERATIONS.items())),
             "with": (list, "The arguments, as [key, value] to set one."),
         },
     ),
-    Route(
+    ApiRoute(
         "GET",
         "/v1/log",
         "write",
@@ -343,24 +349,24 @@ ROUTES = (
 )
 
 
-class Stream(NamedTuple):
+class StreamRoute(NamedTuple):
     """A response that Site sends piece by piece. kind: its content type."""
 
     method: str
     path: str
     needs: str
-    says: str
+    summary: str
     kind: str
 
 
-EVENTS = Stream(
+EVENTS = StreamRoute(
     "GET",
     "/v1/events",
     "read",
     "Server-sent events: status, the same as /v1/status, each second; event, when something happens.",
     "text/event-stream",
 )
-BACKUP = Stream(
+BACKUP = StreamRoute(
     "POST",
     "/v1/backup",
     "admin",
@@ -369,7 +375,7 @@ BACKUP = Stream(
 )
 
 
-def find_route(method: str, path: str) -> tuple[Route, dict[str, str]] | list[str]:
+def find_route(method: str, path: str) -> tuple[ApiRoute, dict[str, str]] | list[str]:
     """Return the route and the values in its path.
 
     If the path has no route for this method, returns the methods that it does have. An unknown path has none.

@@ -23,7 +23,7 @@ from geraft.web import RETRY_SECONDS, answer_to
 from geraft_web.data import Missing, Unexpected, finite
 from geraft_web.guard import host_name, names_in, refusal_of
 from geraft_web.openapi import openapi
-from geraft_web.routes import BACKUP, EVENTS, ROLES, Request, Route, find_route
+from geraft_web.routes import BACKUP, EVENTS, ROLES, ApiRequest, ApiRoute, find_route
 
 log = Logger(__name__)
 audit_name = "geraft.audit"
@@ -46,7 +46,7 @@ HEADERS = [
     ("Cross-Origin-Opener-Policy", "same-origin"),
     ("Cache-Control", "no-cache"),
 ]
-TELLS = {401: [("WWW-Authenticate", "Bearer")], 503: [("Retry-After", str(RETRY_SECONDS))]}
+EXTRA_HEADERS = {401: [("WWW-Authenticate", "Bearer")], 503: [("Retry-After", str(RETRY_SECONDS))]}
 """Additional response headers, by HTTP status."""
 STREAM_SECONDS = 5.0
 """Longest pause between two writes to an event stream. Only a write reveals that the browser has disconnected."""
@@ -102,9 +102,9 @@ class Site:
             path = environ.get("PATH_INFO", "").encode("latin-1").decode()
         except UnicodeDecodeError:  # a replacement character would name another key
             return self._problem(start_response, 400, "the path is no UTF-8")
-        refusal = refusal_of(environ, self._knows)
+        refusal = refusal_of(environ, self._accepts_host)
         if refusal is not None:
-            return self._problem(start_response, int(refusal.status[:3]), refusal.sentence)
+            return self._problem(start_response, int(refusal.status[:3]), refusal.message)
         if not path:  # without the final slash, relative links of the page would point beside it
             start_response("308 Permanent Redirect", [("Location", environ.get("SCRIPT_NAME", "") + "/")])
             return []
@@ -130,12 +130,12 @@ class Site:
                 return self._problem(start_response, 404, f"unknown path {path}: see /v1/openapi.json")
             return self._json(start_response, self._run(*found, environ))
         except Exception as error:
-            status, sentence = _told(error)
+            status, message = _status_and_message(error)
             if status == 500:
                 log.exception("%s %s failed", method, path)
-            return self._problem(start_response, status, sentence)
+            return self._problem(start_response, status, message)
 
-    def _run(self, route: Route, path: dict[str, str], environ: dict[str, Any]) -> Any:
+    def _run(self, route: ApiRoute, path: dict[str, str], environ: dict[str, Any]) -> Any:
         role, caller = self._require(route.needs, environ, f"{route.method} {route.path}")
         body: Any = _body_of(environ)
         if route.body != "bytes":
@@ -145,16 +145,16 @@ class Site:
                 raise ConfigError("the body is no JSON") from None
         query = dict(parse_qsl(environ.get("QUERY_STRING", ""), keep_blank_values=True))
         route.check(query, body)
-        return route.run(Request(self._client_for(environ), self._watcher, role, caller, path, query, body))
+        return route.run(ApiRequest(self._client_for(environ), self._watcher, role, caller, path, query, body))
 
     def _require(self, needed: str, environ: dict[str, Any], what: str) -> tuple[str, str]:
         """Return role and name of the visitor. Raises AccessDenied if the role is not sufficient."""
         role = self._role(environ) if callable(self._role) else self._role
-        caller = environ.get("geraft.caller") or environ.get("REMOTE_USER") or f"somebody with the role {role}"
+        caller = environ.get("geraft.caller") or environ.get("REMOTE_USER") or f"a visitor with the role {role}"
         if ROLES.index(role) < ROLES.index(needed):
             if role:
                 audit.warning("%s was not allowed to %s", caller, what)
-            raise (AccessDenied if role else Stranger)(NEEDS[role].format(needed))
+            raise (AccessDenied if role else Unauthenticated)(NEEDS[role].format(needed))
         if needed == "admin":
             audit.info("%s may %s, and does", caller, what)
         return role, caller
@@ -164,21 +164,21 @@ class Site:
         who = environ.get("geraft.caller", "")
         return self.client.acting_for(who, environ.get("geraft.client", "")) if who else self.client
 
-    def _knows(self, name: str) -> bool:
+    def _accepts_host(self, name: str) -> bool:
         """Whether the page accepts this host name: a configured one, or that of a member."""
         return name in self._hosts or name in names_in({*self._watcher.addresses, *self.client.servers})
 
     def _stream(self, start_response: StartResponse, last: str) -> Iterator[bytes]:
         """Yield new events as they occur."""
         start_response("200 OK", [("Content-Type", EVENTS.kind), *HEADERS, ("X-Accel-Buffering", "no")])
-        return self._news(int(last) if last.isascii() and last.isdigit() else 0)
+        return self._event_chunks(int(last) if last.isascii() and last.isdigit() else 0)
 
-    def _news(self, told: int) -> Iterator[bytes]:
+    def _event_chunks(self, last_event_number: int) -> Iterator[bytes]:
         watcher = self._watcher
         seen = watcher.next(watcher.newest_if_fresh)
         yield _event("history", {id: list(points)[:-1] for id, points in list(watcher.points.items())})
-        if told > max((event.number for event in list(watcher.events)), default=0):
-            told = 0  # the id is from before a restart of this node
+        if last_event_number > max((event.number for event in list(watcher.events)), default=0):
+            last_event_number = 0  # the id is from before a restart of this node
         number = 0
         while not watcher.closed:
             if seen.number > number:
@@ -186,14 +186,16 @@ class Site:
                 yield _event("status", seen.picture)
             else:
                 yield b": nothing new\n\n"
-            for event in watcher.events_after(told):
-                told = event.number
-                yield _event("event", {"at": event.at, "kind": event.kind, "sentence": event.sentence}, told)
+            for event in watcher.events_after(last_event_number):
+                last_event_number = event.number
+                yield _event(
+                    "event", {"at": event.at, "kind": event.kind, "sentence": event.message}, last_event_number
+                )
             seen = watcher.next(number, STREAM_SECONDS)
 
     def _back_up(self, start_response: StartResponse, client: Client, caller: str) -> Iterable[bytes]:
         made = client.backup()
-        self._watcher.tell("plain", f"{made.node_id} was backed up after entry {made.last_index:,}, by {caller}")
+        self._watcher.add_event("plain", f"{made.node_id} was backed up after entry {made.last_index:,}, by {caller}")
         name = f"{made.cluster_id}-{made.last_index}.geraft"
         headers = [("Content-Type", BACKUP.kind), ("Content-Disposition", f'attachment; filename="{name}"'), *HEADERS]
         start_response("200 OK", headers)
@@ -203,14 +205,16 @@ class Site:
         return _answer(start_response, 200, "application/json", to_json(value).encode() + b"\n")
 
     def _problem(
-        self, start_response: StartResponse, status: int, sentence: str, *more: tuple[str, str]
+        self, start_response: StartResponse, status: int, message: str, *more: tuple[str, str]
     ) -> Iterable[bytes]:
         title = HTTPStatus(status).phrase
-        body = to_json({"title": title, "status": status, "detail": sentence}).encode() + b"\n"
-        return _answer(start_response, status, "application/problem+json", body, [*TELLS.get(status, ()), *more])
+        body = to_json({"title": title, "status": status, "detail": message}).encode() + b"\n"
+        return _answer(
+            start_response, status, "application/problem+json", body, [*EXTRA_HEADERS.get(status, ()), *more]
+        )
 
 
-class Stranger(AccessDenied):
+class Unauthenticated(AccessDenied):
     """The visitor is not authenticated."""
 
 
@@ -245,15 +249,15 @@ def _body_of(environ: dict[str, Any]) -> bytes:
     if "HTTP_TRANSFER_ENCODING" not in environ:
         return b""
     if not environ.get("wsgi.input_terminated"):
-        raise ConfigError("this server takes no body in chunks: send it with its Content-Length")
+        raise ConfigError("this server does not accept a chunked body: send it with its Content-Length")
     return bytes(environ["wsgi.input"].read())
 
 
-def _told(error: Exception) -> tuple[int, str]:
+def _status_and_message(error: Exception) -> tuple[int, str]:
     """Return the HTTP status and message for an exception. The message has more details than those of geraft.web, as
     operators read it.
     """
-    if isinstance(error, Stranger):
+    if isinstance(error, Unauthenticated):
         return 401, str(error)
     if isinstance(error, AccessDenied):
         return 403, str(error)

@@ -50,9 +50,9 @@ class Browser:
         self.complaints: list[str] = []
         self._number = 0
         try:
-            told = directory / "DevToolsActivePort"
+            reported = directory / "DevToolsActivePort"
             deadline = time.monotonic() + START_SECONDS
-            while not (told.exists() and len(lines := told.read_text().split()) == 2):
+            while not (reported.exists() and len(lines := reported.read_text().split()) == 2):
                 assert time.monotonic() < deadline and self._process.poll() is None, "Chromium did not start"
                 time.sleep(0.02)
             port, path = lines
@@ -94,15 +94,15 @@ class Browser:
                 return result
 
     def _note(self, message: dict[str, Any]) -> None:
-        told = message.get("params", {})
+        reported = message.get("params", {})
         match message.get("method"):
             case "Runtime.exceptionThrown":
-                details = told["exceptionDetails"]
+                details = reported["exceptionDetails"]
                 self.complaints.append(details.get("exception", {}).get("description") or details["text"])
-            case "Runtime.consoleAPICalled" if told["type"] in ("error", "assert", "warning"):
-                self.complaints.append(" ".join(str(one.get("value")) for one in told["args"]))
-            case "Log.entryAdded" if told["entry"]["level"] in ("error", "warning"):
-                self.complaints.append(f"{told['entry']['text']} {told['entry'].get('url', '')}")
+            case "Runtime.consoleAPICalled" if reported["type"] in ("error", "assert", "warning"):
+                self.complaints.append(" ".join(str(one.get("value")) for one in reported["args"]))
+            case "Log.entryAdded" if reported["entry"]["level"] in ("error", "warning"):
+                self.complaints.append(f"{reported['entry']['text']} {reported['entry'].get('url', '')}")
 
     # Actions of a user
 

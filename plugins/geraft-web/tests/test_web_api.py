@@ -69,9 +69,9 @@ def ask(page: Any, method: str, path: str, body: Any = None, **more: str) -> Ans
         "wsgi.input": io.BytesIO(sent),
         **more,
     }
-    told: list[Any] = []
-    pieces = page(environ, lambda status, headers: told.extend((status, headers)))
-    return Answer(int(told[0][:3]), dict(told[1]), iter(pieces))
+    reported: list[Any] = []
+    pieces = page(environ, lambda status, headers: reported.extend((status, headers)))
+    return Answer(int(reported[0][:3]), dict(reported[1]), iter(pieces))
 
 
 def new_node(id: str, app: Any = None, **options: Any) -> RaftNode:
@@ -138,8 +138,8 @@ ELSEWHERE = {
 
 def test_every_route_responds_as_documented(page: Any) -> None:
     document = ask(page, "GET", "/v1/openapi.json").json
-    told = {(method.upper(), path) for path, methods in document["paths"].items() for method in methods}
-    assert told == SAMPLES.keys() | ELSEWHERE
+    reported = {(method.upper(), path) for path, methods in document["paths"].items() for method in methods}
+    assert reported == SAMPLES.keys() | ELSEWHERE
     for (method, path), (sample, body) in SAMPLES.items():
         answer = ask(page, method, sample, body)
         found = answer.json
@@ -210,10 +210,10 @@ def test_node_accepts_the_host_names_of_its_machine_and_settings(
 ) -> None:
     monkeypatch.setenv("GERAFT_WEB_HOSTS", "ops.example, Bank.example")
     made = geraft_web.page(nodes["n1"])
-    told = {"geraft.role": "read"}
+    reported = {"geraft.role": "read"}
     for name in (socket.gethostname(), "ops.example", "bank.example:7001"):
-        assert ask(made, "GET", "/v1/members", HTTP_HOST=name, **told).status == 200, name
-    refused = ask(made, "GET", "/v1/members", HTTP_HOST="evil.example", **told)
+        assert ask(made, "GET", "/v1/members", HTTP_HOST=name, **reported).status == 200, name
+    refused = ask(made, "GET", "/v1/members", HTTP_HOST="evil.example", **reported)
     assert refused.status == 421 and "GERAFT_WEB_HOSTS" in refused.json["detail"]
     made.close()
 
@@ -259,7 +259,7 @@ def test_keys_are_written_and_read_and_errors_reported(page: Any) -> None:
 
 def test_misspelt_names_are_rejected(page: Any) -> None:
     ask(page, "PUT", "/v1/kv/kept", b"old")
-    for method, path, body, told in (
+    for method, path, body, reported in (
         ("PUT", "/v1/kv/kept?exspect=x", b"new", "has no 'exspect': it takes expect, new"),
         ("POST", "/v1/leader", {"too": "n2"}, "has no 'too': it takes to"),
         ("POST", "/v1/leader", ["n2"], "must be a JSON object"),
@@ -267,7 +267,7 @@ def test_misspelt_names_are_rejected(page: Any) -> None:
         ("POST", "/v1/leader", {"to": "n9"}, "n9 is no member: the members are n1"),
     ):
         answer = ask(page, method, path, body)
-        assert (answer.status, told in answer.json["detail"]) == (400, True), (path, body)
+        assert (answer.status, reported in answer.json["detail"]) == (400, True), (path, body)
     assert ask(page, "PUT", "/v1/kv/\xff", b"new").status == 400  # decoding would change it to another key
     assert ask(page, "GET", "/v1/kv/kept").json["value"] == "old"
 
@@ -331,13 +331,13 @@ def test_events_before_the_first_visit_are_sent(nodes: dict[str, RaftNode]) -> N
     made = geraft_web.page(nodes["n1"])
     try:
         pieces = islice(ask(made, "GET", "/v1/events", **ADMIN).pieces, 60)
-        told = list(takewhile(lambda piece: b"the last event" not in piece, pieces))
+        reported = list(takewhile(lambda piece: b"the last event" not in piece, pieces))
     finally:
         made.close()
-    events = [json.loads(one.decode().partition("data: ")[2]) for one in told if b"event: event" in one]
-    sentences = {event["sentence"]: event["kind"] for event in events}
-    assert sentences["the disk is nearly full"] == "bad"
-    assert not any("accounts" in sentence for sentence in sentences), "another group's"
+    events = [json.loads(one.decode().partition("data: ")[2]) for one in reported if b"event: event" in one]
+    messages = {event["sentence"]: event["kind"] for event in events}
+    assert messages["the disk is nearly full"] == "bad"
+    assert not any("accounts" in message for message in messages), "another group's"
 
 
 def test_numbers_without_a_form_in_json_and_names_that_no_path_can_have() -> None:
@@ -483,8 +483,8 @@ def test_node_serves_the_page_beside_its_members(nodes: dict[str, RaftNode]) -> 
     assert json.loads(visit("GET", "/v1/me")[1]) == {"role": "admin", "caller": "somebody on this machine"}
     (address,) = free_addresses(1)
     with new_node("n3", join=[nodes["n1"].address], listen=address, learner=True) as n3:
-        status, told = visit("POST", "/v1/members", json.dumps({"id": "n3", "address": n3.address}))
-        assert status == 200 and {one["id"]: one["role"] for one in json.loads(told)["members"]}["n3"] == "voter"
+        status, reported = visit("POST", "/v1/members", json.dumps({"id": "n3", "address": n3.address}))
+        assert status == 200 and {one["id"]: one["role"] for one in json.loads(reported)["members"]}["n3"] == "voter"
         assert visit("DELETE", "/v1/members/n3")[0] == 200
     wait_until("n1 leads", lambda: nodes["n1"].status().role == "leader")
 

@@ -3,7 +3,7 @@
 const $ = (id) => document.getElementById(id);
 const SVG = "http://www.w3.org/2000/svg";
 const POINTS = 180;
-const SHOWN = 500; // characters of a value, before somebody wants all
+const SHOWN = 500; // characters of a value, until the user expands it
 const VIEWS = { members: null, data: () => showData(), log: () => showLog(), settings: () => showSettings() };
 const RANK = ["", "read", "write", "admin"];
 
@@ -25,7 +25,7 @@ function make(name, attributes = {}, ...children) {
   return element;
 }
 
-function say(element, text) { // only what changes: the rest stays selected, and is not read out again
+function setText(element, text) { // only what changes: the rest stays selected, and is not read out again
   if (element.textContent !== text) element.textContent = text;
 }
 
@@ -79,7 +79,7 @@ async function problem(answer) {
   const text = await answer.text();
   try {
     return JSON.parse(text).detail;
-  } catch { // what the port itself says is no JSON
+  } catch { // errors of the port itself are not JSON
     return text.trim() || `${answer.status} ${answer.statusText}`;
   }
 }
@@ -129,7 +129,7 @@ async function watch() {
 
 function live(state, text) {
   $("link").className = state;
-  say($("link"), text);
+  setText($("link"), text);
 }
 
 function lost(error) {
@@ -137,7 +137,7 @@ function lost(error) {
   const others = (cluster?.members ?? []).filter((member) => member.address !== location.host);
   const isNode = others.length < (cluster?.members ?? []).length; // else the page is served by something else
   $("summary").dataset.state = "silent";
-  say($("state"), isNode ? "This node does not answer" : "The page has lost its connection");
+  setText($("state"), isNode ? "This node does not answer" : "The page has lost its connection");
   $("why").replaceChildren(
     `It is tried again all the time. What is shown below is old. ${isNode && others.length ? "The other members have this page, too: " : ""}`,
     ...(isNode ? others : []).flatMap((member) => [make("a", { href: `${location.protocol}//${member.address}/` }, member.id), " "]),
@@ -160,13 +160,13 @@ function showStatus(status) {
   $("summary").dataset.state = status.state;
   document.title = `${status.leader_id || "no leader"} · geraft`;
   const heads = { silent: "No member answers", "no leader": "No leader: nothing can be written" };
-  say($("state"), heads[status.state] ?? `${status.leader_id} leads term ${status.term}`);
+  setText($("state"), heads[status.state] ?? `${status.leader_id} leads term ${status.term}`);
   const explanation = status.leader_id ? `${status.leader_id} ${status.explanation}` : status.explanation;
   // The leader's explanation already names the members that lag.
   const slow = status.slow.filter((one) => one.cause !== "lag").map((one) => `${one.id}: ${one.sentence}`);
   const amiss = [explanation, ...slow].join("; ");
-  say($("why"), status.state === "well" ? (total === 1 ? "It is alone, and answers." : `All ${total} members answer.`) : amiss);
-  say($("about"), `${plural(voters, "voter", "voters")}${total > voters ? `, ${plural(total - voters, "learner", "learners")}` : ""} · ${status.app} · cluster ${status.cluster_id}`);
+  setText($("why"), status.state === "well" ? (total === 1 ? "It is alone, and answers." : `All ${total} members answer.`) : amiss);
+  setText($("about"), `${plural(voters, "voter", "voters")}${total > voters ? `, ${plural(total - voters, "learner", "learners")}` : ""} · ${status.app} · cluster ${status.cluster_id}`);
 
   const most = [0, 1, 2].map((which) => Math.max(...Object.values(points).flat().map((point) => point[which] ?? 0), which ? 1 : 10));
   for (const [id, row] of rows) {
@@ -194,9 +194,9 @@ function showDatabases(databases) {
   }
   for (const database of databases) {
     const [, bytes, commits, waiting, lease] = databaseRows.get(database.name).cells;
-    say(bytes, size(database.size_bytes));
-    say(commits, count.format(database.commits));
-    say(waiting, count.format(database.waiting_writers));
+    setText(bytes, size(database.size_bytes));
+    setText(commits, count.format(database.commits));
+    setText(waiting, count.format(database.waiting_writers));
     if (lease.dataset.holder !== database.holder) lease.replaceChildren(...(database.holder ? ["held by ", nameOf(database.holder)] : ["free"]));
     lease.dataset.holder = database.holder;
   }
@@ -240,24 +240,24 @@ function showMember(row, member, status, most) {
   const gone = member.role === "unreachable";
   const slow = status.slow.find((one) => one.id === member.id);
   if (row.address.textContent !== member.address) row.address.replaceChildren(...breakable(member.address));
-  say(row.note, member.troubles.join("; ") || (slow ? `slow: ${slow.sentence}` : ""));
+  setText(row.note, member.troubles.join("; ") || (slow ? `slow: ${slow.sentence}` : ""));
   row.note.className = member.troubles.length ? "note bad" : "note";
-  say(row.role, !member.voter && member.role === "follower" ? "learner" : member.role.replace("_", "-"));
+  setText(row.role, !member.voter && member.role === "follower" ? "learner" : member.role.replace("_", "-"));
   row.role.className = `role ${member.role}`;
   row.role.title = member.carrier ? `The leader reaches it by ${member.carrier}${member.carrier.endsWith("TLS") ? "" : ", not encrypted"}.` : "";
-  say(row.term, gone ? "" : `term ${member.term}`);
-  say(row.lag, member.lag_entries === null ? "–" : count.format(member.lag_entries));
-  const told = [
+  setText(row.term, gone ? "" : `term ${member.term}`);
+  setText(row.lag, member.lag_entries === null ? "–" : count.format(member.lag_entries));
+  const figures = [
     gone ? "–" : `${number(member.commits_per_second)}/s`,
     latency.log_write ? `${number(latency.log_write.p50)} ms` : "–",
     latency.commit ? `${number(latency.commit.p50)} ms` : "–",
   ];
   row.plots.forEach((plot, which) => {
-    say(plot.figure, told[which]);
+    setText(plot.figure, figures[which]);
     draw(plot, (points[member.id] ?? []).map((point) => point[which]), most[which]);
   });
-  say(row.log, gone ? "–" : `${size(member.log_size_bytes)}, ${plural(member.log_entries, "entry", "entries")}`);
-  say(row.snapshot, gone ? "" : member.snapshot_index ? `${size(member.snapshot_size_bytes)} up to ${count.format(member.snapshot_index)}` : "no snapshot yet");
+  setText(row.log, gone ? "–" : `${size(member.log_size_bytes)}, ${plural(member.log_entries, "entry", "entries")}`);
+  setText(row.snapshot, gone ? "" : member.snapshot_index ? `${size(member.snapshot_size_bytes)} up to ${count.format(member.snapshot_index)}` : "no snapshot yet");
 }
 
 function draw(plot, values, most) {
@@ -282,11 +282,11 @@ function draw(plot, values, most) {
   plot.line.parentNode.classList.toggle("none", line === "");
 }
 
-function showEvent({ at, kind, sentence }) {
+function showEvent({ at, kind, sentence: message }) {
   const time = new Date(at * 1000);
   const isToday = time.toDateString() === new Date().toDateString();
   const shown = isToday ? time.toLocaleTimeString("en-GB") : time.toLocaleString("en-GB", { day: "numeric", month: "short", hour: "2-digit", minute: "2-digit" });
-  $("events").prepend(make("li", {}, make("time", { datetime: time.toISOString() }, shown), make("span", { class: kind }, ...visible(sentence))));
+  $("events").prepend(make("li", {}, make("time", { datetime: time.toISOString() }, shown), make("span", { class: kind }, ...visible(message))));
   $("no-events").hidden = true;
   while ($("events").children.length > 200) $("events").lastChild.remove();
 }
@@ -299,20 +299,20 @@ function changeMember(id) {
   const cost = member.voter ? costOfLosing(id) : "";
   const path = `members/${encodeURIComponent(id)}`;
   const hand = (to, from) => ({
-    title: `Make ${to} the leader`, says: `${from || "The leader"} hands over to ${to}. Writes wait for a moment, and none is lost.`,
-    run: () => ask("POST", "leader", { to }), told: `${to} leads now`, undo: from ? () => hand(from, "") : null,
+    title: `Make ${to} the leader`, description: `${from || "The leader"} hands over to ${to}. Writes wait for a moment, and none is lost.`,
+    run: () => ask("POST", "leader", { to }), doneText: `${to} leads now`, undo: from ? () => hand(from, "") : null,
   });
-  const promote = { title: `Make ${id} a voter`, says: `It gets a vote once it has caught up. A majority then needs ${id} among the others.`,
-    run: () => ask("POST", `${path}/promote`, {}), told: `${id} is a voter`, undo: () => demote };
-  const demote = { title: `Make ${id} a learner`, says: `It keeps a copy of everything, and does not vote any more.${id === leader ? " It hands leadership over first." : ""}${cost}`,
-    run: () => ask("POST", `${path}/demote`, {}), told: `${id} is a learner`, undo: () => promote };
+  const promote = { title: `Make ${id} a voter`, description: `It gets a vote once it has caught up. A majority then needs ${id} among the others.`,
+    run: () => ask("POST", `${path}/promote`, {}), doneText: `${id} is a voter`, undo: () => demote };
+  const demote = { title: `Make ${id} a learner`, description: `It keeps a copy of everything, and does not vote any more.${id === leader ? " It hands leadership over first." : ""}${cost}`,
+    run: () => ask("POST", `${path}/demote`, {}), doneText: `${id} is a learner`, undo: () => promote };
   const choices = [
     id !== leader && member.voter ? hand(id, leader) : null,
-    { title: `Make a snapshot on ${id}`, says: "It writes its state down beside its normal work. The log before it is cut off soon after.",
-      run: () => ask("POST", `${path}/snapshot`, {}), told: `${id} has a snapshot` },
+    { title: `Make a snapshot on ${id}`, description: "It writes its state down beside its normal work. The log before it is cut off soon after.",
+      run: () => ask("POST", `${path}/snapshot`, {}), doneText: `${id} has a snapshot` },
     member.voter ? demote : promote,
-    { title: `Remove ${id}`, grave: true, says: `It is no member any more${id === leader ? ", and hands leadership over first" : ""}.${cost} The cluster has one copy of its data less. This can't be undone: to bring it back, start it over an empty store with --join.`,
-      run: () => ask("DELETE", path), told: `${id} was removed` },
+    { title: `Remove ${id}`, grave: true, description: `It will no longer be a member${id === leader ? ", and hands leadership over first" : ""}.${cost} The cluster has one copy of its data less. This can't be undone: to bring it back, start it over an empty store with --join.`,
+      run: () => ask("DELETE", path), doneText: `${id} was removed` },
   ].filter(Boolean);
   open(`Change ${id}`, make("div", { class: "choices" }, ...choices.map((choice) =>
     make("button", { type: "button", onclick: () => confirm(choice) }, choice.title))), end(button("Close", close)));
@@ -331,7 +331,7 @@ function costOfLosing(id) { // a voter
 
 function confirm(change) {
   const go = button(change.title, () => carryOut(change, go), change.grave ? "grave" : "main");
-  open(change.title, make("p", {}, change.says), make("p", { class: "error", role: "alert" }), end(button("Cancel", close), go));
+  open(change.title, make("p", {}, change.description), make("p", { class: "error", role: "alert" }), end(button("Cancel", close), go));
   go.focus();
 }
 
@@ -343,7 +343,7 @@ async function carryOut(change, pressed) {
     const answer = await change.run();
     close();
     const back = change.undo ? button("Undo", () => confirm(change.undo(answer)), "plain") : null;
-    tell(change.told, back);
+    showNotice(change.doneText, back);
     return true;
   } catch (raised) {
     if (pressed) pressed.disabled = false;
@@ -363,16 +363,16 @@ function addMember() {
   form.addEventListener("submit", (event) => {
     event.preventDefault();
     const name = id.value.trim();
-    const removal = { title: `Remove ${name}`, grave: true, says: "It is no member any more.", run: () => ask("DELETE", `members/${encodeURIComponent(name)}`), told: `${name} was removed` };
-    carryOut({ run: () => ask("POST", "members", { id: name, address: address.value.trim(), learner: learner.checked }), told: `${name} is a member`, undo: () => removal }, go);
+    const removal = { title: `Remove ${name}`, grave: true, description: "It will no longer be a member.", run: () => ask("DELETE", `members/${encodeURIComponent(name)}`), doneText: `${name} was removed` };
+    carryOut({ run: () => ask("POST", "members", { id: name, address: address.value.trim(), learner: learner.checked }), doneText: `${name} is a member`, undo: () => removal }, go);
   });
   open("Add a member", form);
   id.focus();
 }
 
 const backUp = () => confirm({
-  title: "Back up", says: "The leader makes a snapshot beside its normal work and sends it. The file has all data of the cluster; geraft restore makes a new one of it.",
-  told: "The backup is among your downloads",
+  title: "Back up", description: "The leader makes a snapshot beside its normal work and sends it. The file has all data of the cluster; geraft restore makes a new one of it.",
+  doneText: "The backup is among your downloads",
   run: async () => {
     const answer = await ask("POST", "backup", {});
     const url = URL.createObjectURL(await answer.blob());
@@ -392,8 +392,8 @@ function open(title, ...content) {
   if (!$("dialog").open) $("dialog").showModal();
 }
 
-function tell(sentence, action) {
-  const shown = make("div", {}, make("span", {}, sentence), action, button("Close", () => shown.remove(), "plain"));
+function showNotice(message, action) {
+  const shown = make("div", {}, make("span", {}, message), action, button("Close", () => shown.remove(), "plain"));
   $("told").replaceChildren(shown);
   const leave = () => (shown.matches(":hover, :focus-within") ? setTimeout(leave, 5000) : shown.remove());
   setTimeout(leave, 30_000); // by then more may have changed than the button can undo
@@ -501,7 +501,7 @@ function tune({ name, unit, means }, now) {
   const value = make("input", { type: "number", step: "any", required: true, value: now });
   const go = make("button", { class: "main" }, "Set it");
   const change = (to, from) => ({
-    title: `Set ${name} to ${to}`, says: `On every member, until it restarts. It is ${from} now.`, told: `${name} is ${to}`,
+    title: `Set ${name} to ${to}`, description: `On every member, until it restarts. It is ${from} now.`, doneText: `${name} is ${to}`,
     run: async () => {
       await ask("PATCH", "settings", { settings: { [name]: to } });
       showSettings();
@@ -537,11 +537,11 @@ function choose() { // which view is shown; gives its name
 
 const show = () => VIEWS[choose()]?.();
 
-function enter(sentence = "") {
+function enter(message = "") {
   for (const name of Object.keys(VIEWS)) $(name).hidden = true;
   $("enter").hidden = false;
   document.querySelector("nav").hidden = true;
-  $("enter").querySelector(".error").textContent = sentence;
+  $("enter").querySelector(".error").textContent = message;
   live("", "Not entered");
   $("token").focus();
 }
