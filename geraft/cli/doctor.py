@@ -83,14 +83,19 @@ def doctor(
     """
     findings: list[Finding] = []
     for finding in _collect_findings(directory, members, seeds, module, group, timeout_seconds):
-        if finding in findings:  # about an address that is listed, and that the running cluster has too
+        if finding in findings:  # a listed address may be in the running cluster too
             continue
         findings.append(finding)
         if not as_json:
             click.echo(f"{finding.about}: {one_line(finding.message)}")
             click.echo(f"    {one_line(finding.advice)}")
     if as_json:
-        click.echo(json.dumps({"findings": [finding._asdict() for finding in findings]}, indent=2))
+        records = [
+            # Released versions call the message "sentence", and scripts read that key.
+            {"about": one.about, "sentence": one.message, "advice": one.advice, "serious": one.serious}
+            for one in findings
+        ]
+        click.echo(json.dumps({"findings": records}, indent=2))
     elif not findings:
         given = {str(directory): directory, str(module): module, "the members": members, "the cluster": seeds}
         examined = ["this machine", *(name for name, one in given.items() if one)]

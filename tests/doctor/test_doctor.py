@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import socket
 from collections.abc import Callable
@@ -9,12 +10,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from click.testing import CliRunner
 
+from geraft.cli import main
 from geraft.config import Setting
 from geraft.doctor import addresses, application, cluster, disk, machine
 from geraft.doctor.addresses import ResolvedAddress
 from geraft.doctor.cluster import MemberReport
-from geraft.doctor.findings import with_unit
+from geraft.doctor.findings import Finding, with_unit
 
 DISK = disk.DiskReport(Path("/var/lib/n1"), "ext4", 0.0003, 0.002, int(80e9), int(250e9), 10**7, 0o700)
 MACHINE = machine.MachineReport(1024, 0.0, True, "")
@@ -330,3 +333,12 @@ def test_sqlite_versions_with_the_wal_reset_bug_are_found(version: tuple[int, ..
     found = list(machine.check_sqlite(version))
     assert [finding.about for finding in found] == ["disk"] * has_it
     assert all("WAL-reset bug" in finding.message and not finding.serious for finding in found)
+
+
+def test_json_has_the_keys_of_released_versions(monkeypatch: pytest.MonkeyPatch) -> None:
+    finding = Finding("disk", "it is full", "delete files", serious=False)
+    monkeypatch.setattr("geraft.cli.doctor._collect_findings", lambda *args, **options: iter([finding]))
+    printed = CliRunner().invoke(main, ["doctor", "--json"]).stdout
+    assert json.loads(printed) == {
+        "findings": [{"about": "disk", "sentence": "it is full", "advice": "delete files", "serious": False}]
+    }
