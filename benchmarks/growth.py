@@ -39,7 +39,7 @@ AT_A_TIME = 10_000
 ROUNDS = 5
 
 Costs = dict[str, float]
-"""By name and unit."""
+"""Measured costs, by their name and unit."""
 
 
 @contextmanager

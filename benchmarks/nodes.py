@@ -23,7 +23,7 @@ SPAWN = multiprocessing.get_context("spawn")
 
 
 class Noted(geraft.SimpleRaftApp):
-    """The least work that an app can do."""
+    """An app that does the least possible work."""
 
     def __init__(self) -> None:
         self.last = b""
@@ -43,7 +43,7 @@ class Noted(geraft.SimpleRaftApp):
 
 
 class Raw(geraft.SimpleRaftApp):
-    """The least work that an app with keys and values can do."""
+    """A key-value app that does the least possible work."""
 
     def __init__(self) -> None:
         self.values: dict[bytes, bytes] = {}

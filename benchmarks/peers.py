@@ -46,7 +46,7 @@ VALUE = b"x" * 100
 KEYS = 1000
 START_SECONDS = 60.0
 CALL_SECONDS = 30.0
-ON_THEIR_WAY = 2000
+PIPELINED_WRITES = 2000
 """Writes that one caller submits before the first is answered, where the store allows that."""
 
 Operation = Callable[[int], object]
@@ -255,7 +255,7 @@ class PySyncObjPipelined(PySyncObj):
 
     def measure(self, seconds: float) -> dict[str, Figure]:
         wait_until_it_writes(self.writer())
-        room, answered = threading.Semaphore(ON_THEIR_WAY), [0]
+        room, answered = threading.Semaphore(PIPELINED_WRITES), [0]
 
         def note(result: object, error: object) -> None:
             answered[0] += not error
@@ -265,9 +265,9 @@ class PySyncObjPipelined(PySyncObj):
         while time.perf_counter() < began + seconds:
             room.acquire()
             self._values.put(answered[0] % KEYS, VALUE, callback=note)
-        for _ in range(ON_THEIR_WAY):
+        for _ in range(PIPELINED_WRITES):
             room.acquire(timeout=CALL_SECONDS)
-        return {case("writes", ON_THEIR_WAY): Figure(answered[0] / (time.perf_counter() - began), 0.0)}
+        return {case("writes", PIPELINED_WRITES): Figure(answered[0] / (time.perf_counter() - began), 0.0)}
 
 
 STORES: dict[str, tuple[type[Store], ...]] = {
@@ -349,7 +349,7 @@ def run_raw(pipe: Connection, id: str, folder: str, members: dict[str, str]) -> 
 
 def rate_of_many(node: geraft.OpenedNode, seconds: float) -> float:
     """Return the rate of two threads that write with apply_many."""
-    commands = [b"%d=%b" % (number % KEYS, VALUE) for number in range(ON_THEIR_WAY // 2)]
+    commands = [b"%d=%b" % (number % KEYS, VALUE) for number in range(PIPELINED_WRITES // 2)]
     end = time.perf_counter() + seconds
 
     def write(_: int) -> int:
@@ -377,7 +377,7 @@ def geraft_pipelined(seconds: float) -> dict[str, Figure]:
             pipe.send(None)
         for pipe in pipes:
             pipe.recv()
-    return {case("writes", ON_THEIR_WAY): Figure(rate, 0.0)}
+    return {case("writes", PIPELINED_WRITES): Figure(rate, 0.0)}
 
 
 def measure_geraft(note: Callable[[str, dict[str, Figure]], None], seconds: float, parts: list[str]) -> None:

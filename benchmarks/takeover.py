@@ -1,4 +1,4 @@
-"""The pause of writes when the process that runs the node of a directory is killed, and another one takes over.
+"""The pause of writes when the process that runs a node is killed, and an attached process takes over.
 
     python benchmarks/takeover.py [--kills 20] [--alone]
 

@@ -31,7 +31,7 @@ MANY_KEYS = [f"key-{number}" for number in range(20)]
 WAIT_SECONDS = 30.0
 
 Operation = Callable[[], float]
-"""Makes one call, with what has to precede it, and returns the seconds that the call itself took."""
+"""Prepares and makes one call, and returns the seconds that the call itself took."""
 
 
 def timed(call: Callable[[], object], before: Callable[[], object] = lambda: None) -> Operation:

@@ -28,7 +28,7 @@ Usage = dict[str, list[float]]
 
 
 def usage() -> Usage:
-    """Return what the threads of this process have used so far."""
+    """Return the CPU time and context switches of this process's threads so far."""
     from geraft.threads.native import _own_threads
 
     names = dict(_own_threads.values())
@@ -46,7 +46,7 @@ def usage() -> Usage:
 
 
 def serve(directory: str, members: str, callers: int) -> None:
-    """Open the directory. For each number on stdin, write so often, then print the usage and the median duration."""
+    """Open the directory. For each number on stdin, make that many writes, then print usage and median duration."""
     from concurrent.futures import ThreadPoolExecutor
 
     import django

@@ -64,7 +64,7 @@ def picture_of(now: ClusterSample, before: ClusterSample | None) -> Figures:
         "answering": len(answering),
         "slow": slow,
         "members": members,
-        # Only if there are any: the API of a released geraft-web lists its keys.
+        # This key appears only with databases, as the API document of a released geraft-web does not list it.
         **({"databases": databases} if (databases := databases_of(now.nodes)) else {}),
     }
 

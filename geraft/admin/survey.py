@@ -37,7 +37,7 @@ def survey_members(query_status: Callable[[str], dict[str, Any]], seeds: Iterabl
                 ids.update({peer["address"]: peer["id"] for peer in node.get("peers", ())})
             unasked = set(ids) - set(nodes)
     for address, node in nodes.items():
-        node["address"] = address  # reachable, while the one that the node listens on may be 0.0.0.0
+        node["address"] = address  # the node reports its listen address, which may be 0.0.0.0
         node.setdefault("id", ids.get(address, ""))
     # A node may have answered at several addresses. Keep one, if possible the one that the other members use.
     distinct: dict[tuple[str, str], dict[str, Any]] = {}

@@ -82,7 +82,7 @@ class StatusPoller:
             asked = self._asked[address] = self._threads.submit(self._ask, address)
         try:
             last = asked.result(self._patience_seconds if was_fine else GRACE_SECONDS)
-        except TimeoutError:  # the request goes on
+        except TimeoutError:  # the request keeps running
             last = last or {"address": address, "error": "no answer yet"}
         else:
             del self._asked[address]
@@ -222,7 +222,7 @@ class Watcher:
             try:
                 node["measured"] = client.measurements(address, self._answer_seconds)
             except GeraftError:
-                node["measured"] = None  # of an earlier release, or just stopped
+                node["measured"] = None  # the node runs an earlier release, or has just stopped
         return node
 
     def _ask_all(self, answers: StatusPoller) -> list[dict[str, Any]]:

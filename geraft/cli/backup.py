@@ -39,7 +39,7 @@ from geraft.storage.node_files import check_no_node_file
     help="Node to back up.  [default: the leader]",
 )
 @click.option(
-    "--if-leader", is_flag=True, help="Do nothing unless --node is the leader: for a schedule on each machine."
+    "--if-leader", is_flag=True, help="Do nothing unless --node is the leader. Use it for a cron job on each machine."
 )
 @make_timeout_option(600.0, "Time limit for the whole backup.")
 @key_option
@@ -57,7 +57,7 @@ from geraft.storage.node_files import check_no_node_file
     type=click.FloatRange(min=1),
     default=None,
     metavar="SECONDS",
-    help="Make a backup at this interval until interrupted. A failed one is reported and repeated at the next time.",
+    help="Make a backup at this interval until interrupted. A failure is reported, and the next backup follows.",
 )
 def backup(
     destination: str,

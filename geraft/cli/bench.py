@@ -94,7 +94,7 @@ def bench_options(verb: Verb) -> Verb:
             show_default=True,
             help="node: callers run in the leader's process. client: callers run in another process with a Client.",
         ),
-        click.option("--threads", is_flag=True, help="Run callers as threads instead of greenlets, which cost less."),
+        click.option("--threads", is_flag=True, help="Run callers as threads instead of the cheaper greenlets."),
         click.option(
             "--directory",
             type=click.Path(file_okay=False, path_type=Path),

@@ -105,7 +105,7 @@ def member(ids: tuple[str, ...], directory: str, days: int) -> None:
 @ca_option
 @days_option(365)
 @click.option(
-    "--from-secret", is_flag=True, help="For a cluster with a secret: sign by the authority of GERAFT_SECRET."
+    "--from-secret", is_flag=True, help="For a cluster with a secret: sign with the authority of GERAFT_SECRET."
 )
 def client(names: tuple[str, ...], role: str, directory: str, days: int, from_secret: bool) -> None:
     """Create a certificate for each client.
@@ -203,7 +203,7 @@ def _certificates_in(places: tuple[str, ...]) -> list[str]:
             found.append(place)
             continue
         below = [os.path.join(where, name) for where, _, names in os.walk(place) for name in names]
-        tokens = os.path.join(place, TOKENS)  # not those in subdirectories: all members have the same file
+        tokens = os.path.join(place, TOKENS)  # skips subdirectories, as all members have the same file
         found += sorted(path for path in below if path.endswith((".crt", ".pem")) or path == tokens)
     if not found:
         raise Failed(f"there is no certificate in {', '.join(places)}")

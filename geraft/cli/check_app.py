@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     type=click.File("rb"),
     help="File with one command per line; - for stdin.  [default: 100 generated commands]",
 )
-@click.option("--base64", "is_base64", is_flag=True, help="Lines are base64 instead of text.")
+@click.option("--base64", "is_base64", is_flag=True, help="Read the lines as base64, for binary commands.")
 @make_timeout_option(60.0, "Time limit for each process that replays the commands.")
 def check_app(factory: str, file: BinaryIO | None, is_base64: bool, timeout_seconds: float) -> None:
     """Replay commands under all conditions that can differ between nodes, and report where replies or states differ.

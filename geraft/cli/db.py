@@ -113,7 +113,7 @@ def import_(
 @click.argument("file", type=click.Path(dir_okay=False, readable=False, path_type=Path))
 @_database_options
 @click.option("--force", is_flag=True, help="Replace FILE if it exists, unless it is a file of a node.")
-@click.option("--stale", is_flag=True, help="Export the copy of this node without a leader. It may lack commits.")
+@click.option("--stale", is_flag=True, help="Export this node's copy without asking a leader. It may lack commits.")
 def export(
     file: Path,
     name: str,

@@ -320,7 +320,7 @@ def _has_only_dump_tables(database: Database) -> bool:
             name in database.table_names() and list(database.table(name).columns_dict) == list(columns)
             for name, columns in (("stores", STORES), ("entries", ENTRIES))
         )
-    except Exception:  # the file is no database
+    except Exception:  # the file is not a database
         return False
 
 

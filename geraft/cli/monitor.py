@@ -145,7 +145,7 @@ def frame(now: Sample, before: Sample | None, width: int = PLAIN_WIDTH) -> Rende
     rows: list[tuple[list[Text], str]] = []
     for node in now.nodes:
         if "error" in node:
-            lag = lag_of(node, leader)  # the leader may know it
+            lag = lag_of(node, leader)  # the leader may report it
             shown = "" if lag is None else str(lag)
             role = "not there" if "unknown_group" in node else "unreachable"
             row = [node["id"], node["address"], role, *[""] * 6, shown, "", _heard(node, leader)]

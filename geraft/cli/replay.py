@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     "--read", "request", default=None, metavar="TEXT", help="Then send this query to the app and print its answer."
 )
 @click.option(
-    "--read-base64", "request_base64", default=None, metavar="BASE64", help="As --read, for a query of bytes."
+    "--read-base64", "request_base64", default=None, metavar="BASE64", help="Like --read, for a binary query in base64."
 )
 @click.option(
     "--data",

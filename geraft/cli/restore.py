@@ -158,7 +158,7 @@ def restore(
             raise Failed(f"{source} has writes up to {written_at(head)}, after --at: use an earlier backup")
         is_new = not data_dir.exists()
         make_directory(data_dir)
-        if was_cut_short:  # files that it had moved already are useless without the log
+        if was_cut_short:  # the files moved so far are useless without the log
             for name in STATE_DIRECTORIES:
                 shutil.rmtree(data_dir / name, ignore_errors=True)
             shutil.rmtree(temporary)

@@ -170,7 +170,7 @@ class StorageParam(click.Choice[str]):
     default=0.0,
     show_default=True,
     metavar="SECONDS",
-    help="Create a snapshot from the last one and the log at this interval; 0 for never.",
+    help="At this interval, create a snapshot from the previous snapshot and the log; 0 for never.",
 )
 @click.option(
     "--trailing-entries",

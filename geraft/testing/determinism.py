@@ -184,7 +184,7 @@ def check_determinism(
     first = answers[0]
     items_of = items_of or _ITEMS_OF.get(first["state_of"])
     reference = first["replays"][0]
-    # The replays that show a cause best come first: an app that reads the clock also differs after a snapshot.
+    # The most specific replays come first: an app that reads the clock also differs after a snapshot.
     replays = [*first["replays"][:2], *(answer["replays"][0] for answer in answers[1:]), *first["replays"][2:]]
     found = (_compare(reference, replay, log, items_of) for replay in replays)
     return DeterminismResult(

@@ -141,7 +141,7 @@ def check(history: Iterable[Operation], model: Model, *, time_limit_seconds: flo
     operations = sum(map(len, parts.values()))
     tried = 0
     undecided: list[Hashable] = []
-    # short parts first: a verdict before time runs out
+    # short parts first, to get a verdict in time
     for key, part in sorted(parts.items(), key=lambda item: len(item[1])):
         part.sort(key=lambda operation: operation.called)
         search = _Search(part, model, model.initial(key), deadline, CONFIGURATIONS_MAX)

@@ -710,7 +710,7 @@ def replaced_syncs(replacement: Callable[[Callable[[int], None]], Callable[[int]
 @contextmanager
 def _without_syncs() -> Iterator[None]:
     """Skip syncs: the power failure is only simulated, and waiting for the disk would take most of the time."""
-    with replaced_syncs(lambda original: os.fstat):  # raises for an invalid descriptor, as they do
+    with replaced_syncs(lambda original: os.fstat):  # raises for an invalid descriptor, as a real sync does
         yield
 
 

@@ -40,7 +40,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.getgroup("geraft").addoption(
         "--geraft-seeds",
         metavar="FIRST:LAST",
-        help="what simulated_cluster plays, instead of the test's seeds",
+        help="seeds that simulated_cluster runs instead of those of the test",
     )
 
 

@@ -119,7 +119,9 @@ class Trail:
         from sqlite_utils import Database
 
         with suppress(FileExistsError):
-            os.mknod(self.path, 0o600)  # SQLite would let everybody read it. And a file that is closed loses its locks
+            os.mknod(
+                self.path, 0o600
+            )  # SQLite would make it world-readable. Closing a file in use would drop its locks
         database = Database(sqlite3.connect(self.path, timeout=BUSY_SECONDS))
         _enable_wal(database)
         if not database.table("acts").exists():
@@ -283,7 +285,7 @@ def connect() -> None:
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
     help="The file that the plugin writes.",
 )
-@click.option("--limit", type=click.IntRange(min=1), default=20, show_default=True, help="At most so many.")
+@click.option("--limit", type=click.IntRange(min=1), default=20, show_default=True, help="Maximum number of commands.")
 def verb(words: tuple[str, ...], path: Path, limit: int) -> None:
     """Print the newest committed commands. With WORDS, print only the commands that contain all of these words.
 

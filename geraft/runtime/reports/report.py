@@ -64,7 +64,7 @@ class StatusReporter:
 
     def refused(self, peer: str, message: str, *, passing: bool) -> None:
         """Record and log a refused connection. passing: whether the cause is temporary."""
-        message = printable(message)  # it may come from the other side
+        message = printable(message)  # the peer may have chosen the text
         if self.refusals.get(peer) != message:
             level = logging.INFO if passing else logging.ERROR
             log.log(level, "%s: refused by or refusing %s: %s", self._label, peer, message)

@@ -157,7 +157,7 @@ class StallHistory:
     def __init__(self) -> None:
         self.count = 0
         self.seconds = 0.0
-        self._recent: deque[float] = deque(maxlen=STALL_LIMIT)  # times of the last ones
+        self._recent: deque[float] = deque(maxlen=STALL_LIMIT)  # times of the last stalls
         self._is_starved = False
 
     def note(self, now: float, seconds: float) -> None:

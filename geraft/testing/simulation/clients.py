@@ -47,7 +47,7 @@ class SimulatedClient:
         elif rng.random() < 0.2:  # a server in the role of leader, even if deposed
             self.server = rng.choice(world.leaders() or [self.server])
         if world.faults.members and rng.random() < 0.5 and self.server not in world.members():
-            self.server = rng.choice(world.members())  # the client has learned that its server is no member
+            self.server = rng.choice(world.members())  # the client has learned that its server is not a member
         server = world.servers[self.server]
         if server.raft is None:
             self.server = rng.choice(list(world.servers))

@@ -195,7 +195,7 @@ class Simulation(World):
             compact_bytes_max=rng.choice((1, 200, 1 << 20)),
             state_check_entries=STATE_CHECK_ENTRIES if state_checks else 0,
         )
-        self.snapshot_chance = rng.choice((0.0, 0.02, 0.2, 1.0))  # of a snapshot after each command
+        self.snapshot_chance = rng.choice((0.0, 0.02, 0.2, 1.0))  # probability of a snapshot per command
         self.folds = self.app_factory is None or can_fold(self.app_factory)
         self.fold_share = self.chance.choice((0.0, 0.5, 1.0)) if self.folds else 0.0
         self.compaction_interval_seconds = self.chance.choice((0.0, 0.0, 0.5, 2.0, 7.0)) if self.folds else 0.0

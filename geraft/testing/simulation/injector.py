@@ -290,7 +290,9 @@ class FaultInjector(Injector):
     def settings_of(self, id: str) -> Settings:
         """Return the settings for the next start of a server. They may have changed while the server was down."""
         settings = self.world.settings
-        chance = random.Random(f"settings {self.world.seed} {id} {self.servers[id].life}")  # keeps the history as it is
+        chance = random.Random(
+            f"settings {self.world.seed} {id} {self.servers[id].life}"
+        )  # leaves the history unchanged
         if not (self.is_active and self.faults.tunings and chance.random() < 0.5):
             return settings
         return replace(settings, election_timeout_seconds=chance.choice((0.6, LONGEST_ELECTION_TIMEOUT_SECONDS)))

@@ -120,7 +120,7 @@ class KeepAlives:
         self.chance = random.Random(f"pulses {world.seed}")  # separate, so other simulations replay unchanged
         self.idle_seconds = self.chance.choice((0.1, 0.3, 1.0))
         self._streams: dict[tuple[str, str], Stream] = {}
-        self._heard_by: dict[str, dict[str, Stream]] = {}  # the same, by listener and dialler
+        self._heard_by: dict[str, dict[str, Stream]] = {}  # the same streams, by listener and dialler
 
     def begin(self) -> None:
         for dialler in self.world.servers:

@@ -237,7 +237,7 @@ class Referee:
         self.counters: Counter[str] = Counter(dict.fromkeys(SITUATIONS, 0))
         self.history = ClusterHistory()
         self.forgetful: set[str] = set()  # servers that returned without entries they had acknowledged
-        self.wrong = ""  # the server whose app has lost a bit of its state
+        self.wrong = ""  # the server in whose app state a bit has flipped
         self._committed = 0  # the last index that any server committed
         self._led = 0  # the last term that had a leader
         self._before: tuple[Any, ...] = ()  # compared state of the current server before its step

@@ -50,9 +50,9 @@ def without_bodies_for_head(page: Callable[..., Iterable[bytes]]) -> Callable[..
 
 @click.command()
 @cluster_options
-@click.option("--port", type=click.IntRange(0, 65535), default=0, help="Of this machine.  [default: a free one]")
-@click.option("--try", "tries", is_flag=True, help="Start three nodes on this machine, which end with it.")
-@click.option("--open", "opens", is_flag=True, help="Open it in the browser.")
+@click.option("--port", type=click.IntRange(0, 65535), default=0, help="Local port.  [default: a free one]")
+@click.option("--try", "tries", is_flag=True, help="Start three local nodes that end with this command.")
+@click.option("--open", "opens", is_flag=True, help="Open the page in the browser.")
 def web(seeds: tuple[str, ...], group: str, port: int, tries: bool, opens: bool) -> None:
     """Serve the page of a cluster to the browsers of this machine, until Ctrl-C.
 

@@ -105,7 +105,7 @@ class Site:
         refusal = refusal_of(environ, self._accepts_host)
         if refusal is not None:
             return self._problem(start_response, int(refusal.status[:3]), refusal.message)
-        if not path:  # without the final slash, relative links of the page would point beside it
+        if not path:  # the page's relative links need the final slash
             start_response("308 Permanent Redirect", [("Location", environ.get("SCRIPT_NAME", "") + "/")])
             return []
         method = environ["REQUEST_METHOD"]
