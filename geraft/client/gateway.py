@@ -50,13 +50,12 @@ from geraft.transport.clients.call_client_frames import (
     ask_who_leads,
 )
 from geraft.transport.clients.seeds import shows_leader
-from geraft.transport.protocol import failures, wire
+from geraft.transport.protocol import wire
 from geraft.transport.protocol.dialer import TURN_SECONDS, Dialer
 from geraft.transport.protocol.groups import group_metadata
 from geraft.transport.protocol.grpc_mode import GrpcMode, mode_for
-from geraft.transport.protocol.lazy_grpc import grpc
 from geraft.transport.protocol.rpcs import store_metadata, store_name
-from geraft.transport.protocol.wire import BadMessage
+from geraft.transport.protocol.unary_call import UnaryCall, error_for_caller
 
 log = Logger(__name__)
 
@@ -86,8 +85,6 @@ CHECKED_SECONDS = 2 * POLL_SECONDS
 """How long a check of a server's cluster is valid for unary requests. Only servers of releases before 0.3.0 need this
 limit, as they ignore the store that a request names.
 """
-
-_SERVICE = "/geraft.Raft/"
 
 
 Metadata = tuple[tuple[str, str | bytes], ...]
@@ -850,28 +847,22 @@ class Gateway:
     ) -> None:
         """Send a unary request without blocking, where gRPC may be used. Calls answered(...) once, in any thread."""
 
-        def done(future: Any) -> None:
-            try:
-                answer = wire.parse_answer(answer_type.FromString, future.result())
-            except grpc.RpcError as error:
-                sent = changes_something and not failures.never_connected(error)
-                answered(None, failures.error_from_rpc(error, address, sent=sent, has_secret=self.dialer.has_secret))
-            except grpc.FutureCancelledError:
-                answered(None, Unreachable(f"{address}: the connection was closed"))
-            except BadMessage:
-                answered(None, Unreachable(f"{address}: the answer is none of a geraft node"))
-            else:
-                answered(answer, None)
+        def failed(error: Exception) -> None:
+            has_secret = self.dialer.has_secret
+            answered(None, error_for_caller(error, address, has_secret=has_secret, changes_state=changes_something))
 
         try:
-            rpc: Any = self.connection(address).channel.get().unary_unary(_SERVICE + method)
-            future = rpc.future(
-                request.SerializeToString(), timeout=timeout_seconds, metadata=(*self.metadata, *metadata)
+            call = UnaryCall(
+                self.connection(address).channel,
+                method,
+                request.SerializeToString(),
+                timeout_seconds=timeout_seconds,
+                metadata=(*self.metadata, *metadata),
             )
         except Exception as error:  # a channel that was closed meanwhile
             answered(None, Unreachable(f"{address}: {error}"))
             return
-        future.add_done_callback(done)
+        call.on_end(partial(wire.parse_answer, answer_type.FromString), lambda answer: answered(answer, None), failed)
 
     def close(self) -> None:
         """Close all connections; waiting calls end. Repeated calls have no effect."""

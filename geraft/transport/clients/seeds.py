@@ -15,11 +15,11 @@ from geraft.threads.hub import HubThread
 from geraft.threads.waiters import Waiter, fail, finish
 from geraft.transport.clients.admin_requests import encode_admin_request
 from geraft.transport.clients.call_client_frames import FramesUnsupported, ask_who_leads
-from geraft.transport.protocol import failures, wire
+from geraft.transport.protocol import wire
 from geraft.transport.protocol.dialer import Dialer
 from geraft.transport.protocol.groups import group_metadata
 from geraft.transport.protocol.grpc_mode import mode_for
-from geraft.transport.protocol.lazy_grpc import grpc
+from geraft.transport.protocol.unary_call import UnaryCall, error_for_caller
 from geraft.transport.protocol.wire import BadMessage
 
 A = TypeVar("A")
@@ -106,28 +106,25 @@ class SeedClient:
         encoded = waiter.result(seconds, partial(_late, address))
         try:
             answer: A = wire.parse_answer(kind.FromString, encoded)  # type: ignore[attr-defined]
-        except BadMessage:
-            raise Unreachable(f"{address}: the answer is not from a geraft node") from None
+        except BadMessage as error:
+            raise error_for_caller(error, address, has_secret=self._dialer.has_secret) from None
         return answer
 
     def _ask(self, waiter: Waiter, address: str, method: str, record: Any, timeout_seconds: float) -> None:
         """Send the request. Call this only where gRPC may be used."""
         channel = self._dialer.channel(address)
 
-        def done(future: Any) -> None:
-            try:
-                finish([waiter], [future.result()])
-            except grpc.RpcError as error:
-                fail([waiter], failures.error_from_rpc(error, address, has_secret=self._dialer.has_secret))
-            except grpc.FutureCancelledError:
-                fail([waiter], Unreachable(f"{address}: the connection was closed"))
-            finally:
-                self._mode.spawn(channel.close, name="geraft seed close")
+        def answered(encoded: bytes) -> None:
+            finish([waiter], [encoded])
+            self._mode.spawn(channel.close, name="geraft seed close")
 
-        rpc: Any = channel.get().unary_unary(f"/geraft.Raft/{method}")
+        def failed(error: Exception) -> None:
+            fail([waiter], error_for_caller(error, address, has_secret=self._dialer.has_secret))
+            self._mode.spawn(channel.close, name="geraft seed close")
+
         seconds = timeout_seconds + self._dialer.handshake_seconds + 2 * ANSWER_GRACE_SECONDS
-        future = rpc.future(record.SerializeToString(), timeout=seconds, metadata=self._metadata)
-        future.add_done_callback(done)
+        call = UnaryCall(channel, method, record.SerializeToString(), timeout_seconds=seconds, metadata=self._metadata)
+        call.on_end(bytes, answered, failed)
 
 
 def shows_leader(answer: pb.ClusterInfoRep) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from geraft.calls.requests import ANSWER_GRACE_SECONDS, AdminRequest, Call
@@ -37,6 +38,7 @@ from geraft.transport.protocol.groups import group_metadata
 from geraft.transport.protocol.grpc_mode import GrpcMode
 from geraft.transport.protocol.lazy_grpc import grpc
 from geraft.transport.protocol.rpcs import store_metadata, store_name
+from geraft.transport.protocol.unary_call import UnaryCall
 from geraft.transport.protocol.wire import BadMessage
 from geraft.transport.services import Services, SnapshotSink
 
@@ -78,7 +80,7 @@ class PeerLink:
         self._refused_until = 0.0
         self._refused_seconds = REFUSED_PAUSE_SECONDS  # the next pause
         self._admin_requests: set[AdminRequest] = set()
-        self._questions: set[object] = set()  # unanswered Raft requests that were sent as unary calls
+        self._questions: set[UnaryCall] = set()  # unanswered Raft requests that were sent as unary calls
         self._over_tls = " over TLS" if dialer.encrypts else ""
         self._fetches = SnapshotFetcher(self, services, mode, dialer)
         self._support = SupportTracker(services.deliver_note)
@@ -177,32 +179,36 @@ class PeerLink:
         self._mode.enter(self._ask, method, encoded, kind, name="geraft question")
 
     def _ask(self, method: str, encoded: bytes, kind: int | None) -> None:
-        question = object()
+        try:
+            call = UnaryCall(
+                self._connection.channel,
+                method,
+                encoded,
+                timeout_seconds=self._config.election_timeout_seconds,
+                metadata=self._metadata,
+                wait_for_ready=True,
+            )
+        except ValueError:
+            return  # the channel was closed
 
-        def answered(future: Any) -> None:
-            self._questions.discard(question)
+        def answered(reply: bytes) -> None:
+            self._questions.discard(call)
             try:
-                reply = future.result()
                 if kind is not None:
                     self.take_encoded(kind, reply)
-            except grpc.FutureCancelledError:
-                pass
-            except grpc.RpcError as error:
-                self.failed(error)
             except BadMessage as error:
                 log.warning("%s sent an invalid reply: %s", self.peer, error)
             except Exception:
                 if not self._closed:
                     log.exception("a reply from %s could not be processed", self.peer)
 
-        try:
-            rpc: Any = self._connection.channel.get().unary_unary(f"/geraft.Raft/{method}")
-            timeout_seconds = self._config.election_timeout_seconds
-            future = rpc.future(encoded, timeout=timeout_seconds, metadata=self._metadata, wait_for_ready=True)
-        except ValueError:
-            return  # the channel was closed
-        self._questions.add(question)
-        future.add_done_callback(answered)
+        def failed(error: Exception) -> None:
+            self._questions.discard(call)
+            if isinstance(error, grpc.RpcError):
+                self.failed(error)
+
+        self._questions.add(call)
+        call.on_end(bytes, answered, failed)
 
     def request_feature_level(self) -> None:
         """Ask a peer of a release before 0.2.0 for its feature level. The answer is delivered as a note, if it arrives.
@@ -214,23 +220,25 @@ class PeerLink:
         self._mode.enter(self._ask_status, on_answer, name="geraft question")
 
     def _ask_status(self, on_answer: Callable[[pb.StatusRep], None]) -> None:
-        def answered(future: Any) -> None:
-            try:
-                status = wire.parse_answer(pb.StatusRep.FromString, future.result())
-            except (grpc.RpcError, grpc.FutureCancelledError, BadMessage) as error:
-                log.debug("%s did not report its status: %s", self.peer, error)
-            else:
-                if status.id == self.peer:
-                    on_answer(status)
+        def answered(status: pb.StatusRep) -> None:
+            if status.id == self.peer:
+                on_answer(status)
 
         try:
-            rpc: Any = self._connection.channel.get().unary_unary("/geraft.Raft/Status")
-            timeout_seconds = self._config.election_timeout_seconds
-            metadata = self._metadata_with_store()
-            future = rpc.future(pb.StatusReq().SerializeToString(), timeout=timeout_seconds, metadata=metadata)
+            call = UnaryCall(
+                self._connection.channel,
+                "Status",
+                pb.StatusReq().SerializeToString(),
+                timeout_seconds=self._config.election_timeout_seconds,
+                metadata=self._metadata_with_store(),
+            )
         except ValueError:
             return  # the channel was closed
-        future.add_done_callback(answered)
+        call.on_end(
+            partial(wire.parse_answer, pb.StatusRep.FromString),
+            answered,
+            lambda error: log.debug("%s did not report its status: %s", self.peer, error),
+        )
 
     def forward_admin_request(self, admin_request: AdminRequest) -> None:
         """Forward an admin request to the peer, the presumed leader. Any thread; never blocks."""
@@ -240,33 +248,36 @@ class PeerLink:
     def _ask_for(self, admin_request: AdminRequest) -> None:
         method, record = encode_admin_request(admin_request, forwarded=True)
 
-        def answered(future: Any) -> None:
+        def answered(answer: Any) -> None:
             self._admin_requests.discard(admin_request)
-            try:
-                finish([admin_request], [decode_answer(admin_request, future.result())])
-            except grpc.FutureCancelledError:
-                fail([admin_request], OutcomeUnknown("the connection to the leader was closed"))
-            except grpc.RpcError as error:
+            finish([admin_request], [answer])
+
+        def failed(error: Exception) -> None:
+            self._admin_requests.discard(admin_request)
+            if isinstance(error, grpc.RpcError):
                 reason = failures.error_from_rpc(error, self.address, sent=True)
-                if isinstance(reason, NotLeader | NoLeader | NodeStopped | WrongCluster):
-                    self._services.resubmit_admin_request(admin_request)
-                else:
-                    fail([admin_request], reason)
-            except BadMessage as error:
-                fail([admin_request], OutcomeUnknown(f"{self.peer} sent an invalid answer: {error}"))
+            elif isinstance(error, BadMessage):
+                reason = OutcomeUnknown(f"{self.peer} sent an invalid answer: {error}")
+            else:
+                reason = OutcomeUnknown("the connection to the leader was closed")
+            if isinstance(reason, NotLeader | NoLeader | NodeStopped | WrongCluster):
+                self._services.resubmit_admin_request(admin_request)
+            else:
+                fail([admin_request], reason)
 
         try:
-            rpc: Any = self._connection.channel.get().unary_unary(f"/geraft.Raft/{method}")
-            future = rpc.future(
+            call = UnaryCall(
+                self._connection.channel,
+                method,
                 record.SerializeToString(),
-                timeout=record.timeout_ms / 1000 + 2 * ANSWER_GRACE_SECONDS,
+                timeout_seconds=record.timeout_ms / 1000 + 2 * ANSWER_GRACE_SECONDS,
                 metadata=self._metadata_with_store(),
             )
         except ValueError:  # the channel was closed
             self._admin_requests.discard(admin_request)
             self._services.resubmit_admin_request(admin_request)
             return
-        future.add_done_callback(answered)
+        call.on_end(partial(decode_answer, admin_request), answered, failed)
 
     # Replies
 

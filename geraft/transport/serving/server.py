@@ -25,6 +25,7 @@ from geraft.transport.protocol.groups import group_in_metadata, unknown_group
 from geraft.transport.protocol.grpc_mode import GrpcMode
 from geraft.transport.protocol.lazy_grpc import grpc
 from geraft.transport.protocol.rpcs import STORE_KEY, Context, OpenStreams, store_refusal, with_failure_status
+from geraft.transport.protocol.unary_call import UnaryCall
 from geraft.transport.services import Services
 from geraft.transport.serving import grpc_server
 from geraft.transport.serving.authorization import Authorizer, TlsAuthorizer
@@ -377,8 +378,7 @@ class HostedServer:
         channel = Dialer.of(self._config, tls=self._tls).channel(self.address)
         padding = b"\xfa\x07" + _varint(PROBE_BYTES) + bytes(PROBE_BYTES)  # a field that none of geraft's messages has
         try:
-            rpc: Any = channel.get().unary_unary(f"/{SERVICE}/Status")
-            rpc.future(padding, timeout=PROBE_SECONDS, wait_for_ready=True).result()
+            UnaryCall(channel, "Status", padding, timeout_seconds=PROBE_SECONDS, wait_for_ready=True).wait()
         except grpc.RpcError as error:
             status: Any = error
             if status.code() is grpc.StatusCode.RESOURCE_EXHAUSTED and not self._stopped:

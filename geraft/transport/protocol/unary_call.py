@@ -1,0 +1,71 @@
+"""A unary gRPC call to a node's service that does not block its sender."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, TypeVar
+
+from geraft.errors import GeraftError, Unreachable
+from geraft.transport.protocol import failures
+from geraft.transport.protocol.dialer import LazyChannel
+from geraft.transport.protocol.lazy_grpc import grpc
+from geraft.transport.protocol.wire import BadMessage
+
+T = TypeVar("T")
+
+
+class UnaryCall:
+    """A call of a method of the service geraft.Raft. The constructor sends the encoded request.
+
+    Create it only where gRPC may be used (see GrpcMode). Raises ValueError if the channel is closed. With
+    wait_for_ready the call waits for a connection until its timeout, instead of failing at once.
+    """
+
+    def __init__(
+        self,
+        channel: LazyChannel,
+        method: str,
+        request: bytes,
+        *,
+        timeout_seconds: float,
+        metadata: Sequence[tuple[str, str | bytes]] = (),
+        wait_for_ready: bool | None = None,
+    ) -> None:
+        rpc: Any = channel.get().unary_unary(f"/geraft.Raft/{method}")
+        self._future = rpc.future(request, timeout=timeout_seconds, metadata=metadata, wait_for_ready=wait_for_ready)
+
+    def wait(self) -> None:
+        """Block until the call has ended. Raises grpc.RpcError and grpc.FutureCancelledError."""
+        self._future.result()
+
+    def on_end(
+        self, decode: Callable[[bytes], T], on_answer: Callable[[T], object], on_error: Callable[[Exception], object]
+    ) -> None:
+        """Call either on_answer with the decoded answer or on_error, once and in any thread.
+
+        The error is a grpc.RpcError, a grpc.FutureCancelledError, or the BadMessage that `decode` raised.
+        """
+
+        def ended(future: Any) -> None:
+            try:
+                answer = decode(future.result())
+            except (grpc.RpcError, grpc.FutureCancelledError, BadMessage) as error:
+                on_error(error)
+            else:
+                on_answer(answer)
+
+        self._future.add_done_callback(ended)
+
+
+def error_for_caller(error: Exception, address: str, *, has_secret: bool, changes_state: bool = False) -> GeraftError:
+    """Convert an error of `UnaryCall.on_end` into one of geraft's errors.
+
+    changes_state: the request is no mere query, so a connection that breaks after it was sent gives OutcomeUnknown.
+    has_secret: see Dialer.
+    """
+    if isinstance(error, grpc.RpcError):
+        sent = changes_state and not failures.never_connected(error)
+        return failures.error_from_rpc(error, address, sent=sent, has_secret=has_secret)
+    if isinstance(error, BadMessage):
+        return Unreachable(f"{address}: the answer is not from a geraft node")
+    return Unreachable(f"{address}: the connection was closed")
