@@ -125,8 +125,8 @@ def test_unknown_group_error_lists_the_groups_of_each_server() -> None:
                 asked,
                 UnknownGroup,
                 f"{plain}: no group 'a' at node n1, which has no groups",
-                f"{other.address}, which has x, y: correct",
-                f"{third.address}, which has b: correct",
+                f"{other.address}: no group 'a' at this server, which has x, y: correct",
+                f"{third.address}: no group 'a' at this server, which has b: correct",
             )
         assert_fails(lambda: client.status(other.address), UnknownGroup, "which has x, y")
 
@@ -137,7 +137,7 @@ def test_error_lists_servers_without_the_group_and_unreachable_ones() -> None:
         assert_fails(
             lambda: client.apply(b"w"),
             Unreachable,
-            f"{server.address}, which has b: correct the group's name",
+            f"{server.address}: no group 'a' at this server, which has b: correct the group's name",
             f"{dead}: Connection refused",
         )
 

@@ -87,7 +87,7 @@ class GroupServer(grpc.GenericRpcHandler):
 
     def services_of(self, group: str) -> Services:
         if group not in self.peers:
-            raise unknown_group(group, self.address, self.peers)
+            raise unknown_group(group, "this server", self.peers)
         return self.peers[group]  # type: ignore[return-value]
 
     def service(self, handler_call_details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[Any, Any] | None:
@@ -98,6 +98,6 @@ class GroupServer(grpc.GenericRpcHandler):
             return self._handlers[group].generic_handler().service(handler_call_details)
 
         def refuse(requests: Any, context: grpc.ServicerContext) -> Any:
-            failures.abort(context, unknown_group(group, self.address, self._handlers))
+            failures.abort(context, unknown_group(group, "this server", self._handlers))
 
         return grpc.stream_stream_rpc_method_handler(refuse)

@@ -339,7 +339,8 @@ class CallStream(ABC):
                 if answer.HasField("failure"):
                     key = answer.failure.SerializeToString()
                     if key not in failed:
-                        failed[key] = (failures.error_from_failure(answer.failure), [])
+                        error = failures.error_from_failure(answer.failure)
+                        failed[key] = (failures.with_server_address(self._peer, error), [])
                     failed[key][1].append(call)
                 else:
                     done.append(call)

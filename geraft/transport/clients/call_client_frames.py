@@ -430,7 +430,8 @@ class FramedCallStream(CallStream):
 
     def _failure_in(self, encoded: bytes) -> tuple[GeraftError, int | None]:
         failure = wire.parse(pb.Failure.FromString, encoded)
-        return failures.error_from_failure(failure), failure.taken if failure.HasField("taken") else None
+        error = failures.with_server_address(self._peer, failures.error_from_failure(failure))
+        return error, failure.taken if failure.HasField("taken") else None
 
     def _end_unresponsive(self) -> None:
         self._break(Unreachable(f"{self._peer}: {liveness.SENTENCE}"))

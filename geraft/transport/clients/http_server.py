@@ -232,7 +232,6 @@ TURN_SECONDS = 10.0
 BODY_BYTES_MAX = 8 * 1024 * 1024
 BODY_SECONDS = 30.0
 """Limits for the body of a request to a page: its size, and the time until it has arrived."""
-LATE = f"408 Request Timeout: a request must arrive within {BODY_SECONDS:g} s"
 PART_BYTES = 64 * 1024
 IDLE_SECONDS = 60.0
 """A connection without any progress is closed after this long."""
@@ -347,10 +346,10 @@ class _HttpConnection:
         except AccessDenied as error:  # reported after the body has arrived, as HTTP requires
             identity, refusal = None, str(error)
         share = self._site._authorizer.share_for(identity)
-        body = gevent.with_timeout(BODY_SECONDS, _receive_body, environ["wsgi.input"].read, share, timeout_value=LATE)
-        if isinstance(body, str):
-            status, _, sentence = body.partition(": ")
-            return _text_response(start_response, status, sentence)
+        late = _BodyRejected("408 Request Timeout", f"a request must arrive within {BODY_SECONDS:g} s")
+        body = gevent.with_timeout(BODY_SECONDS, _receive_body, environ["wsgi.input"].read, share, timeout_value=late)
+        if isinstance(body, _BodyRejected):
+            return _text_response(start_response, body.status, body.message)
         if refusal:
             share.release(len(body))
             return _text_response(start_response, "401 Unauthorized", refusal, ("WWW-Authenticate", "Bearer"))
@@ -411,26 +410,30 @@ def _handler() -> Any:
     return Handler
 
 
-def _receive_body(read: Callable[[int], bytes], share: BudgetShare) -> bytes | str:
-    """Receive the body of a request. Returns the body, for which the share then holds memory, or the status and text of
-    an error."""
+class _BodyRejected(NamedTuple):
+    """The HTTP status and the text of the response to a request whose body was not received."""
+
+    status: str
+    message: str
+
+
+def _receive_body(read: Callable[[int], bytes], share: BudgetShare) -> bytes | _BodyRejected:
+    """Receive the body of a request. If the body is returned, its size stays reserved in the share."""
     parts: list[bytes] = []
     size_bytes = 0
-    refusal = LATE
+    is_complete = False
     try:
         while part := read(PART_BYTES):
             if size_bytes + len(part) > BODY_BYTES_MAX:
-                refusal = f"413 Content Too Large: a request may have at most {BODY_BYTES_MAX} bytes"
-                return refusal
+                return _BodyRejected("413 Content Too Large", f"a request may have at most {BODY_BYTES_MAX} bytes")
             if not share.reserve(len(part)):
-                refusal = f"503 Service Unavailable: {BUDGET_EXHAUSTED}"
-                return refusal
+                return _BodyRejected("503 Service Unavailable", BUDGET_EXHAUSTED)
             size_bytes += len(part)
             parts.append(part)
-        refusal = ""
+        is_complete = True
         return b"".join(parts)
     finally:
-        if refusal:  # also after the timeout
+        if not is_complete:  # also after the timeout
             share.release(size_bytes)
 
 

@@ -515,7 +515,7 @@ class Multiplexer(grpc.GenericRpcHandler):
 
     def unknown(self, group: str) -> UnknownGroup:
         """The error for an RPC to a group without a node here."""
-        return unknown_group(group, self.address, self._inner)
+        return unknown_group(group, "this server", self._inner)  # clients add the address
 
     def services_of(self, group: str) -> Services:
         """The node of the group. Raises UnknownGroup."""

@@ -178,7 +178,7 @@ def error_from_secret(codes: str, address: str) -> GeraftError | None:
 
 def with_server_address(address: str, failure: GeraftError) -> GeraftError:
     """Name the server in an UnknownGroup error, as another server may have the group."""
-    if isinstance(failure, UnknownGroup) and address not in str(failure):
+    if isinstance(failure, UnknownGroup):
         return UnknownGroup(f"{address}: {failure}")
     return failure
 
