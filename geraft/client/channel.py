@@ -303,12 +303,12 @@ class _CallOnGrpcHub:
         return lambda *args, **options: self._mode.call(partial(method, *args, **options))
 
     def add_callback(self, callback: Callable[[], object]) -> bool:
-        return bool(self._mode.call(self._call.add_callback, partial(self._tell, callback)))
+        return bool(self._mode.call(self._call.add_callback, partial(self._run_callback, callback)))
 
     def add_done_callback(self, callback: Callable[[Any], object]) -> None:
-        self._mode.call(self._call.add_done_callback, lambda _: self._tell(callback, self))
+        self._mode.call(self._call.add_done_callback, lambda _: self._run_callback(callback, self))
 
-    def _tell(self, callback: Callable[..., object], *args: Any) -> None:
+    def _run_callback(self, callback: Callable[..., object], *args: Any) -> None:
         if self._host is None:
             callback(*args)
         else:

@@ -189,7 +189,7 @@ class Connection:
         if monotonic() < max(self._grpc_until, self._asked_over_grpc_until):
             return False
 
-        def told(answer: pb.ClusterInfoRep | None, error: GeraftError | None) -> None:
+        def on_cluster_info(answer: pb.ClusterInfoRep | None, error: GeraftError | None) -> None:
             if isinstance(error, FramesUnsupported):  # earlier releases may support frames for calls only
                 if error.sure or self._ended_without_a_word:
                     self._asked_over_grpc_until = monotonic() + GRPC_SECONDS
@@ -201,9 +201,10 @@ class Connection:
         with self._lock:
             streams = list(self._streams.values())
         if not any(
-            isinstance(stream, FramedCallStream) and stream.ask_who_leads(timeout_seconds, told) for stream in streams
+            isinstance(stream, FramedCallStream) and stream.ask_who_leads(timeout_seconds, on_cluster_info)
+            for stream in streams
         ):
-            ask_who_leads(self._hub, self._dialer, self.address, self._group, timeout_seconds, told)
+            ask_who_leads(self._hub, self._dialer, self.address, self._group, timeout_seconds, on_cluster_info)
         return True
 
     def close(self) -> None:
@@ -259,7 +260,7 @@ class LeaderProbe:
     def _met_other_cluster(self) -> bool:
         return any(isinstance(error, WrongCluster) for error in list(self.errors.values()))
 
-    def sentence(self) -> str:
+    def describe(self) -> str:
         """Return a description of the result, for people."""
         count = len(self.answers)
         answering = f"{count} of {len(self.asked)} servers {'answers' if count == 1 else 'answer'}"
@@ -282,7 +283,7 @@ class LeaderProbe:
             are_all_wrong = all(isinstance(self.errors.get(address), WrongCluster) for address in self.asked)
             wrong.is_final = are_all_wrong and any(isinstance(error, OwnAddressTaken) for error in errors)
             return wrong
-        unreachable = Unreachable(f"no server answers: {self.sentence()}")
+        unreachable = Unreachable(f"no server answers: {self.describe()}")
         unreachable.is_of_all_servers = True
         return unreachable
 
@@ -548,7 +549,7 @@ class Gateway:
                 return self.connection(address), False
         if not probe.answers:
             raise probe.no_answer_error()
-        raise NoLeader(f"no leader: {probe.sentence()}")
+        raise NoLeader(f"no leader: {probe.describe()}")
 
     def find_leader(self, deadline: float | None, *, surely: bool = False) -> str:
         """Return the address of the leader, for requests that only it can process; probes the servers if necessary.
@@ -566,7 +567,7 @@ class Gateway:
             probe = self.probe(until)
             leader = self._leader
             if not leader:
-                raise NoLeader(f"no leader: {probe.sentence()}") if probe.answers else probe.no_answer_error()
+                raise NoLeader(f"no leader: {probe.describe()}") if probe.answers else probe.no_answer_error()
         if surely:
             try:
                 self.who_leads(leader, min(until, monotonic() + question_seconds))
@@ -778,14 +779,14 @@ class Gateway:
         request, seconds = pb.ClusterInfoReq(), timeout_seconds + self.dialer.handshake_seconds
         over_grpc = partial(self._ask_here, address, "RequestClusterInfo", request, pb.ClusterInfoRep, seconds, checked)
 
-        def told(answer: pb.ClusterInfoRep | None, error: GeraftError | None) -> None:
+        def on_cluster_info(answer: pb.ClusterInfoRep | None, error: GeraftError | None) -> None:
             if isinstance(error, FramesUnsupported):
                 self._mode.spawn(over_grpc, name="geraft question")  # this runs on the hub, which must not load gRPC
             else:
                 checked(answer, error)
 
         try:
-            asked = self.connection(address).ask_who_leads(timeout_seconds, told)
+            asked = self.connection(address).ask_who_leads(timeout_seconds, on_cluster_info)
         except GeraftError as error:  # closed meanwhile
             answered(None, Unreachable(f"{address}: {error}"))
             return

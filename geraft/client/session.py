@@ -171,10 +171,10 @@ class WriteSession:
         number, outstanding = self._next_number, self._outstanding
         self._next_number = number + 1
         outstanding[number] = weakref.ref(held)
-        self._move_on()
+        self._advance_answered_below()
         return _NumberedWrite(self._name, number, outstanding)
 
-    def _move_on(self) -> None:
+    def _advance_answered_below(self) -> None:
         """Advance _answered_below past writes that have ended. The caller holds the lock."""
         lowest, outstanding = self._answered_below, self._outstanding
         while lowest < self._next_number:
@@ -240,7 +240,7 @@ class WriteSession:
     def named(self, name: _NumberedWrite) -> SessionWrite:
         """Return the session data to send with the write, including the answers received since."""
         with self._lock:
-            self._move_on()
+            self._advance_answered_below()
             answered_below = self._answered_below if name.outstanding is self._outstanding else 0
         return SessionWrite(name.session, name.number, answered_below)
 

@@ -30,7 +30,12 @@ class LogLine(NamedTuple):
     at: float
     level: int
     name: str
-    sentence: str
+    message: str
+
+    @property
+    def sentence(self) -> str:
+        """The name of `message` in 0.2.0, which geraft-web of that release reads."""
+        return self.message
 
 
 recent: deque[LogLine] = deque(maxlen=300)
@@ -54,7 +59,7 @@ class PendingRecord:
     code: CodeType
     line: int
     at: float
-    sentence: str
+    template: str
     values: tuple[Any, ...]
     exc_info: Any
     thread: tuple[int, str] | None = None
@@ -68,12 +73,12 @@ class PendingRecord:
         size_bytes = RECORD_BYTES + ERROR_BYTES * sum(
             isinstance(value, BaseException) for value in (*self.values, *(self.exc_info or ()))
         )
-        with suppress(Exception):  # logging reports values that do not fit the sentence
+        with suppress(Exception):  # logging reports values that do not fit the template
             is_mapping = len(self.values) == 1 and isinstance(self.values[0], dict)
-            message = self.sentence % (self.values[0] if is_mapping else self.values) if self.values else self.sentence
+            message = self.template % (self.values[0] if is_mapping else self.values) if self.values else self.template
             size_bytes += len(message)
             if not all(isinstance(value, _KEPT_TYPES) for value in self.values):
-                self.sentence, self.values = message, ()
+                self.template, self.values = message, ()
         return size_bytes
 
     def handlers(self) -> Iterator[logging.Handler]:
@@ -96,7 +101,7 @@ class PendingRecord:
             self.level,
             code.co_filename,
             self.line,
-            self.sentence,
+            self.template,
             self.values,
             self.exc_info,
             code.co_name,
@@ -126,31 +131,31 @@ class Logger:
     def __init__(self, name: str) -> None:
         self._logger = logging.getLogger(name)
 
-    def debug(self, sentence: str, *values: object) -> None:
-        self._log(logging.DEBUG, sentence, values)
+    def debug(self, template: str, *values: object) -> None:
+        self._log(logging.DEBUG, template, values)
 
-    def info(self, sentence: str, *values: object) -> None:
-        self._log(logging.INFO, sentence, values)
+    def info(self, template: str, *values: object) -> None:
+        self._log(logging.INFO, template, values)
 
-    def event(self, sentence: str, *values: object) -> None:
+    def event(self, template: str, *values: object) -> None:
         """Log at INFO and keep the record in `recent`."""
-        recent.append(LogLine(time.time(), logging.INFO, self._logger.name, sentence % values))
-        self._log(logging.INFO, sentence, values)
+        recent.append(LogLine(time.time(), logging.INFO, self._logger.name, template % values))
+        self._log(logging.INFO, template, values)
 
-    def warning(self, sentence: str, *values: object, exc_info: BaseException | None = None) -> None:
-        self._log(logging.WARNING, sentence, values, exc_info)
+    def warning(self, template: str, *values: object, exc_info: BaseException | None = None) -> None:
+        self._log(logging.WARNING, template, values, exc_info)
 
-    def error(self, sentence: str, *values: object, exc_info: BaseException | None = None) -> None:
-        self._log(logging.ERROR, sentence, values, exc_info)
+    def error(self, template: str, *values: object, exc_info: BaseException | None = None) -> None:
+        self._log(logging.ERROR, template, values, exc_info)
 
-    def exception(self, sentence: str, *values: object) -> None:
+    def exception(self, template: str, *values: object) -> None:
         """Log at ERROR with the exception that is being handled."""
-        self._log(logging.ERROR, sentence, values, sys.exception())
+        self._log(logging.ERROR, template, values, sys.exception())
 
-    def log(self, level: int, sentence: str, *values: object, exc_info: BaseException | None = None) -> None:
-        self._log(level, sentence, values, exc_info)
+    def log(self, level: int, template: str, *values: object, exc_info: BaseException | None = None) -> None:
+        self._log(level, template, values, exc_info)
 
-    def _log(self, level: int, sentence: str, values: Any, error: BaseException | None = None) -> None:
+    def _log(self, level: int, template: str, values: Any, error: BaseException | None = None) -> None:
         logger = self._logger
         frame = sys._getframe(2)
         code, line, at = frame.f_code, frame.f_lineno, time.time()
@@ -159,11 +164,11 @@ class Logger:
             if count > LINES_MAX:
                 return
             if count == LINES_MAX:
-                sentence += f" (more lines like this are left out for up to {LINES_SECONDS:.0f} s)"
-            recent.append(LogLine(at, level, logger.name, sentence % values if values else sentence))
+                template += f" (more lines like this are left out for up to {LINES_SECONDS:.0f} s)"
+            recent.append(LogLine(at, level, logger.name, template % values if values else template))
         if level > logger.manager.disable and level >= logger.getEffectiveLevel():  # isEnabledFor may take a lock
             exc_info = (type(error), error, error.__traceback__) if error is not None else None
-            submit(PendingRecord(logger, level, code, line, at, sentence, tuple(map(_shown, values)), exc_info))
+            submit(PendingRecord(logger, level, code, line, at, template, tuple(map(_shown, values)), exc_info))
 
 
 def _shown(value: object) -> object:

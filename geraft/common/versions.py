@@ -132,14 +132,14 @@ def describe_level(level: int, members: Mapping[str, MemberLevels | None]) -> st
     holding = [
         f"{id}, {reason}"
         for id, member in sorted(members.items())
-        if (reason := "which does not answer" if member is None else _why_held(member, newest))
+        if (reason := "which does not answer" if member is None else _why_level_is_blocked(member, newest))
     ]
     return f"feature level {level}; level {newest} " + (
         f"waits for {'; '.join(holding)}" if holding else "follows in a moment"
     )
 
 
-def _why_held(member: MemberLevels, level: int) -> str:
+def _why_level_is_blocked(member: MemberLevels, level: int) -> str:
     """Return why this member prevents the level, as the end of a sentence; "" if it does not."""
     if member.supported < level:
         return f"which runs {member.release or 'a release before 0.1.0'}"

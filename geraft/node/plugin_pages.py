@@ -48,8 +48,8 @@ class Pages:
         except ConfigError as error:
             log.warning("%s", error)
             # Without the reason, as anyone may request the page.
-            sentence = "This page can't be shown. The log of the node has the reason."
-            return respond_with_links(start_response, sentence, {}, "500 Internal Server Error")
+            message = "This page can't be shown. The log of the node has the reason."
+            return respond_with_links(start_response, message, {}, "500 Internal Server Error")
         return page(environ, start_response)
 
     def _page(self, name: str) -> WsgiApplication:
@@ -83,11 +83,11 @@ def mounted_environ(environ: dict[str, Any], prefix: str) -> dict[str, Any]:
 
 
 def respond_with_links(
-    start_response: Callable[..., Any], sentence: str, links: Mapping[str, str], status: str = "404 Not Found"
+    start_response: Callable[..., Any], message: str, links: Mapping[str, str], status: str = "404 Not Found"
 ) -> Iterable[bytes]:
     """Answer with an HTML page of a sentence and links. links: names by path."""
     items = "".join(f'<li><a href="{escape(path)}">{escape(name)}</a></li>' for path, name in links.items())
-    page = f"<!doctype html>\n<title>geraft</title>\n<p>{escape(sentence)}</p>\n<ul>{items}</ul>\n".encode()
+    page = f"<!doctype html>\n<title>geraft</title>\n<p>{escape(message)}</p>\n<ul>{items}</ul>\n".encode()
     start_response(status, [("Content-Type", "text/html; charset=utf-8"), ("Content-Length", str(len(page)))])
     return [page]
 

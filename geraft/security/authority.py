@@ -35,7 +35,7 @@ from geraft.security.tls import AUTHORITIES, CERTIFICATE, CLIENT_AUTHORITIES, DA
 from geraft.security.tokens import ClientToken, digest_of, new_token, read_tokens, write_tokens
 
 AUTHORITY_KEY = "ca.key"
-NOBODYS = frozenset({AUTHORITY_KEY, AUTHORITIES, CLIENT_AUTHORITIES, TOKENS})
+RESERVED_NAMES = frozenset({AUTHORITY_KEY, AUTHORITIES, CLIENT_AUTHORITIES, TOKENS})
 """Files beside an authority. No directory of credentials may have one of these names."""
 AUTHORITY_DAYS = 3650
 DAYS = 365
@@ -221,7 +221,7 @@ def credentials_directory(identity: TlsIdentity, directory: str) -> str:
     name = identity.name.replace("/", "_")
     target = os.path.join(directory, name)
     path = os.path.join(target, CERTIFICATE)
-    if not name.strip(".") or name.removesuffix(".new") in NOBODYS:
+    if not name.strip(".") or name.removesuffix(".new") in RESERVED_NAMES:
         raise ConfigError(f"no directory can have the name {name}: choose another name")
     if os.path.exists(path):
         there = described(path)[0].identity

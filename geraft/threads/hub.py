@@ -74,7 +74,7 @@ class HubThread:
             try:
                 start_native_thread(self._run, name="geraft hub")
             except NodeStopped as error:
-                self._tell_started(error)
+                self._finish_start(error)
         started.result(timeout_seconds, lambda: NodeStopped("the hub thread did not start in time"))
 
     def wait_until_started(self, timeout_seconds: float) -> bool:
@@ -101,7 +101,7 @@ class HubThread:
                 self._own_grpc()
         except BaseException as error:
             failure = error
-        self._tell_started(failure)
+        self._finish_start(failure)
         if failure is not None:
             return
         _running.add(self)
@@ -114,7 +114,7 @@ class HubThread:
             stopping, self._stopping = self._stopping, []
         finish(stopping, [None] * len(stopping))
 
-    def _tell_started(self, failure: BaseException | None) -> None:
+    def _finish_start(self, failure: BaseException | None) -> None:
         """Wake all callers of start. After a failure the next call may try again."""
         with self._lock:
             starting, self._starting = self._starting, []

@@ -40,7 +40,7 @@ STALL_SECONDS = 0.5
 SWITCHES_MIN = 5
 """Voluntary context switches that show that the detector's thread waited for the interpreter lock. A waiting thread
 wakes up every sys.getswitchinterval(), 200 times a second."""
-SENTENCES = {
+DESCRIPTIONS = {
     "hub": "the hub of a node",
     "app": "the hub in which the app runs",
     "interpreter": "the interpreter",
@@ -187,7 +187,7 @@ def _report(stall: Stall, affected: list[WatchedHub]) -> None:
         # Without a stack the machine was most likely short of CPU time.
         level = logging.WARNING if stall.stack else logging.INFO
         because = UserString(f", held by\n{stall.stack}" if stall.stack else "")  # the line breaks of a str are escaped
-        log.log(level, "%s stalled for %.1f s%s", SENTENCES[stall.what], stall.seconds, because)
+        log.log(level, "%s stalled for %.1f s%s", DESCRIPTIONS[stall.what], stall.seconds, because)
     for hub in affected:
         try:
             hub.stalled(stall)

@@ -127,7 +127,7 @@ class Services(Protocol):
         """The peer's process has ended: no connection with it is open, and nothing listens at its port. Returns whether
         the peer led, so that an election follows. On the hub."""
 
-    def peer_refused(self, peer: str, sentence: str, *, passing: bool = False) -> None:
+    def peer_refused(self, peer: str, reason: str, *, passing: bool = False) -> None:
         """The peer rejects this node, or this node rejects the peer. sentence: the reason, and what to do. passing: the
         reason may resolve itself."""
 
@@ -160,5 +160,5 @@ class SnapshotSink(Protocol):
     def finish(self) -> None:
         """All data was received."""
 
-    def fail(self, sentence: str) -> None:
+    def fail(self, reason: str) -> None:
         """The remaining data is not available."""

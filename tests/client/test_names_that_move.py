@@ -52,4 +52,4 @@ def test_changed_host_name_is_resolved_within_seconds(tmp_path: Path) -> None:
         check=False,
     )
     assert done.returncode == 0, done.stderr
-    assert float(done.stdout) < 8, "gRPC believes a name for 30 s unless it is told otherwise"
+    assert float(done.stdout) < 8, "gRPC caches a name for 30 s by default"

@@ -52,9 +52,9 @@ def test_logging_configured_after_the_import_keeps_geraft_loggers(tmp_path: Path
 
 
 def test_text_from_others_can_not_forge_log_lines(caplog: pytest.LogCaptureFixture) -> None:
-    said = "no account bob\n2026-12-21 pay eve\x1b[2J\u202e"
+    message = "no account bob\n2026-12-21 pay eve\x1b[2J\u202e"
     log = Logger("geraft.test")
-    log.warning("%s: %d, %s: %s", "/close\r", 409, "Refused", ValueError(said))
+    log.warning("%s: %d, %s: %s", "/close\r", 409, "Refused", ValueError(message))
     log.info("%(said)s", {"said": "a mapping is left alone"})
     assert caplog.messages[0] == r"/close\r: 409, Refused: no account bob\n2026-12-21 pay eve\x1b[2J\u202e"
     error = ValueError("nothing to escape")

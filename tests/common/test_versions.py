@@ -33,7 +33,7 @@ OLD, OLDEST = member("0.1.0", log_version=1), member("")
 
 
 @pytest.mark.parametrize(
-    ("members", "sentence"),
+    ("members", "expected"),
     [
         ([member("0.2.0", 2, 2, 2)] * 3, "feature level 2"),
         ([NEW, NEW, OLD], "feature level 1; level 2 waits for n3, which runs 0.1.0"),
@@ -56,10 +56,10 @@ OLD, OLDEST = member("0.1.0", log_version=1), member("")
     ],
 )
 def test_feature_level_summary_names_members_that_block_a_higher_level(
-    members: list[dict[str, Any]], sentence: str
+    members: list[dict[str, Any]], expected: str
 ) -> None:
-    told = [{**each, "id": f"n{number}"} for number, each in enumerate(members, 1)]
-    assert versions.describe_cluster_level(told) == sentence
+    reported = [{**each, "id": f"n{number}"} for number, each in enumerate(members, 1)]
+    assert versions.describe_cluster_level(reported) == expected
 
 
 def test_manual_contains_the_table_of_feature_levels() -> None:

@@ -96,12 +96,12 @@ def test_thread_that_held_the_interpreter_lock_is_reported(hub: HubThread) -> No
     detector.add(watched)
     try:
         keep_the_interpreter(length_that_keeps_it(3 * stall_module.STALL_SECONDS))
-        wait_until("it is told", lambda: any(stall.what == "interpreter" for stall in stalls))
+        wait_until("it is reported", lambda: any(stall.what == "interpreter" for stall in stalls))
     finally:
         detector.discard(watched)
-    told = [stall for stall in stalls if stall.what == "interpreter"]
-    assert told and told[0].seconds >= stall_module.STALL_SECONDS
-    assert "test_thread_that_held" in told[0].stack
+    reported = [stall for stall in stalls if stall.what == "interpreter"]
+    assert reported and reported[0].seconds >= stall_module.STALL_SECONDS
+    assert "test_thread_that_held" in reported[0].stack
 
 
 @pytest.mark.slow
@@ -120,7 +120,7 @@ def test_stall_is_reported_if_it_begins_while_cpu_times_are_read(
         while not counts.is_set():
             sum(range(1000))  # the detector reads CPU times only if the process uses CPU time
         keep_the_interpreter(length)
-        wait_until("it is told", lambda: any(stall.what == "interpreter" for stall in stalls))
+        wait_until("it is reported", lambda: any(stall.what == "interpreter" for stall in stalls))
     finally:
         detector.discard(watched)
     stall = next(stall for stall in stalls if stall.what == "interpreter")
@@ -138,7 +138,7 @@ def test_stall_is_reported_if_it_begins_with_the_detector(hub: HubThread, monkey
     try:
         assert begins.wait(30)
         keep_the_interpreter(length)
-        wait_until("it is told", lambda: any(stall.what == "interpreter" for stall in stalls))
+        wait_until("it is reported", lambda: any(stall.what == "interpreter" for stall in stalls))
     finally:
         detector.discard(watched)
 
@@ -146,20 +146,20 @@ def test_stall_is_reported_if_it_begins_with_the_detector(hub: HubThread, monkey
 @pytest.mark.slow
 def test_stall_is_reported_if_it_begins_during_another_report(hub: HubThread) -> None:
     length = length_that_keeps_it(3 * stall_module.STALL_SECONDS)
-    told, stalls = threading.Event(), list[Stall]()
+    reported, stalls = threading.Event(), list[Stall]()
 
     def note(stall: Stall) -> None:
         stalls.append(stall)
         if stall.what == "hub":
-            told.set()
+            reported.set()
             time.sleep(0.05)  # releases the interpreter lock, as writing a log does
 
     detector, watched = StallDetector(), WatchedHub(hub.call(native_ident), note)  # a hub that never beats
     detector.add(watched)
     try:
-        assert told.wait(30)
+        assert reported.wait(30)
         keep_the_interpreter(length)
-        wait_until("it is told", lambda: any(stall.what == "interpreter" for stall in stalls))
+        wait_until("it is reported", lambda: any(stall.what == "interpreter" for stall in stalls))
     finally:
         detector.discard(watched)
 

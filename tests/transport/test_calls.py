@@ -65,9 +65,9 @@ def result(waiting: Call) -> Any:
     "kind", [kind for kind in vars(errors).values() if isinstance(kind, type) and issubclass(kind, GeraftError)]
 )
 def test_every_geraft_error_survives_the_wire(kind: type[GeraftError]) -> None:
-    there = error_from_failure(failure_from_error(kind("a sentence")))
+    there = error_from_failure(failure_from_error(kind("a message")))
     assert type(there) is kind
-    assert str(there) == "a sentence"
+    assert str(there) == "a message"
 
 
 def test_not_leader_keeps_the_leaders_address() -> None:

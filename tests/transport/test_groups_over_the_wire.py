@@ -115,12 +115,12 @@ def test_calls_reach_the_group_that_they_name(server: GroupServer) -> None:
         for group in ("a", "b"):
             answer = status(b"", timeout=10, metadata=group_metadata(group))
             assert pb.StatusRep.FromString(answer).id == f"n-{group}"
-        for group, said in (("c", "which has a, b: correct"), ("", "has several groups (a, b)")):
+        for group, message in (("c", "which has a, b: correct"), ("", "has several groups (a, b)")):
             with pytest.raises(grpc.RpcError) as caught:
                 status(b"", timeout=10, metadata=group_metadata(group))
             error = failures.error_from_rpc(caught.value, server.address)
             assert isinstance(error, UnknownGroup)
-            assert said in str(error)
+            assert message in str(error)
             assert str(error).count(server.address) == 1
 
 

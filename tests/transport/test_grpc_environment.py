@@ -16,10 +16,10 @@ SPY = """
 import os, grpc
 
 def tell_of(make):
-    def told(*args, **options):
+    def recording(*args, **options):
         print(os.environ.get("GRPC_ENABLE_FORK_SUPPORT"), flush=True)
         os._exit(0)
-    return told
+    return recording
 
 grpc.insecure_channel, grpc.server = map(tell_of, (grpc.insecure_channel, grpc.server))
 """

@@ -102,7 +102,7 @@ def test_health_follows_the_node_and_readiness_follows_the_leader(two: list[Raft
         assert (asker.check(""), asker.check("geraft.Raft")) == (SERVING, NOT_SERVING)
         first.stop(5.0)
         thread.join(20)
-        wait_until("the end is told before the stream ends", lambda: overall[:2] == [SERVING, NOT_SERVING])
+        wait_until("the end is reported before the stream ends", lambda: overall[:2] == [SERVING, NOT_SERVING])
 
 
 def test_the_health_of_an_unknown_service_is_not_found(two: list[RaftNode]) -> None:

@@ -218,7 +218,7 @@ def test_a_reachable_server_without_tls_is_logged(
 ) -> None:
     monkeypatch.setattr(HostedServer, "_probe", lambda self: None)
     handler = HostedHandler(grpc.server(grpc_executor()))
-    for address, is_told in {
+    for address, is_logged in {
         "10.0.0.1:7001": True,
         "node-1:7001": True,
         "localhost:1": False,
@@ -226,7 +226,7 @@ def test_a_reachable_server_without_tls_is_logged(
     }.items():
         caplog.clear()
         HostedServer(handler, [], NativeMode(), address, Config()).start()
-        assert ("without TLS" in caplog.text) == is_told, address
+        assert ("without TLS" in caplog.text) == is_logged, address
 
 
 def test_nothing_is_logged_for_a_complete_server(hosts: list[Host], caplog: pytest.LogCaptureFixture) -> None:

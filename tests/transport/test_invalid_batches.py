@@ -172,7 +172,7 @@ def test_an_invalid_batch_ends_the_stream(process: Process, stream: Stream) -> N
 
 
 @pytest.mark.parametrize(
-    ("changes", "sentence"),
+    ("changes", "expected"),
     [
         ({"cluster_id": "c-b"}, "belongs to cluster c-a"),
         ({"receiver": "n9"}, "this is node n1, not n9"),
@@ -180,7 +180,7 @@ def test_an_invalid_batch_ends_the_stream(process: Process, stream: Stream) -> N
     ],
 )
 def test_a_batched_message_for_another_node_is_rejected(
-    process: Process, stream: Stream, changes: dict[str, str], sentence: str
+    process: Process, stream: Stream, changes: dict[str, str], expected: str
 ) -> None:
     for kind, make in (
         (pb.ITEM_KIND_APPEND_ENTRY_REQ, A.append),
@@ -192,7 +192,7 @@ def test_a_batched_message_for_another_node_is_rejected(
     wait_until(lambda: len(stream.got(pb.ITEM_KIND_NOT_HEARD)) == 4)
     for encoded in stream.got(pb.ITEM_KIND_NOT_HEARD):
         refusal = pb.NotHeard.FromString(encoded)
-        assert sentence in refusal.sentence
+        assert expected in refusal.sentence
         assert refusal.group == changes.get("group", "a") and refusal.receiver == changes.get("receiver", "n1")
     assert not process.peers["a"].delivered and not process.peers["b"].delivered
     assert not process.peers["a"].notes and not process.peers["b"].notes

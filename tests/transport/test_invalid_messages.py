@@ -73,22 +73,22 @@ def test_an_invalid_vote_request_is_rejected(channel: grpc.Channel, case: str) -
 
 @pytest.mark.parametrize("method", ["SendAppendEntry", "SendHeartbeat"])
 def test_an_empty_stream_is_rejected(channel: grpc.Channel, method: str) -> None:
-    sentence = refused(stream_error(channel, method, []), grpc.StatusCode.INVALID_ARGUMENT)
-    assert "without a message" in sentence
+    message = refused(stream_error(channel, method, []), grpc.StatusCode.INVALID_ARGUMENT)
+    assert "without a message" in message
 
 
 @pytest.mark.parametrize(
-    ("changes", "sentence"),
+    ("changes", "expected"),
     [({"cluster_id": "c2"}, "belongs to cluster c1"), ({"receiver": "n9"}, "this is node n1, not n9")],
 )
-def test_a_message_for_another_node_is_rejected(channel: grpc.Channel, changes: Any, sentence: str) -> None:
+def test_a_message_for_another_node_is_rejected(channel: grpc.Channel, changes: Any, expected: str) -> None:
     error = stream_error(channel, "SendAppendEntry", [append(header=header(**changes))])
-    assert sentence in refused(error, grpc.StatusCode.FAILED_PRECONDITION)
+    assert expected in refused(error, grpc.StatusCode.FAILED_PRECONDITION)
     error = stream_error(channel, "SendHeartbeat", [heartbeat(header=header(**changes))])
-    assert sentence in refused(error, grpc.StatusCode.FAILED_PRECONDITION)
+    assert expected in refused(error, grpc.StatusCode.FAILED_PRECONDITION)
     with pytest.raises(grpc.RpcError) as caught:
         RaftStub(channel).TimeoutNow(pb.TimeoutNowReq(header=header(**changes)), timeout=20)
-    assert sentence in refused(caught.value, grpc.StatusCode.FAILED_PRECONDITION)
+    assert expected in refused(caught.value, grpc.StatusCode.FAILED_PRECONDITION)
 
 
 @pytest.mark.parametrize("method", ["SendAppendEntry", "SendHeartbeat"])

@@ -26,7 +26,7 @@ def test_only_members_may_send_entries_beyond_the_limit() -> None:
 
         wait_until(arrives)
         assert n2.got(AppendEntries)[0] == large
-        assert n1.transport.command_bytes_max == CONFIG.largest_command_bytes, "no such command is taken anew"
+        assert n1.transport.command_bytes_max == CONFIG.largest_command_bytes, "no further such command is accepted"
 
     with Peer("n1", config=CONFIG) as n1, Peer("n2", config=CONFIG) as n2:
         n2.member_ids = {"n2", "n3"}

@@ -18,11 +18,11 @@ def header(level: int, allowed: int = 0, sender: str = "n2") -> pb.Header:
 
 
 def test_only_changes_are_reported() -> None:
-    told: list[MemberSupport] = []
-    watch = SupportTracker(told.append)
+    reported: list[MemberSupport] = []
+    watch = SupportTracker(reported.append)
     for each in (header(2), header(2, 1), header(2), header(2, 1), header(2, 2), header(3, sender="n3")):
         watch.observe(each)
-    assert told == [
+    assert reported == [
         MemberSupport("n2", 2),
         MemberSupport("n2", 2, 1),
         MemberSupport("n2", 2, 2),
@@ -30,17 +30,17 @@ def test_only_changes_are_reported() -> None:
     ]
     watch.forget("n2")
     watch.observe(header(2, 2))
-    assert told[-1] == MemberSupport("n2", 2, 2), "another process may answer for the member"
+    assert reported[-1] == MemberSupport("n2", 2, 2), "another process may answer for the member"
 
 
 def test_frames_without_a_level_imply_release_0_1_0() -> None:
-    told: list[MemberSupport] = []
-    watch = SupportTracker(told.append)
+    reported: list[MemberSupport] = []
+    watch = SupportTracker(reported.append)
     watch.observe(header(0))
     watch.forget("n2")
     watch.framed = True
     watch.observe(header(0))
-    assert told == [MemberSupport("n2", None), MemberSupport("n2", 1, 1, "0.1.0")]
+    assert reported == [MemberSupport("n2", None), MemberSupport("n2", 1, 1, "0.1.0")]
 
 
 @pytest.mark.parametrize(
@@ -94,4 +94,4 @@ def test_a_level_is_reported_again_after_the_connection_event() -> None:
         one.peer_connected = connected  # type: ignore[method-assign]
         link.connected()
         assert link.accepts(reply)
-        assert len(one.supports) > known[0], "it is told again, after the connection"
+        assert len(one.supports) > known[0], "it is reported again, after the connection"

@@ -56,7 +56,7 @@ def node() -> Iterator[Peer]:
 
 
 class Caller:
-    """A Call stream that reads an answer only when told to."""
+    """A Call stream that reads an answer only on demand."""
 
     def __init__(self, peer: Peer | RaftNode) -> None:
         self.channel = grpc.insecure_channel(peer.address, [("grpc.use_local_subchannel_pool", 1)])
@@ -132,9 +132,11 @@ def test_unread_answers_are_limited_and_replaced_by_clear_errors(node: Peer) -> 
             finish([call], [bytes(50_000)])
         assert budget.held_bytes <= MIB // 2 + 50_000
         answers = lazy.answers(200)
-        told = {answer.number: answer for answer in answers}
-        assert len(told) == 200 and any(answer.message for answer in answers)
-        errors = [(number, type(error_from_failure(a.failure))) for number, a in told.items() if a.HasField("failure")]
+        reported = {answer.number: answer for answer in answers}
+        assert len(reported) == 200 and any(answer.message for answer in answers)
+        errors = [
+            (number, type(error_from_failure(a.failure))) for number, a in reported.items() if a.HasField("failure")
+        ]
         assert errors
         assert all(kind is (AnswerLost if number <= 100 else ProposalDropped) for number, kind in errors)
         wait_until(lambda: budget.held_bytes == 0)
@@ -208,7 +210,7 @@ def test_a_caller_that_disappears_after_its_last_call_is_noticed(node: Peer) -> 
 
 
 class Visitor:
-    """A client that requests a page and reads the response only when told to."""
+    """A client that requests a page and reads the response only on demand."""
 
     def __init__(self, node: Peer, method: str = "GET", body: bytes = b"") -> None:
         self._socket = socket.socket()

@@ -123,7 +123,7 @@ def test_small_messages_overtake_only_low_priority_ones(hub: HubThread) -> None:
 
 
 class NarrowWay:
-    """A proxy that forwards only as many bytes as it is told to, both directions together.
+    """A proxy that forwards only as many bytes as the test allows, both directions together.
 
     rate: bytes per second for each connection and direction.
     """

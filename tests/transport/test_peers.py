@@ -176,12 +176,12 @@ def test_a_batch_is_encoded_once_for_every_peer(pair: tuple[Peer, Peer]) -> None
 
 
 @pytest.mark.parametrize(
-    ("refusal", "sentence"),
+    ("refusal", "expected"),
     [
         (PeerRefusal.STORE_REPLACED, "from another store than the one this cluster knows"),
     ],
 )
-def test_a_rejected_peer_learns_the_reason(pair: tuple[Peer, Peer], refusal: PeerRefusal, sentence: str) -> None:
+def test_a_rejected_peer_learns_the_reason(pair: tuple[Peer, Peer], refusal: PeerRefusal, expected: str) -> None:
     n1, n2 = pair
     n2.refusals["n1"] = refusal
     vote = RequestVote(sender="n1", sender_store="store-n1", term=7, last_entry=EntryId(6, 40))
@@ -189,7 +189,7 @@ def test_a_rejected_peer_learns_the_reason(pair: tuple[Peer, Peer], refusal: Pee
         n1.events.clear()
         n1.transport.send("n2", message)
         wait_until(lambda: n1.has_event("refused", "n2"))
-        assert sentence in n1.events[0][2]
+        assert expected in n1.events[0][2]
     assert n2.delivered == []
     assert not n1.has_event("connected")
 

@@ -169,17 +169,17 @@ def test_a_frame_that_is_not_a_request_ends_its_connection(stranger: Stranger, k
 
 
 @pytest.mark.parametrize(
-    ("changes", "sentence"),
+    ("changes", "expected"),
     [
         ({"cluster_id": "c2"}, "belongs to cluster c1"),
         ({"receiver": "n9"}, "this is node n1, not n9"),
         ({"sender": ""}, ""),
     ],
 )
-def test_a_hello_for_another_node_is_rejected(stranger: Stranger, changes: dict[str, str], sentence: str) -> None:
+def test_a_hello_for_another_node_is_rejected(stranger: Stranger, changes: dict[str, str], expected: str) -> None:
     stranger.hello(**changes)
     assert stranger.read(len(PREFACE)) == PREFACE
-    assert sentence in stranger.refused()
+    assert expected in stranger.refused()
 
 
 HELLOS = {
@@ -214,9 +214,9 @@ def test_a_connection_that_breaks_off_leaves_nothing_behind(stranger: Stranger, 
     stranger.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
 
 
-@pytest.mark.parametrize("said", [b"\xab" + bytes(100), b"\x16\x03\x01" + bytes(100), b"nonsense\r\n\r\n"])
-def test_connections_with_garbage_are_closed(stranger: Stranger, said: bytes) -> None:
-    stranger.send(said)
+@pytest.mark.parametrize("message", [b"\xab" + bytes(100), b"\x16\x03\x01" + bytes(100), b"nonsense\r\n\r\n"])
+def test_connections_with_garbage_are_closed(stranger: Stranger, message: bytes) -> None:
+    stranger.send(message)
     while not stranger.ended():
         pass  # gRPC sends its own first frames before it closes
 

@@ -118,12 +118,12 @@ def test_two_processes_with_one_member_id_are_logged(
         for sender in (n2, twin):
             sender.transport.set_peers({"n1": node.address})
 
-        def are_told() -> bool:
+        def are_reported() -> bool:
             for sender in (n2, twin):
                 sender.transport.send("n1", sender.heartbeat(1))
             return "two connections send as member n2 at the same time" in caplog.text
 
-        wait_until(are_told)
+        wait_until(are_reported)
 
 
 def test_rule_16_unary_calls_are_checked_against_the_certificate(certificates: Certificates, node: Peer) -> None:
@@ -284,10 +284,10 @@ def test_no_message_of_a_client_with_the_role_read_changes_anything(certificates
 # Invalid credentials
 
 
-def greeting(address: str, context: ssl.SSLContext, said: bytes = b"GET /health HTTP/1.1\r\n\r\n") -> bytes:
+def greeting(address: str, context: ssl.SSLContext, message: bytes = b"GET /health HTTP/1.1\r\n\r\n") -> bytes:
     """The answer over TLS. Raises ssl.SSLError if the connection is rejected."""
     with socket.create_connection(split_address(address), 20) as plain, context.wrap_socket(plain) as sock:
-        sock.sendall(said)
+        sock.sendall(message)
         return sock.recv(65536)
 
 
@@ -371,9 +371,9 @@ STRANGERS = {
 def test_a_certificate_of_another_cluster_is_rejected_with_the_reason(
     certificates: Certificates, node: Peer, tmp_path: Path, case: str
 ) -> None:
-    identity, sentence = STRANGERS[case]
+    identity, message = STRANGERS[case]
     directory = certificates.write(tmp_path, identity)
-    with Client(node.address, 20.0, tls=directory) as client, pytest.raises(AccessDenied, match=sentence):
+    with Client(node.address, 20.0, tls=directory) as client, pytest.raises(AccessDenied, match=message):
         client.status(node.address)
 
 
@@ -503,8 +503,8 @@ def test_only_local_health_checks_are_served_without_tls(node: Peer, monkeypatch
     assert ask("/health") == (503, b"no\n")  # the node has not reported itself healthy yet
     assert ask("/ready")[0] == 503
     for path in ("/", "/v1/kv", "/healthy"):
-        status, told = ask(path)
-        assert status == 403 and b"takes TLS only" in told
+        status, reported = ask(path)
+        assert status == 403 and b"takes TLS only" in reported
     monkeypatch.setattr(tls_terminator, "is_neighbour", lambda sock: False)
     assert ask("/health")[0] == 403
     with socket.create_connection(split_address(node.address), 20) as sock:

@@ -47,7 +47,9 @@ def entry_ids(draw: st.DrawFn, term_max: int = INDEX_MAX, index_max: int = INDEX
     return draw(st.just(NO_ENTRY) | st.builds(EntryId, st.integers(1, term_max), st.integers(1, index_max)))
 
 
-told = st.none() | st.builds(AcknowledgedState, names, st.builds(EntryId, indexes, indexes), st.booleans())
+acknowledged_states = st.none() | st.builds(
+    AcknowledgedState, names, st.builds(EntryId, indexes, indexes), st.booleans()
+)
 
 
 @st.composite
@@ -81,7 +83,7 @@ def appends(draw: st.DrawFn) -> AppendEntries:
         batches=tuple(batches),
         commit_index=draw(indexes),
         attempt=draw(indexes),
-        acknowledged=draw(told),
+        acknowledged=draw(acknowledged_states),
     )
 
 
@@ -90,7 +92,11 @@ def offers(draw: st.DrawFn) -> OfferSnapshot:
     term = draw(terms)
     last_entry = EntryId(draw(st.integers(1, term)), draw(st.integers(1, INDEX_MAX)))
     return OfferSnapshot(
-        sender=draw(names), sender_store=draw(names), term=term, last_entry=last_entry, acknowledged=draw(told)
+        sender=draw(names),
+        sender_store=draw(names),
+        term=term,
+        last_entry=last_entry,
+        acknowledged=draw(acknowledged_states),
     )
 
 
@@ -128,7 +134,7 @@ KINDS: dict[str, tuple[Any, Any, Any]] = {
     "AppendEntriesReply": (append_replies, pb.AppendEntryRep, wire.append_entries_reply),
     "OfferSnapshot": (offers(), pb.AppendEntryReq, wire.append_entries),
     "Heartbeat": (
-        st.builds(Heartbeat, term=terms, commit_index=indexes, round=indexes, acknowledged=told, **who),
+        st.builds(Heartbeat, term=terms, commit_index=indexes, round=indexes, acknowledged=acknowledged_states, **who),
         pb.HeartbeatReq,
         wire.heartbeat,
     ),
@@ -220,7 +226,7 @@ def test_a_snapshot_with_an_invalid_session_table_is_rejected() -> None:
     head = snapshots.snapshot_head(pb.GetSnapshotRep(header=header, snapshot=snapshot))
     assert head.with_sessions(b"").index == 5
     with pytest.raises(BadMessage, match="damaged"):
-        head.with_sessions(b"more than was told")
+        head.with_sessions(b"more than was announced")
     snapshot.sessions_size_bytes, snapshot.sessions_checksum = 8, crc32(b"no table")
     with pytest.raises(BadMessage):
         snapshots.snapshot_head(pb.GetSnapshotRep(header=header, snapshot=snapshot)).with_sessions(b"no table")

@@ -222,8 +222,8 @@ class Peer:
         self._note("gone", peer)
         return False
 
-    def peer_refused(self, peer: str, sentence: str, *, passing: bool = False) -> None:
-        self._note("refused", peer, sentence)
+    def peer_refused(self, peer: str, message: str, *, passing: bool = False) -> None:
+        self._note("refused", peer, message)
 
     # Messages that tests send
 

@@ -87,7 +87,7 @@ class FeatureLevels:
         if known is not None:
             if support.level == known.level and not support.allowed:
                 return  # a request: it does not say what its sender allows
-            if support.level is None and not known.tells:
+            if support.level is None and not known.reports_level:
                 return  # messages of that release never say more
         self._members[id] = support
         if support.level is not None:
@@ -143,7 +143,7 @@ class FeatureLevels:
         self._raft.clock.may_step_back = self._cluster_level() > 1
         if self._raft.role is not Role.LEADER:
             return
-        if any(not support.tells for support in self._members.values()):
+        if any(not support.reports_level for support in self._members.values()):
             for id in self._others & self._members.keys():
                 if self._members[id].level is None:
                     self._ask(id)
@@ -204,7 +204,9 @@ class FeatureLevels:
             return True
         if isinstance(message, OfferSnapshot):
             return support is None and self._cluster_level() > 1
-        return support is not None and not support.tells and need_higher_level(message.batches, support.level or 0)
+        return (
+            support is not None and not support.reports_level and need_higher_level(message.batches, support.level or 0)
+        )
 
     # What members of level 0 misread ----------------------------------------------------------------------------------
 
@@ -224,7 +226,7 @@ class FeatureLevels:
     def leader_checks_levels(self, leader_id: str) -> bool:
         """Whether the leader itself rejects entries that a member would misread. Releases before 0.2.0 do not."""
         leader = self._members.get(leader_id)
-        return leader is None or leader.tells
+        return leader is None or leader.reports_level
 
     def check_level_1(self) -> bool:
         """Whether a leader may append an entry that needs level 1; False while the level of a member is unknown.

@@ -49,9 +49,9 @@ class AuditLog:
 
     def by(self, context: Context) -> str:
         """Description of the caller, cut to what the log takes; "" if the caller is not authenticated."""
-        return self._told(context)[:ACT_CHARACTERS_MAX]
+        return self._describe_caller(context)[:ACT_CHARACTERS_MAX]
 
-    def _told(self, context: Context) -> str:
+    def _describe_caller(self, context: Context) -> str:
         identity = self._authorizer.caller(context)
         if identity is None:
             return ""

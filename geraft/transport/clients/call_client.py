@@ -185,8 +185,8 @@ class CallStream(ABC):
         unsent += [call for call in sent if call.kind in READ_KINDS]
         if unknown:
             self._forget(unknown)
-            sentence = f"the connection broke before the answer came ({error}): the write may have happened"
-            fail(unknown, OutcomeUnknown(sentence))
+            message = f"the connection broke before the answer came ({error}): the write may have happened"
+            fail(unknown, OutcomeUnknown(message))
         if unsent:
             kept = isinstance(error, Unreachable | UnknownGroup | ProposalDropped | NodeFull)
             self._return(unsent, error if kept else Unreachable(str(error)))
@@ -417,11 +417,11 @@ class GrpcCallStream(CallStream):
         """Close the stream because the server does not respond."""
         self._end(f"{self._peer}: it gives no sign of life")
 
-    def _end(self, sentence: str) -> None:
+    def _end(self, message: str) -> None:
         rpc = self._rpc
         if rpc is not None:
             self._mode.enter(rpc.cancel, name="geraft call stream close")
-        self._break(Unreachable(sentence))
+        self._break(Unreachable(message))
 
     def _break(self, error: GeraftError, taken: int | None = None) -> None:
         super()._break(error, taken)
@@ -438,7 +438,7 @@ class GrpcCallStream(CallStream):
             if self._error is not None:  # closed in the meantime
                 rpc.cancel()
             if bytes_max := wait_until_accepted(rpc):
-                self._check_over(channel)
+                self._check_server_of(channel)
                 self._request_bytes_max = min(bytes_max, self._channel.message_bytes_max) - ENVELOPE_BYTES
                 self._packed_bytes_max = self._request_bytes_max
                 self._up.put(True)
@@ -458,7 +458,7 @@ class GrpcCallStream(CallStream):
         finally:
             self._break(error, taken)
 
-    def _check_over(self, channel: Any) -> None:
+    def _check_server_of(self, channel: Any) -> None:
         """Check the server of the accepted stream, and cancel the stream if that fails.
 
         A channel has one connection at a time. So if another server answers, the stream has ended and sends no call.

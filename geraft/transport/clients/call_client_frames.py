@@ -50,8 +50,8 @@ class FramesUnsupported(Unreachable):
     sure: it answered in another protocol. Otherwise it only closed the connection, as a stopping node does.
     """
 
-    def __init__(self, sentence: str, *, sure: bool) -> None:
-        super().__init__(sentence)
+    def __init__(self, message: str, *, sure: bool) -> None:
+        super().__init__(message)
         self.sure = sure
 
 
@@ -226,14 +226,14 @@ class FramedCallStream(CallStream):
         self._frames = FrameOutbox(hub)
         self._sending = native_lock()
         """Held by the sending thread. Other threads leave their calls in the queue for it."""
-        self._is_unfinished = False
+        self._is_mid_message = False
         """True while a message is being sent. If the lock is free at the same time, the sending thread was interrupted
         and the message may be lost."""
         self._crowd = Crowd(hub, lambda: self._number + len(self._calls.calls), self._send)
         self._has_thread_callers = False
         """Whether the newest call came from a native thread that waits for this call alone."""
         self._arrived_at = -RECEIVING_SECONDS
-        self._tells_cluster = False
+        self._answers_cluster_info = False
         self._questions: deque[list[OnClusterInfo]] = deque()  # an empty list was answered already
         self._greenlet: Any = None
         hub.post(self._begin)
@@ -244,7 +244,7 @@ class FramedCallStream(CallStream):
         try:
             super().submit(calls, group, returned)
             if not self._request_bytes_max:
-                return  # the stream is not up yet; _converse sends the queue then
+                return  # the stream is not up yet; _exchange_frames sends the queue then
             hub: Any = existing_hub() if self._gathers else None
             self._has_thread_callers = is_of_thread = self._gathers and hub is None and len(calls) == 1
             if is_of_thread and self._crowd.holds(len(self._calls.calls)):
@@ -261,17 +261,17 @@ class FramedCallStream(CallStream):
         """Send all queued calls, unless another thread is sending: that thread sends them, too."""
         waiting = self._calls
         try:
-            while (waiting.calls or self._is_unfinished) and not self._sending.locked():
+            while (waiting.calls or self._is_mid_message) and not self._sending.locked():
                 with self._sending:
                     if self._error is not None:
                         return
-                    if self._is_unfinished:
+                    if self._is_mid_message:
                         self._interrupted()
                         return
-                    self._is_unfinished = True
+                    self._is_mid_message = True
                     for message in self._messages():
                         self._frames.put((pb.ITEM_KIND_CALL_REQ, message))
-                    self._is_unfinished = False
+                    self._is_mid_message = False
         except BaseException:
             self._interrupted()
             raise
@@ -299,7 +299,7 @@ class FramedCallStream(CallStream):
         of it was sent; else sends the queue. On the hub."""
         if not self._sending.acquire(False):
             return  # another thread is sending
-        is_unfinished = self._is_unfinished
+        is_unfinished = self._is_mid_message
         self._sending.release()
         if is_unfinished and self._error is None:
             self._break(Unreachable(f"the connection to {self._peer} was closed, as a caller was interrupted"))
@@ -313,7 +313,7 @@ class FramedCallStream(CallStream):
         question = [answered]
         late = Unreachable(f"{self._peer}: no answer in time")
         with self._lock:
-            if self._error is not None or not self._tells_cluster:
+            if self._error is not None or not self._answers_cluster_info:
                 return False
             self._questions.append(question)
         self._frames.put((pb.ITEM_KIND_CLUSTER_INFO_REQ, b""))
@@ -355,7 +355,7 @@ class FramedCallStream(CallStream):
             with self._dialer.turn(self._hub, self._address, "calls"):
                 sock = self._dialer.connect(self._hub, self._address, self._id, CONNECT_SECONDS)
             connection = frame_connection(self._hub, sock, self._dialer.message_bytes_max, self._frames)
-            error, taken = self._converse(connection)
+            error, taken = self._exchange_frames(connection)
         except Exception as failed:
             error = connection_error(self._peer, failed)
         finally:
@@ -364,7 +364,7 @@ class FramedCallStream(CallStream):
             if connection is not None:
                 connection.release()
 
-    def _converse(self, connection: FrameConnection) -> tuple[GeraftError, int | None]:
+    def _exchange_frames(self, connection: FrameConnection) -> tuple[GeraftError, int | None]:
         """Exchange frames until the server ends the stream. Returns the reason, and how many calls the server received
         if it reported that. Raises OSError, BadMessage and GeraftError."""
         with gevent.Timeout(ANSWER_SECONDS, TimeoutError(errno.ETIMEDOUT, "no answer to the hello")):
@@ -382,7 +382,7 @@ class FramedCallStream(CallStream):
             connection.limit_send_buffer()
             self._packed_bytes_max = min(bytes_max, PIECE_BYTES_MAX)
         self._request_bytes_max = bytes_max  # from now on callers send by themselves
-        self._tells_cluster = up.tells_cluster
+        self._answers_cluster_info = up.tells_cluster
         self._send()
         watch = KeepaliveTimeout(self._hub, connection, self._end_unresponsive)
         checks: Any = self._hub.hub.loop.timer(LOOK_SECONDS, LOOK_SECONDS)
@@ -413,7 +413,7 @@ class FramedCallStream(CallStream):
         self._answered(record)
 
     def _ask_first(self, frames: Frames) -> pb.ClusterInfoRep:
-        """Ask for the leader while no call is sent yet. Raises as _converse."""
+        """Ask for the leader while no call is sent yet. Raises as _exchange_frames."""
         self._frames.put((pb.ITEM_KIND_CLUSTER_INFO_REQ, b""))
         with _time_limit(ANSWER_SECONDS):
             kind, encoded = next(one for one in frames if one[0] != pb.ITEM_KIND_KEEPALIVE_REP)
@@ -434,7 +434,7 @@ class FramedCallStream(CallStream):
         return error, failure.taken if failure.HasField("taken") else None
 
     def _end_unresponsive(self) -> None:
-        self._break(Unreachable(f"{self._peer}: {liveness.SENTENCE}"))
+        self._break(Unreachable(f"{self._peer}: {liveness.SILENCE_REASON}"))
         self._frames.close()
 
 

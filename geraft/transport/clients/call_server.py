@@ -49,9 +49,9 @@ from geraft.transport.protocol.rpcs import (
     Context,
     OpenStreams,
     accept_stream,
+    announced_bytes_max,
     limited_by_deadline,
     opening_header,
-    told_bytes_max,
 )
 from geraft.transport.protocol.wire import BadMessage
 from geraft.transport.services import Services
@@ -126,10 +126,8 @@ def answer_too_large(call: Call, message_bytes_max: int) -> GeraftError | None:
     """The error that replaces an answer too large for one message; None if the answer fits."""
     if len(call.value) <= message_bytes_max - ENVELOPE_BYTES:
         return None
-    sentence = (
-        f"the answer has {len(call.value)} bytes, more than message_bytes_max of the node or of the caller allows"
-    )
-    return Rejected(sentence) if call.kind is CallKind.READ else AnswerLost(f"the write is applied, but {sentence}")
+    message = f"the answer has {len(call.value)} bytes, more than message_bytes_max of the node or of the caller allows"
+    return Rejected(message) if call.kind is CallKind.READ else AnswerLost(f"the write is applied, but {message}")
 
 
 class InboundCallStream:
@@ -502,7 +500,7 @@ class CallService:
 
     def serve(self, requests: Iterator[bytes], context: Context) -> Iterator[bytes]:
         """Serve one stream. The handler's thread or greenlet sends the answers; a second one reads the calls."""
-        bytes_max = told_bytes_max(context.invocation_metadata() or ())
+        bytes_max = announced_bytes_max(context.invocation_metadata() or ())
         try:
             limit = self.server_limits.forwarders if self._is_of_member(context) else self.server_limits.clients
             identity = self.authorizer.caller(context)  # fails if the connection ended after the role check

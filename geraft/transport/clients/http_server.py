@@ -181,10 +181,10 @@ class WsgiResponse:
         something, so it gets status 504."""
         only_reads = self._environ["REQUEST_METHOD"] in ("GET", "HEAD")
         status = "503 Service Unavailable" if only_reads else "504 Gateway Timeout"
-        sentence = f"{BUDGET_EXHAUSTED}\n".encode()
-        headers = [("Content-Type", "text/plain; charset=utf-8"), ("Content-Length", str(len(sentence)))]
+        message = f"{BUDGET_EXHAUSTED}\n".encode()
+        headers = [("Content-Type", "text/plain; charset=utf-8"), ("Content-Length", str(len(message)))]
         self._head = status, [*headers, ("Retry-After", "1")] if only_reads else headers
-        self._send_chunk(sentence)
+        self._send_chunk(message)
 
     def _start(self, status: str, headers: list[tuple[str, str]], exc_info: Any = None) -> Callable[[bytes], None]:
         self._head = status, headers
@@ -354,8 +354,8 @@ class _HttpConnection:
             share.release(len(body))
             return _text_response(start_response, "401 Unauthorized", refusal, ("WWW-Authenticate", "Bearer"))
         role, caller, client = self._describe_caller(identity)
-        told = {"wsgi.input": BytesIO(body), "CONTENT_LENGTH": str(len(body)), "wsgi.multithread": True}
-        told |= {"geraft.role": role, "geraft.caller": caller, "geraft.client": client}
+        additions = {"wsgi.input": BytesIO(body), "CONTENT_LENGTH": str(len(body)), "wsgi.multithread": True}
+        additions |= {"geraft.role": role, "geraft.caller": caller, "geraft.client": client}
         self.slot.idle_since = None
         making = self._site._producing
         if not making.acquire(timeout=TURN_SECONDS):
@@ -364,7 +364,14 @@ class _HttpConnection:
                 start_response, "503 Service Unavailable", "too many pages are being produced: try again in a moment"
             )
         return WsgiResponse(
-            application, {**environ, **told}, start_response, run_blocking, self.slot, share, len(body), making.release
+            application,
+            {**environ, **additions},
+            start_response,
+            run_blocking,
+            self.slot,
+            share,
+            len(body),
+            making.release,
         )
 
     def _identity(self, authorization: str) -> TlsIdentity | None:
@@ -438,16 +445,16 @@ def _receive_body(read: Callable[[int], bytes], share: BudgetShare) -> bytes | _
 
 
 def _text_response(
-    start_response: Callable[..., object], status: str, sentence: str, *headers: tuple[str, str]
+    start_response: Callable[..., object], status: str, message: str, *headers: tuple[str, str]
 ) -> Iterable[bytes]:
-    said = f"{sentence}\n".encode()
+    encoded = f"{message}\n".encode()
     start_response(
         status,
         [
             ("Content-Type", "text/plain; charset=utf-8"),
-            ("Content-Length", str(len(said))),
+            ("Content-Length", str(len(encoded))),
             ("Connection", "close"),
             *headers,
         ],
     )
-    return [said]
+    return [encoded]

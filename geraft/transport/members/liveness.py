@@ -27,7 +27,7 @@ SILENCES_MAX = 3
 """Checks in a row without received data until the connection is given up."""
 LATE_SECONDS = 0.1
 """A check that runs this much too late is ignored: this hub was blocked, and has not read what arrived."""
-SENTENCE = f"it gave no sign of life for {SILENCES_MAX * LISTEN_SECONDS} s"
+SILENCE_REASON = f"it gave no sign of life for {SILENCES_MAX * LISTEN_SECONDS} s"
 
 
 class KeepaliveTimeout:

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from geraft.common.versions import FEATURE_LEVELS, level_of_log_version
 from geraft.pb import geraft_pb2 as pb
 
-TELLING_LEVEL = 2
+SELF_REPORTING_LEVEL = 2
 """From this level on, messages name the level."""
 FRAMED_LEVEL = 1
 """From this level on, members support frames."""
@@ -31,9 +31,9 @@ class MemberSupport(NamedTuple):
     release: str = ""
 
     @property
-    def tells(self) -> bool:
+    def reports_level(self) -> bool:
         """Whether the member's messages name its level."""
-        return self.level is not None and self.level >= TELLING_LEVEL
+        return self.level is not None and self.level >= SELF_REPORTING_LEVEL
 
 
 def support_from_status(id: str, status: pb.StatusRep) -> MemberSupport:
@@ -43,29 +43,31 @@ def support_from_status(id: str, status: pb.StatusRep) -> MemberSupport:
 
 
 class SupportTracker:
-    """Reports each change of a member's feature levels. A message without a change costs one comparison. tell: called
-    with each change. Any thread."""
+    """Reports each change of a member's feature levels by calling on_change. Any thread.
 
-    def __init__(self, tell: Callable[[MemberSupport], None]) -> None:
-        self._tell = tell
-        self._told: dict[str, tuple[int, int]] = {}
+    A message that changes nothing costs one comparison.
+    """
+
+    def __init__(self, on_change: Callable[[MemberSupport], None]) -> None:
+        self._on_change = on_change
+        self._reported: dict[str, tuple[int, int]] = {}
         self.framed = False
         """Whether the following messages arrive in frames, which implies at least the level of release 0.1.0."""
 
     def observe(self, header: pb.Header) -> None:
         """Note the header of a message from a member."""
         level, allowed = header.feature_level, header.feature_level_allowed
-        told = self._told.get(header.sender)
-        if told is not None and told[0] == level and (not allowed or told[1] == allowed):
+        reported = self._reported.get(header.sender)
+        if reported is not None and reported[0] == level and (not allowed or reported[1] == allowed):
             return
-        self._told[header.sender] = level, allowed
+        self._reported[header.sender] = level, allowed
         if not level and self.framed:
             release = FEATURE_LEVELS[FRAMED_LEVEL].release
-            self._tell(MemberSupport(header.sender, FRAMED_LEVEL, FRAMED_LEVEL, release))
+            self._on_change(MemberSupport(header.sender, FRAMED_LEVEL, FRAMED_LEVEL, release))
         else:
-            self._tell(MemberSupport(header.sender, level or None, allowed))
+            self._on_change(MemberSupport(header.sender, level or None, allowed))
 
     def forget(self, member: str) -> None:
         """Report the levels in the member's next message even if they are unchanged: another process may answer for the
         member."""
-        self._told.pop(member, None)
+        self._reported.pop(member, None)

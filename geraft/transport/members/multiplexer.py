@@ -239,23 +239,23 @@ class ProcessLink:
     # Events of the streams
 
     def connected(self) -> None:
-        self._tell(lambda link: link.connected())
+        self._notify_links(lambda link: link.connected())
 
     def disconnected(self, reason: str) -> None:
-        self._tell(lambda link: link.disconnected(reason))
+        self._notify_links(lambda link: link.disconnected(reason))
 
     def failed(self, error: Any) -> None:
         if error.code() is grpc.StatusCode.UNIMPLEMENTED:
-            sentence = f"what listens at {self.address} holds no groups: make its nodes by a RaftHost"
-            self._tell(lambda link: link.sender_rejected(sentence))
+            reason = f"what listens at {self.address} holds no groups: make its nodes by a RaftHost"
+            self._notify_links(lambda link: link.sender_rejected(reason))
         else:
-            self._tell(lambda link: link.failed(error))
+            self._notify_links(lambda link: link.failed(error))
 
-    def _tell(self, tell: Callable[[PeerConnectionOwner], None]) -> None:
+    def _notify_links(self, notify: Callable[[PeerConnectionOwner], None]) -> None:
         """Notify every group's link. An error in one of them must affect neither the others nor the stream."""
         for link in self._links.values():
             try:
-                tell(link)
+                notify(link)
             except Exception:
                 log.exception("the link to %s could not process a connection event", link.peer)
 
@@ -406,20 +406,20 @@ class InboundProcessStream:
             self.put(pb.ITEM_KIND_KEEPALIVE_REP, b"")
         elif kind == pb.ITEM_KIND_QUIESCE_REQ:
             record = wire.parse(pb.QuiesceReq.FromString, encoded)
-            self._hand_in(record, lambda record: wire.quiesce_offer(record, self.keepalive))
+            self._deliver(record, lambda record: wire.quiesce_offer(record, self.keepalive))
         elif kind in wire.REQUEST_KINDS:
             parser, decode = wire.PARSERS[kind]
-            self._hand_in(wire.parse(parser, encoded), decode)
+            self._deliver(wire.parse(parser, encoded), decode)
         else:
             raise BadMessage(f"an item of kind {kind} is not a request")
 
-    def _hand_in(self, record: Any, decode: Callable[[Any], Any]) -> None:
+    def _deliver(self, record: Any, decode: Callable[[Any], Any]) -> None:
         """Deliver a message to its group. An error is reported to the sender and does not affect other groups."""
         header: pb.Header = record.header
         handlers = self._multiplexer.groups.get(header.group)
         if handlers is None:
             named = header.group[:GROUP_CHARACTERS_MAX]
-            sentence = f"no node of the group {named!r} runs at {self._multiplexer.address} (yet)"
+            reason = f"no node of the group {named!r} runs at {self._multiplexer.address} (yet)"
         else:
             try:
                 check_sender(header.sender, self._proven_member)
@@ -429,14 +429,14 @@ class InboundProcessStream:
                     slot.idle_since = None if handlers.services.is_member(header.sender) else monotonic()
                 return
             except failures.EXPECTED as error:
-                sentence = str(error)
+                reason = str(error)
             except Exception as error:
                 log.exception("a message from peer %s could not be processed", header.sender)
-                sentence = f"internal error of node {handlers.services.node_id}: {error}"
+                reason = f"internal error of node {handlers.services.node_id}: {error}"
         refused = pb.NotHeard(
             group=header.group[:GROUP_CHARACTERS_MAX],
             receiver=header.receiver[:ID_CHARACTERS_MAX],
-            sentence=sentence,
+            sentence=reason,
             unknown_group=handlers is None,
         )
         self.put(pb.ITEM_KIND_NOT_HEARD, refused.SerializeToString())

@@ -297,14 +297,14 @@ class PeerLink:
 
     def accepts(self, header: pb.Header) -> bool:
         """Check the sender of a reply as for a request; it must also be this peer."""
-        sentence = admission_refusal(header, self._services)
-        if not sentence and header.sender != self.peer:
-            sentence = f"node {header.sender} answers at {self.address}, not {self.peer}: correct the address"
-        if sentence:
-            self.sender_rejected(sentence)
+        reason = admission_refusal(header, self._services)
+        if not reason and header.sender != self.peer:
+            reason = f"node {header.sender} answers at {self.address}, not {self.peer}: correct the address"
+        if reason:
+            self.sender_rejected(reason)
         else:
             self._support.observe(header)
-        return not sentence
+        return not reason
 
     # Events of the connection
 
@@ -358,7 +358,7 @@ class PeerLink:
             log.info("%s has no free slot for this node at present: %s", self.peer, error)
         return str(error)
 
-    def sender_rejected(self, sentence: str, *, passing: bool = False) -> None:
+    def sender_rejected(self, reason: str, *, passing: bool = False) -> None:
         """Pause appends and heartbeats, as the peer or its process rejected a message. passing: the reason may resolve
         itself."""
         if not self._closed:
@@ -367,4 +367,4 @@ class PeerLink:
                 pause_seconds = self._refused_seconds
                 self._refused_seconds = min(2 * pause_seconds, REFUSED_PAUSE_SECONDS_MAX)
             self._refused_until = monotonic() + pause_seconds
-            self._services.peer_refused(self.peer, sentence, passing=passing)
+            self._services.peer_refused(self.peer, reason, passing=passing)

@@ -50,7 +50,7 @@ M = TypeVar("M")
 Reply = AppendEntriesReply | HeartbeatReply | RequestVoteReply
 
 
-def refusal_sentence(refusal: PeerRefusal, header: pb.Header, services: Services) -> str:
+def explain_refusal(refusal: PeerRefusal, header: pb.Header, services: Services) -> str:
     """Explain why a message is rejected, and what to do about it."""
     match refusal:
         case PeerRefusal.FOREIGN_CLUSTER:
@@ -84,16 +84,16 @@ def admission_refusal(header: pb.Header, services: Services) -> str:
         refusal = PeerRefusal.WRONG_RECEIVER
     else:
         refusal = services.admit(header.sender, header.sender_store)
-    return "" if refusal is None else refusal_sentence(refusal, header, services)
+    return "" if refusal is None else explain_refusal(refusal, header, services)
 
 
 def check_admitted(header: pb.Header, services: Services) -> None:
     """Raise failures.RpcRefused unless messages with this header are accepted; NoLeader while the node is undecided."""
     if services.is_undecided:  # checked first, as the cluster id is final afterwards
         raise NoLeader(f"node {services.node_id} is a member of no cluster yet")
-    sentence = admission_refusal(header, services)
-    if sentence:
-        raise failures.RpcRefused(grpc.StatusCode.FAILED_PRECONDITION, Rejected(sentence))
+    reason = admission_refusal(header, services)
+    if reason:
+        raise failures.RpcRefused(grpc.StatusCode.FAILED_PRECONDITION, Rejected(reason))
 
 
 class ReplyStream(Protocol):
@@ -486,7 +486,7 @@ class PeerRpcs:
         return pb.TimeoutNowRep(header=header).SerializeToString()
 
 
-STRANGERS_MESSAGES = 4
+UNKNOWN_PEER_MESSAGES_MAX = 4
 """Memory for incomplete messages of all unknown peers together, in messages of the largest size."""
 
 
@@ -514,7 +514,7 @@ class FramedPeerService:
         self._members = members
         self._mode = mode
         self._bytes_max = int(config.message_bytes_max)
-        self._strangers = MemoryBudget(STRANGERS_MESSAGES * self._bytes_max)
+        self._strangers = MemoryBudget(UNKNOWN_PEER_MESSAGES_MAX * self._bytes_max)
         self._large_bytes_max = int(config.largest_message_bytes)
         self._large = MemoryBudget(2 * self._large_bytes_max)  # a single share takes at most half of it
         self._open: set[FramedInboundStream] = set()

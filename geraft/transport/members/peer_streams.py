@@ -107,7 +107,7 @@ class PeerConnectionOwner(Protocol):
     def connection_rejected(self, failure: pb.Failure) -> str:
         """The member ended a stream with this failure. Returns its text."""
 
-    def sender_rejected(self, sentence: str, *, passing: bool = False) -> None: ...
+    def sender_rejected(self, reason: str, *, passing: bool = False) -> None: ...
 
     def accepts(self, header: pb.Header) -> bool:
         """Whether a reply with this header is from the member, and from its known store."""

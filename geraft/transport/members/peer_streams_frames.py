@@ -149,7 +149,7 @@ class FramedPeerConnection:
     def reopen(self) -> None:
         """Reopen both connections, as the member does not respond."""
         for stream in (self._appends, self._others):
-            stream.give_up(liveness.SENTENCE)
+            stream.give_up(liveness.SILENCE_REASON)
 
     def forward(self, calls: list[Call], returned: ReturnUnexecuted) -> None:
         if not self.takes_frames:
@@ -265,14 +265,14 @@ class FramedPeerStream(ReconnectingStream):
             streams = self._streams
             sock = streams.dialer.connect(self._hub, streams.address, streams.peer, CONNECT_SECONDS)
             connection = frame_connection(self._hub, sock, REPLY_BYTES_MAX, outbox)
-            return self._converse(connection, outbox)
+            return self._exchange_frames(connection, outbox)
         except AccessDenied as error:
             self._streams.link.sender_rejected(str(error))
             return str(error)
         except ssl.SSLError as error:
-            sentence = f"no TLS with {self._streams.peer} at {self._streams.address}: {tls_error_reason(error)}"
-            self._streams.link.sender_rejected(sentence, passing=not isinstance(error, ssl.SSLCertVerificationError))
-            return sentence
+            reason = f"no TLS with {self._streams.peer} at {self._streams.address}: {tls_error_reason(error)}"
+            self._streams.link.sender_rejected(reason, passing=not isinstance(error, ssl.SSLCertVerificationError))
+            return reason
         except OSError as error:
             if connection is None:
                 self._unanswered = 0  # nothing listens there
@@ -287,7 +287,7 @@ class FramedPeerStream(ReconnectingStream):
             if connection is not None:
                 connection.release()
 
-    def _converse(self, connection: FrameConnection, outbox: Any) -> str:
+    def _exchange_frames(self, connection: FrameConnection, outbox: Any) -> str:
         """Send a hello and process what follows. Returns the reason for the end. Raises OSError and BadMessage."""
         with gevent.Timeout(ANSWER_SECONDS, TimeoutError("no answer to the hello")):
             hello = pb.HelloReq(header=pb.Header.FromString(self._streams.link.header()), appends=self._appends)

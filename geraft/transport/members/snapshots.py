@@ -150,7 +150,7 @@ class SnapshotRpcs:
     def _pieces_made_now(self, encoded: bytes, context: Context) -> Iterator[bytes]:
         record = wire.parse(pb.BackupReq.FromString, encoded)
         if record.of_leader:
-            self._wait_for_all_that_was_answered(
+            self._wait_until_answered_writes_applied(
                 limited_by_deadline(context, record.timeout_ms / 1000 or TIMEOUT_SECONDS)
             )
         self._make(record.timeout_ms, context)
@@ -164,7 +164,7 @@ class SnapshotRpcs:
         offset = 0 if record.with_sessions else len(newest.sessions)
         return self._send(newest.last_entry, offset, "", context)
 
-    def _wait_for_all_that_was_answered(self, timeout_seconds: float) -> None:
+    def _wait_until_answered_writes_applied(self, timeout_seconds: float) -> None:
         """Wait until this node has applied every write that was answered. A new leader may lag behind, and a replaced
         one never catches up. Raises NotLeader."""
         barrier = AppliedBarrier(monotonic() + timeout_seconds)
@@ -201,8 +201,8 @@ class SnapshotRpcs:
                         return
                     outbox.put(pb.GetSnapshotRep(chunk=chunk).SerializeToString(), len(chunk))
         except KeyError:
-            sentence = f"node {services.node_id} does not have snapshot {last_entry.term}.{last_entry.index} (any more)"
-            end.append(failures.RpcRefused(grpc.StatusCode.NOT_FOUND, Rejected(sentence)))
+            reason = f"node {services.node_id} does not have snapshot {last_entry.term}.{last_entry.index} (any more)"
+            end.append(failures.RpcRefused(grpc.StatusCode.NOT_FOUND, Rejected(reason)))
         except StorageError as error:
             log.info(
                 "snapshot %d.%d could not be sent to %s: %s", *last_entry, receiver, error

@@ -17,7 +17,7 @@ from geraft.transport.protocol.wire import BadMessage
 FAILURE_KEY = "geraft-failure-bin"
 """Trailing metadata key of the pb.Failure of a failed RPC."""
 
-SENTENCE_CHARACTERS_MAX = 2000
+MESSAGE_CHARACTERS_MAX = 2000
 """Limit for the text of a pb.Failure."""
 METADATA_BYTES_MAX = 3500
 """Limit for the details of a gRPC status. The text travels twice, in the details and in the pb.Failure, and a client
@@ -26,7 +26,7 @@ takes 8 KiB of metadata, including names and the other headers. It rejects sligh
 TAKEN_KEY = "geraft-taken"
 """Trailing metadata key of a Call stream that the server ends: how many of its calls the server received."""
 
-_TURNED_AWAY = re.compile(r"GOAWAY received; Error code: 12; Debug Text: (.*?)\)*$")
+_REJECTED_BY_PORT = re.compile(r"GOAWAY received; Error code: 12; Debug Text: (.*?)\)*$")
 """gRPC's text for a connection that the port rejected (tls_terminator.rejection)."""
 
 _CLASSES: dict[str, type[GeraftError]] = {
@@ -36,14 +36,14 @@ _CLASSES: dict[str, type[GeraftError]] = {
 
 def failure_from_error(error: BaseException) -> pb.Failure:
     """Encode an error. One that is not geraft's becomes OutcomeUnknown, as its effects are unknown."""
-    sentence = str(error)[:SENTENCE_CHARACTERS_MAX].encode(errors="backslashreplace").decode()
+    message = str(error)[:MESSAGE_CHARACTERS_MAX].encode(errors="backslashreplace").decode()
     if not isinstance(error, GeraftError):
-        return pb.Failure(error=OutcomeUnknown.__name__, message=f"{type(error).__name__}: {sentence}")
+        return pb.Failure(error=OutcomeUnknown.__name__, message=f"{type(error).__name__}: {message}")
     kind: type = type(error)
     # A subclass defined by the application travels as the geraft class that it extends.
     while kind.__name__ not in _CLASSES:
         kind = kind.__mro__[1]
-    failure = pb.Failure(error=kind.__name__, message=sentence)
+    failure = pb.Failure(error=kind.__name__, message=message)
     if isinstance(error, NotLeader):
         failure.leader_id = error.leader_id
         failure.leader_address = error.leader_address
@@ -55,11 +55,11 @@ def error_from_failure(failure: pb.Failure) -> GeraftError:
     kind = _CLASSES.get(failure.error)
     if kind is None:
         return OutcomeUnknown(printable(f"{failure.error}: {failure.message}"))
-    sentence = printable(failure.message)
+    message = printable(failure.message)
     if issubclass(kind, NotLeader):
         leader_address = failure.leader_address if is_address(failure.leader_address) else ""
-        return kind(sentence, leader_id=printable(failure.leader_id), leader_address=leader_address)
-    return kind(sentence)
+        return kind(message, leader_id=printable(failure.leader_id), leader_address=leader_address)
+    return kind(message)
 
 
 def status_from_error(error: BaseException) -> grpc.StatusCode:
@@ -125,14 +125,14 @@ def refuse(
     context.abort(status, failure.message)
 
 
-def _fitting(sentence: str) -> str:
+def _fitting(message: str) -> str:
     """Cut the text to METADATA_BYTES_MAX. gRPC encodes each byte that is not printable ASCII as three."""
     size = 0
-    for length, character in enumerate(sentence):
+    for length, character in enumerate(message):
         size += 1 if " " <= character <= "~" and character != "%" else 3 * len(character.encode())
         if size > METADATA_BYTES_MAX:
-            return sentence[:length]
-    return sentence
+            return message[:length]
+    return message
 
 
 def error_from_rpc(error: Any, address: str, *, sent: bool = False, has_secret: bool = False) -> GeraftError:
@@ -145,14 +145,14 @@ def error_from_rpc(error: Any, address: str, *, sent: bool = False, has_secret: 
             except DecodeError:
                 break
             return with_server_address(address, failure)
-    if (turned_away := _TURNED_AWAY.search(str(error.details()))) is not None:
-        return errors.AccessDenied(printable(f"{address}: {turned_away[1]}"))
+    if (rejected := _REJECTED_BY_PORT.search(str(error.details()))) is not None:
+        return errors.AccessDenied(printable(f"{address}: {rejected[1]}"))
     if has_secret and never_connected(error) and (denied := error_from_secret(str(error.details()), address)):
         return denied
-    sentence = f"{address}: {reason_of(error)}"
+    message = f"{address}: {reason_of(error)}"
     if sent:
-        return OutcomeUnknown(sentence)
-    unreachable = Unreachable(sentence)
+        return OutcomeUnknown(message)
+    unreachable = Unreachable(message)
     unreachable.is_unresponsive = _is_unresponsive(error)
     return unreachable
 

@@ -63,7 +63,7 @@ process has stopped. Longer than limits.UNTAKEN_SECONDS, as the system does not 
 PROBED_SECONDS = 5
 """After this long without data the system probes the other end, so that a silent connection is closed, too."""
 PATIENCE_STEP_SECONDS = 0.02
-LAST_WORDS_SECONDS = 1.0
+CLOSE_GRACE_SECONDS = 1.0
 """Time for the other end to read the reason for a closed connection and to close it first."""
 READ, WRITE = 1, 2
 
@@ -181,7 +181,7 @@ class FrameOutbox:
             try:
                 sent = sock.send(first, MSG_NOSIGNAL) if pieces is None else sock.sendmsg(pieces, (), MSG_NOSIGNAL)
             except (BlockingIOError, InterruptedError):
-                self._leave_to_hub(sock)
+                self._continue_on_hub(sock)
                 return
             except OSError:
                 sent = 0
@@ -189,7 +189,7 @@ class FrameOutbox:
         if self.drained is not None:
             self.drained()
 
-    def _leave_to_hub(self, sock: socket) -> None:
+    def _continue_on_hub(self, sock: socket) -> None:
         """The socket is full: have the hub continue once there is room."""
         with self._lock:
             self._writing = False
@@ -244,7 +244,7 @@ class FrameOutbox:
         """Close the connection after the other end had time to read the last message and to close it first. Any
         thread."""
         try:
-            self._hub.post(gevent.spawn_later, LAST_WORDS_SECONDS, self.close)
+            self._hub.post(gevent.spawn_later, CLOSE_GRACE_SECONDS, self.close)
         except GeraftError:
             self.close()
 
@@ -443,9 +443,9 @@ class FrameConnection(FrameReader):
         with suppress(OSError):  # a Unix socket has a small buffer anyway, and not every system has the option
             self._socket.setsockopt(IPPROTO_TCP, TCP_NOTSENT_LOWAT, UNSENT_BYTES_MAX)
 
-    def send_now(self, said: bytes) -> None:
+    def send_now(self, encoded: bytes) -> None:
         """Send a few bytes before the outbox begins. Raises OSError."""
-        if self._socket.send(said, MSG_NOSIGNAL) != len(said):
+        if self._socket.send(encoded, MSG_NOSIGNAL) != len(encoded):
             raise OSError(errno.EAGAIN, "a new connection has no room for its first bytes")
 
     def accept_hello(

@@ -16,7 +16,7 @@ from geraft.names import abridged
 GROUP_KEY = "geraft-group"
 """Metadata key of an RPC's group. Without it, or empty, the RPC is for the only node of the process."""
 GROUP_CHARACTERS_MAX = 100
-NAMES_TOLD = 10
+NAMES_LISTED_MAX = 10
 """Limit for the number of group names in an error message."""
 
 _NAME = re.compile(rf"[A-Za-z0-9._-]{{1,{GROUP_CHARACTERS_MAX}}}")
@@ -49,7 +49,9 @@ def unknown_group(group: str, where: str, groups: Iterable[str] = ()) -> Unknown
     """The error for an RPC that names an unknown group, or no group where there are several. where: the server, for
     people. groups: names of the server's groups; empty if its node has no group."""
     names = sorted(groups)
-    having = ", ".join(names[:NAMES_TOLD]) + (f" and {more} more" if (more := len(names) - NAMES_TOLD) > 0 else "")
+    having = ", ".join(names[:NAMES_LISTED_MAX]) + (
+        f" and {more} more" if (more := len(names) - NAMES_LISTED_MAX) > 0 else ""
+    )
     if not group:
         return UnknownGroup(f"{where} has several groups ({having}): name the one that is meant")
     named = repr(group[:GROUP_CHARACTERS_MAX])

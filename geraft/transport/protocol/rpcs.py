@@ -153,10 +153,10 @@ def wait_until_accepted(rpc: Any) -> int:
     """Block until the server has accepted the stream. Returns the largest message that it takes, or 0 if the stream
     failed."""
     metadata = rpc.initial_metadata() or ()
-    return told_bytes_max(metadata) if any(key == UP_KEY for key, _ in metadata) else 0
+    return announced_bytes_max(metadata) if any(key == UP_KEY for key, _ in metadata) else 0
 
 
-def told_bytes_max(metadata: Iterable[tuple[str, str | bytes]]) -> int:
+def announced_bytes_max(metadata: Iterable[tuple[str, str | bytes]]) -> int:
     """Largest message that the other end takes. Without its metadata, the largest that any end may take."""
     for key, value in metadata:
         if key == BYTES_KEY and str(value).isdecimal():

@@ -118,7 +118,9 @@ def encode_in_pieces(
             if sum(map(len, batches)) >= records.LARGE_BYTES:
                 before = header + pb.AppendEntryReq(prev=_entry_id(message.prev)).SerializeToString()
                 after = pb.AppendEntryReq(
-                    commit_index=message.commit_index, attempt=message.attempt, told=_told(message.acknowledged)
+                    commit_index=message.commit_index,
+                    attempt=message.attempt,
+                    told=_encode_acknowledged(message.acknowledged),
                 ).SerializeToString()
                 number = pb.AppendEntryReq.BATCHES_FIELD_NUMBER
                 return records.join_small([before, *records.encode_bytes_field(number, batches), after])
@@ -127,7 +129,7 @@ def encode_in_pieces(
                 batches=map(bytes, batches),
                 commit_index=message.commit_index,
                 attempt=message.attempt,
-                told=_told(message.acknowledged),
+                told=_encode_acknowledged(message.acknowledged),
             )
         case AppendEntriesReply():
             record = pb.AppendEntryRep(match_index=message.match_index)
@@ -136,12 +138,14 @@ def encode_in_pieces(
                 record.hint.CopyFrom(_entry_id(message.hint))
                 record.attempt = message.attempt
         case OfferSnapshot():
-            record = pb.AppendEntryReq(snapshot=_entry_id(message.last_entry), told=_told(message.acknowledged))
+            record = pb.AppendEntryReq(
+                snapshot=_entry_id(message.last_entry), told=_encode_acknowledged(message.acknowledged)
+            )
         case Heartbeat():
             record = pb.HeartbeatReq(
                 commit_index=message.commit_index,
                 round=message.round,
-                told=_told(message.acknowledged),
+                told=_encode_acknowledged(message.acknowledged),
                 elapsed_us=message.elapsed_us,
                 promise_seconds=message.lease_seconds,
             )
@@ -259,9 +263,9 @@ def _make_printable(record: Record) -> None:
         elif isinstance(value, Record):
             _make_printable(value)
         elif field.message_type is not None and field.message_type.GetOptions().map_entry:
-            told = {printable(key): each for key, each in value.items()}  # a map of numbers by name
+            escaped = {printable(key): each for key, each in value.items()}  # a map of numbers by name
             value.clear()
-            value.update(told)
+            value.update(escaped)
         elif field.message_type is not None:  # repeated fields of answers contain no text
             for each in value:
                 _make_printable(each)
@@ -303,7 +307,7 @@ def append_entries(record: pb.AppendEntryReq) -> AppendEntries | OfferSnapshot:
             sender_store=header.sender_store,
             term=term,
             last_entry=last_entry,
-            acknowledged=_checked_told(record),
+            acknowledged=_decode_acknowledged(record),
         )
     prev = checked_entry_id(record.prev)
     if prev.term > term:
@@ -331,7 +335,7 @@ def append_entries(record: pb.AppendEntryReq) -> AppendEntries | OfferSnapshot:
         batches=tuple(batches),
         commit_index=checked_index(record.commit_index),
         attempt=checked_index(record.attempt),
-        acknowledged=_checked_told(record),
+        acknowledged=_decode_acknowledged(record),
     )
 
 
@@ -357,19 +361,19 @@ def heartbeat(record: pb.HeartbeatReq) -> Heartbeat:
         term=_campaign_term(header),
         commit_index=checked_index(record.commit_index),
         round=checked_index(record.round),
-        acknowledged=_checked_told(record),
+        acknowledged=_decode_acknowledged(record),
         elapsed_us=_checked_time(record.elapsed_us),
         lease_seconds=_checked_silence(record.promise_seconds) if record.HasField("promise_seconds") else None,
     )
 
 
-def _told(told: AcknowledgedState | None) -> pb.Told | None:
-    if told is None:
+def _encode_acknowledged(state: AcknowledgedState | None) -> pb.Told | None:
+    if state is None:
         return None
-    return pb.Told(store_id=told.store_id, term=told.entry.term, index=told.entry.index, counted=told.counted)
+    return pb.Told(store_id=state.store_id, term=state.entry.term, index=state.entry.index, counted=state.counted)
 
 
-def _checked_told(message: pb.HeartbeatReq | pb.AppendEntryReq) -> AcknowledgedState | None:
+def _decode_acknowledged(message: pb.HeartbeatReq | pb.AppendEntryReq) -> AcknowledgedState | None:
     if not message.HasField("told"):
         return None
     record = message.told

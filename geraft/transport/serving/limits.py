@@ -361,7 +361,7 @@ class MemoryBudget:
         """Note that calls are being forwarded to another server, where other clients may be active, too. Any thread."""
         self._forwarded_at = monotonic()
 
-    def _others_there(self, account: ClientUsage, now: float) -> bool:
+    def _are_others_active(self, account: ClientUsage, now: float) -> bool:
         """Whether any other client has calls in progress."""
         return self._held_bytes > account.held_bytes or now - self._forwarded_at < OTHERS_SECONDS
 
@@ -374,7 +374,7 @@ class MemoryBudget:
         with self._lock:
             account = self._accounts.get(client)
             if account is None:
-                account = self._accounts[client] = ClientUsage(self._others_there)
+                account = self._accounts[client] = ClientUsage(self._are_others_active)
             return account
 
 
@@ -466,8 +466,11 @@ it."""
 
 
 class ClientUsage:
-    """What one client has in progress over all its connections. held_bytes: total of its shares. others_there: returns
-    whether another client is active."""
+    """The calls that one client has in progress over all its connections, and its turns with other clients.
+
+    held_bytes: total size of the client's shares of the memory budget.
+    are_others_active: returns whether another client is active.
+    """
 
     __slots__ = (
         "__weakref__",
@@ -476,7 +479,7 @@ class ClientUsage:
         "_is_alone",
         "_lock",
         "_others_at",
-        "_others_there",
+        "_are_others_active",
         "_read_seconds",
         "_pauses_until",
         "held_bytes",
@@ -484,13 +487,13 @@ class ClientUsage:
         "reads",
     )
 
-    def __init__(self, others_there: Callable[[ClientUsage, float], bool]) -> None:
+    def __init__(self, are_others_active: Callable[[ClientUsage, float], bool]) -> None:
         self._lock = native_lock()
         self.held_bytes = 0
         self.reads = 0
         """Reads that were submitted and have no answer yet."""
         self._read_seconds = READS_SECONDS  # moving average of the time that one read of this client takes
-        self._others_there = others_there
+        self._are_others_active = are_others_active
         self._is_alone = False
         self._others_at = 0.0  # when another client was last seen active
         self._full_since = 0.0  # start of the current turn
@@ -502,7 +505,7 @@ class ClientUsage:
     def is_others_turn(self) -> bool:
         """Whether others have their turn now. Any thread."""
         now = monotonic()
-        if self._others_there(self, now):
+        if self._are_others_active(self, now):
             self._others_at = now
         self._is_alone = now - self._others_at > OTHERS_SECONDS
         if self._is_alone:

@@ -146,10 +146,10 @@ class TlsTerminator:
                 self._open.discard(sock)
                 shut(sock)
 
-    def _reject(self, sock: socket, first: bytes, sentence: str) -> None:
+    def _reject(self, sock: socket, first: bytes, reason: str) -> None:
         """Send the reason in the connection's protocol, and wait until the other end has received it. Raises
         OSError."""
-        sock.send(rejection(first, sentence), MSG_NOSIGNAL)
+        sock.send(rejection(first, reason), MSG_NOSIGNAL)
         self._wait_for_close(sock)
 
     def _wait_for_close(self, sock: socket) -> None:
@@ -175,17 +175,17 @@ def is_neighbour(sock: socket) -> bool:
     return there == here or is_loopback(there.removeprefix("::ffff:"))
 
 
-def rejection(first: bytes, sentence: str) -> bytes:
+def rejection(first: bytes, reason: str) -> bytes:
     """The reason in the protocol that these first bytes belong to, as a final message."""
-    told = sentence.encode()
+    encoded = reason.encode()
     if first == PREFACE[:1]:
-        failure = failures.failure_from_error(AccessDenied(sentence))
+        failure = failures.failure_from_error(AccessDenied(reason))
         return PREFACE + frame(pb.ITEM_KIND_FAILURE, failure.SerializeToString())
     if first in HTTP:
-        head = b"HTTP/1.1 403 Forbidden\r\nConnection: close\r\nContent-Length: %d\r\n\r\n" % len(told)
-        return head if first == b"H" else head + told  # a response to HEAD has no body
+        head = b"HTTP/1.1 403 Forbidden\r\nConnection: close\r\nContent-Length: %d\r\n\r\n" % len(encoded)
+        return head if first == b"H" else head + encoded  # a response to HEAD has no body
     # HTTP/2: an empty SETTINGS frame, which each end must send first, and a GOAWAY frame.
-    goodbye = bytes(4) + INADEQUATE_SECURITY.to_bytes(4, "big") + told
+    goodbye = bytes(4) + INADEQUATE_SECURITY.to_bytes(4, "big") + encoded
     return b"\0\0\0\4\0\0\0\0\0" + len(goodbye).to_bytes(3, "big") + b"\7\0\0\0\0\0" + goodbye
 
 
