@@ -1,4 +1,4 @@
-"""The node as the transport sees it."""
+"""The interface through which the transport uses its node."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class Services(Protocol):
 
     @property
     def is_undecided(self) -> bool:
-        """Whether the node has neither founded nor joined a cluster. Until it has, cluster_id may change."""
+        """Whether the node has neither founded nor joined a cluster yet. While this is true, cluster_id may change."""
 
     @property
     def node_id(self) -> str: ...
@@ -41,10 +41,10 @@ class Services(Protocol):
         """Group of the cluster if the process holds nodes of several groups; else ""."""
 
     def admit(self, sender: str, sender_store: str) -> PeerRefusal | None:
-        """Why messages of this sender and store are rejected; None if they are accepted."""
+        """Return why messages of this sender and store are rejected; None if they are accepted."""
 
     def store_of(self, id: str) -> str:
-        """Id of the store from which this node gets the member's messages; "" if it has got none."""
+        """Return the id of the store that the member's messages have come from; "" if none has arrived."""
 
     def is_member(self, id: str) -> bool:
         """Whether the newest configuration includes this server."""
@@ -56,26 +56,33 @@ class Services(Protocol):
         """Process an admitted peer's note about quiescence or its feature level."""
 
     def answer_read_question(self, sender: str, sender_store: str, term: int) -> ReadIndexAnswer:
-        """Answer an admitted peer that asks in this term what is committed. On the hub."""
+        """Answer an admitted peer's request for the read index in this term. On the hub."""
 
     def submit(self, *calls: Waiter) -> None:
-        """Process callers' writes, reads and tuning requests. Each is answered with waiters.finish or waiters.fail."""
+        """Process writes, reads and tuning requests of clients. Each call is answered with waiters.finish or
+        waiters.fail."""
 
     def read_directly(self, request: bytes, consistency: Consistency, min_index: int) -> bytes | None:
-        """Run process_read in the calling thread; None if the read needs another thread or member, or a long wait.
-        Raises the errors of a read. May block; for run_blocking."""
+        """Run process_read in the calling thread and return the answer.
+
+        Returns None if the read needs another thread, another member or a long wait. Raises the errors of a read. May
+        block, so call it through run_blocking.
+        """
 
     def resubmit(self, calls: list[Call]) -> None:
-        """Queue forwarded calls again that were certainly not executed, until there is a leader."""
+        """Take back forwarded calls that were certainly not executed, and queue them until there is a leader."""
 
     def submit_admin_request(self, admin_request: AdminRequest) -> None:
         """Process a caller's admin request. Answered with waiters.finish or waiters.fail."""
 
     def resubmit_admin_request(self, admin_request: AdminRequest) -> None:
-        """Queue a forwarded admin request again, as the receiver does not lead any more."""
+        """Queue a forwarded admin request again, as its receiver is no longer the leader."""
 
     def read_feed(self, ask: FeedRequest) -> FeedPage:
-        """Next entries of a feed. Blocks about as long as the consumer wants to wait. Raises as feeds.items.Source."""
+        """Return the next entries of a feed. Blocks for about the wait time that the consumer requested.
+
+        Raises the errors of feeds.items.Source.
+        """
 
     def record_admin_act(self, who: str, did: str) -> None:
         """Record an admin action in the log, without waiting for the entry."""
@@ -97,17 +104,20 @@ class Services(Protocol):
     def config(self) -> Config: ...
 
     def tuning(self, changes: Mapping[str, float]) -> Waiter:
-        """Request to submit for a change of settings; its result is the new Config."""
+        """Return a call that changes settings when it is submitted. The result of the call is the new Config."""
 
     def reading_snapshot(self, last_entry: EntryId) -> AbstractContextManager[tuple[Snapshot, Iterator[bytes]]]:
-        """A snapshot and its data, which are kept while the context lasts. Raises KeyError if the node does not have
-        it, and any exception of the app. May block; for run_blocking."""
+        """Provide a snapshot and its data, and keep them from being deleted within the context.
+
+        Raises KeyError if the node does not have the snapshot, and any exception of the app. May block, so call it
+        through run_blocking.
+        """
 
     def visit(self, environ: dict[str, Any], start_response: Callable[..., Any]) -> Iterable[bytes]:
-        """Respond to an HTTP request for a page, as a WSGI application. May block; for run_blocking."""
+        """Respond to an HTTP request for a page, as a WSGI application. May block, so call it through run_blocking."""
 
     def run_blocking(self, run: Callable[[], None], *, name: str) -> None:
-        """Run the function soon where methods of the app may be called and may block. Any thread."""
+        """Schedule the function on a thread where it may call the app and may block. Any thread."""
 
     @property
     def newest_snapshot(self) -> Snapshot | None:
@@ -117,19 +127,26 @@ class Services(Protocol):
         """Make a snapshot. The waiter gets its index."""
 
     def peer_connected(self, peer: str, carrier: str) -> None:
-        """The replication stream to the peer is up, and the peer accepts this node. Earlier messages may be lost.
-        carrier: frames or grpc."""
+        """Handle a replication stream that is up and that the peer has accepted. Earlier messages may have been lost.
+
+        carrier: "frames" or "grpc".
+        """
 
     def peer_disconnected(self, peer: str, reason: str) -> None:
         """The replication stream to the peer is down."""
 
     def peer_gone(self, peer: str) -> bool:
-        """The peer's process has ended: no connection with it is open, and nothing listens at its port. Returns whether
-        the peer led, so that an election follows. On the hub."""
+        """Handle the exit of the peer's process: no connection with it is open, and nothing listens at its port.
+
+        Returns whether the peer was the leader, in which case an election follows. On the hub.
+        """
 
     def peer_refused(self, peer: str, reason: str, *, passing: bool = False) -> None:
-        """The peer rejects this node, or this node rejects the peer. sentence: the reason, and what to do. passing: the
-        reason may resolve itself."""
+        """Report that the peer rejects this node, or that this node rejects the peer.
+
+        reason: the cause, and what to do about it.
+        passing: the cause may be temporary.
+        """
 
 
 class SnapshotSink(Protocol):
@@ -141,15 +158,15 @@ class SnapshotSink(Protocol):
 
     @property
     def ended(self) -> bool:
-        """No more data is wanted."""
+        """Whether the sink accepts no more data."""
 
     @property
     def full(self) -> bool:
-        """The caller must wait before the next `put`."""
+        """Whether the caller must wait before the next `put`."""
 
     @property
     def complete(self) -> bool:
-        """All data of the snapshot was received."""
+        """Whether all data of the snapshot was received."""
 
     def begin(self, snapshot: Snapshot) -> bool:
         """Accept the snapshot record at the head of a stream. Returns False if it is not the requested one, or differs
@@ -158,7 +175,7 @@ class SnapshotSink(Protocol):
     def put(self, chunk: bytes) -> None: ...
 
     def finish(self) -> None:
-        """All data was received."""
+        """Report that all data was received."""
 
     def fail(self, reason: str) -> None:
-        """The remaining data is not available."""
+        """Report that the remaining data is not available."""

@@ -43,19 +43,22 @@ log = Logger(__name__)
 
 
 LINGER_SECONDS = 0.1
-"""A stopping node answers callers for this long, so that they learn that it stops and use another one. A write whose
-stream ends without an answer would have an unknown outcome."""
+"""A stopping node answers callers for this long, so that they get its error and use another node. A write whose stream
+ends without an answer would have an unknown outcome."""
 
 GONE_SECONDS = 2.0
 """Longest time for which the link to a removed member stays open for forwarded calls."""
 
 
 class Transport:
-    """Carries messages between this node and its peers, and callers' calls to the node and on to the leader.
+    """Carries messages between this node and its peers. Also carries client calls to the node, and from there to the
+    leader.
 
     Messages may be lost, delayed, or duplicated by the sender. Messages of one kind between two nodes stay in order
-    while a stream is up. `send` and `forward`: any thread; never block. Other methods: one thread at a time, unless
-    stated otherwise.
+    while a stream is up.
+
+    Any thread may call `send` and `forward`, which never block. Only one thread at a time may call the other methods,
+    unless stated otherwise.
     """
 
     def __init__(
@@ -70,10 +73,13 @@ class Transport:
         tls: Tls | None = None,
         insecure: bool = False,
     ) -> None:
-        """dial: addresses to connect to in place of the members' own. hosted_handler: on a gRPC server of the host
-        application, reachable at `listen`. multiplexer: server and links shared with nodes of other groups. Without
-        either the node gets a server of its own. tls: credentials; without them callers are not authenticated, and
-        insecure allows other machines to connect all the same."""
+        """dial: addresses to connect to in place of the members' own.
+        hosted_handler: serves the node on a gRPC server of the host application, which is reachable at `listen`.
+        multiplexer: the server and links that the node shares with nodes of other groups. Without hosted_handler and
+        multiplexer the node gets its own server.
+        tls: the node's credentials. Without them callers are not authenticated.
+        insecure: allows other machines to connect without TLS.
+        """
         self._services = services
         self._config = config
         self._hub = hub
@@ -158,8 +164,10 @@ class Transport:
             log.info("local processes connect over the port, as there can be no socket at %s: %s", path, error)
 
     def watch(self) -> None:
-        """End idle RPCs, and connections whose certificate has expired. Runs as a greenlet on the hub, unless a
-        multiplexer does it."""
+        """End idle RPCs, and close connections whose certificate has expired.
+
+        Runs as a greenlet on the hub. If there is a multiplexer, the multiplexer does this instead.
+        """
         while True:
             gevent.sleep(WATCH_SECONDS)
             self.server_limits.end_idle()
@@ -196,14 +204,14 @@ class Transport:
             self._mode.spawn(self._close_when_idle, link, name="geraft peer close")
 
     def tune(self, config: Config) -> None:
-        """Apply another config, as far as its fields are tunable. Only for the caller of set_peers."""
+        """Apply the tunable fields of a new config. Call this only from the thread that calls set_peers."""
         self._config = config
         self.handlers.tune(config)
         for link in self._links.values():
             link.tune(config)
 
     def _connect(self, link: PeerConnectionOwner) -> PeerConnection:
-        """Open the connection for a link: its own streams, or a part of the link to the peer's process."""
+        """Open the connection for a peer link: either its own streams, or a share of the link to the peer's process."""
         if self._multiplexer is None:
             if port.OWN:
                 return FramedPeerConnection(link, self._mode, self._hub, self._config, self._dialer)
@@ -221,7 +229,7 @@ class Transport:
         return self._dialer.reached_at(link.address) if link is not None else ""
 
     def _close_when_idle(self, link: PeerLink) -> None:
-        """Close the link, after a moment in which a removed leader may still answer."""
+        """Close the link after a short delay, in which a removed leader may still answer forwarded calls."""
         deadline = monotonic() + GONE_SECONDS
         while link.busy and monotonic() < deadline and not self._stopped:
             sleep(0.05)
@@ -248,12 +256,12 @@ class Transport:
         link.forward(calls)
 
     def can_ask_read_index(self, leader_id: str) -> bool:
-        """Whether a connection to the leader is up that takes ask_read_index. Any thread; never blocks."""
+        """Return whether a connection to the leader is up and supports ask_read_index. Any thread; never blocks."""
         link = self._links.get(leader_id)
         return link is not None and link.read_questions is not None
 
     def ask_read_index(self, leader_id: str, term: int, answered: OnReadIndex) -> None:
-        """Ask the leader of the term what is committed. answered: called once. Any thread; never blocks."""
+        """Request the read index from the leader of the term. `answered` is called once. Any thread; never blocks."""
         link = self._links.get(leader_id)
         questions = link.read_questions if link is not None else None
         if questions is None:
@@ -270,8 +278,10 @@ class Transport:
             link.forward_admin_request(admin_request)
 
     def keep_connected(self, peer: str) -> bool:
-        """Open a connection to the peer if there is none. Returns whether calls can reach the peer now, and True for a
-        leader whose address is not known yet. Any thread; never blocks."""
+        """Open a connection to the peer if there is none. Any thread; never blocks.
+
+        Returns whether calls can reach the peer now. Also returns True for a leader whose address is not known yet.
+        """
         link = self._links.get(peer)
         return link is None or link.keep_connected()
 
@@ -311,7 +321,7 @@ class Transport:
         return link.keepalive if link is not None and link.up else None
 
     def offer_quiesce(self, peer: str, term: int, last_entry: EntryId, number: int) -> None:
-        """Ask a follower to be quiescent, or report with number 0 that this leader is not quiescent any more. Any
+        """Ask a follower to become quiescent. The number 0 reports instead that this leader is no longer quiescent. Any
         thread; never blocks."""
         link = self._links.get(peer)
         if link is not None:

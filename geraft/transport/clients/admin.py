@@ -1,4 +1,4 @@
-"""RPC handlers for questions about a node, and for admin requests to the leader."""
+"""RPC handlers that report the state of a node, and that submit admin requests to the leader."""
 
 from __future__ import annotations
 
@@ -31,11 +31,11 @@ from geraft.transport.serving.authorization import Authorizer
 from geraft.transport.serving.limits import ConcurrencyLimit, ServerLimits
 
 ADMIN_REQUEST_TIMEOUT_SECONDS = 30.0
-"""Timeout of an admin request that names none."""
+"""Timeout of an admin request that does not specify one."""
 TUNING_TIMEOUT_SECONDS = 5.0
 CONNECT_SECONDS = 2.0
 REACH_SECONDS = 10.0
-"""Limits for connecting to one other member, and to all of them."""
+"""Time limit for connecting to all other members. CONNECT_SECONDS is the limit for each of them."""
 
 ADMIN_REQUESTS: dict[str, tuple[Any, Callable[[Any, float], AdminRequest]]] = {
     "AddServer": (pb.AddServerReq, decode_add),
@@ -47,7 +47,7 @@ ADMIN_REQUESTS: dict[str, tuple[Any, Callable[[Any, float], AdminRequest]]] = {
 
 
 class AdminRpcs:
-    """Handlers of the RPCs."""
+    """Handlers of the admin RPCs and status RPCs of one node."""
 
     def __init__(self, services: Services, server_limits: ServerLimits, authorizer: Authorizer) -> None:
         self._acts = AuditLog(services, authorizer)
@@ -169,7 +169,8 @@ class AdminRpcs:
 
 
 def settings(config: Config) -> list[pb.Setting]:
-    """Every field of the config, with whether it is tunable and whether it must be the same on all nodes."""
+    """Return every field of the config. Each record also shows whether the field is tunable, and whether it must be
+    equal on all nodes."""
     return [
         pb.Setting(
             name=setting.name,

@@ -24,7 +24,10 @@ from geraft.transport.protocol.wire import BadMessage
 
 
 def encode_admin_request(admin_request: AdminRequest, *, forwarded: bool, cluster_id: str = "") -> tuple[str, Any]:
-    """Name and request message of the RPC for an admin request. Its timeout is the time left until the deadline."""
+    """Return the method name and the request message of the RPC for an admin request.
+
+    The timeout in the message is the time left until the request's deadline.
+    """
     limits: dict[str, Any] = {"timeout_ms": timeout_in_ms(admin_request.deadline - monotonic()), "forwarded": forwarded}
     if isinstance(admin_request, TransferRequest):
         return "TransferLeadership", pb.TransferLeadershipReq(target=admin_request.target, **limits)

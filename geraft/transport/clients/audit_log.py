@@ -24,7 +24,7 @@ ACT_CHARACTERS_MAX = 4000
 
 
 def checked_act(record: pb.AdminAct) -> pb.AdminAct:
-    """Return the record if it may enter the log. Raises BadMessage."""
+    """Validate the record of an admin action before it enters the log, and return it. Raises BadMessage."""
     if record.HasField("access"):
         decode_checked_rule(record.access)
     if len(record.who) > ACT_CHARACTERS_MAX or len(record.did) > ACT_CHARACTERS_MAX:
@@ -48,7 +48,7 @@ class AuditLog:
         self._authorizer = authorizer
 
     def by(self, context: Context) -> str:
-        """Description of the caller, cut to what the log takes; "" if the caller is not authenticated."""
+        """Describe the caller, cut to the length that the log allows; "" if the caller is not authenticated."""
         return self._describe_caller(context)[:ACT_CHARACTERS_MAX]
 
     def _describe_caller(self, context: Context) -> str:
@@ -62,8 +62,10 @@ class AuditLog:
         return str(identity)
 
     def note(self, context: Context, did: str, *, forwarded: bool = False) -> None:
-        """Record through the leader that the caller did this. Never blocks. forwarded: another member passed the
-        request on, and records the action itself."""
+        """Ask the leader to record the caller's action in the log. Never blocks.
+
+        forwarded: the request came from another member, which records the action itself.
+        """
         identity = self._authorizer.caller(context)
         if identity is not None and not (forwarded and identity.is_member):
             self._services.record_admin_act(self.by(context), did)

@@ -1,8 +1,8 @@
 """Client side of the stream that carries writes and reads, and its form over gRPC (rpc Call). The server side is
 call_server.py.
 
-All calls that wait when a message leaves travel in that message, in both directions. So a call costs only its share of
-a message.
+Each message carries all calls that are queued when it is sent, and answers are batched in the same way. So many calls
+share the cost of one message.
 """
 
 from __future__ import annotations
@@ -46,19 +46,20 @@ PACK_BYTES = 1024 * 1024
 PACK_COUNT = 4096
 """Limits for one message that carries several calls or answers. A larger call or answer travels alone."""
 ITEM_BYTES = 80
-"""Upper bound for a call's size in a message beside its own bytes and its group's name, and for an answer's beside its
-own bytes."""
+"""Upper bound for the encoding overhead of one call or answer in a message, without its payload and its group name."""
 SWEEP_SECONDS = 1.0
-"""Interval at which calls without an answer are checked for their deadline."""
+"""Interval at which unanswered calls are checked for an expired deadline."""
 
 ReturnUnexecuted = Callable[[list[Call], GeraftError], None]
-"""Takes back calls that were certainly not executed, with the reason. Called in any thread; must not block."""
+"""Callback that receives calls which were certainly not executed, and the reason. Called in any thread; must not
+block."""
 CheckServer = Callable[[pb.ClusterInfoRep], None]
-"""Raises WrongCluster unless calls may go to the server that gave this answer. Called in any thread; must not block."""
+"""Callback that checks a server's cluster information, and raises WrongCluster if calls must not be sent to that
+server. Called in any thread; must not block."""
 
 
 class CallQueue(Protocol):
-    """Calls to be sent. For the holder of the stream's lock, or the thread that sends."""
+    """Queue of calls to be sent. Only the sending thread, or the holder of the stream's lock, may use it."""
 
     @property
     def waiting_count(self) -> int: ...
@@ -72,14 +73,18 @@ class CallQueue(Protocol):
 
 
 class CallStream(ABC):
-    """Sends the calls of any thread over one stream and answers them in place.
+    """Sends calls from any thread over one stream, and completes each call with its answer.
 
-    returned: takes back calls that were certainly not executed here and may succeed elsewhere: calls never sent, reads,
-    and calls to a server that does not lead. By default they fail with the error. A write that was sent before the
-    stream broke fails with OutcomeUnknown.
-    timeout_margin_seconds: how much earlier than our caller the server gives up, so that its reason arrives in time.
-    peer: name of the server in errors. waiting: queue of the calls to be sent. check_server: gets the server's answer
-    to a request for the leader over the stream's own connection, before any call is sent.
+    A write that was sent before the stream broke fails with OutcomeUnknown.
+
+    returned: receives calls that were certainly not executed here and may succeed elsewhere: calls that were never
+    sent, reads, and calls to a server that is not the leader. By default these calls fail with the error.
+    timeout_margin_seconds: the server's timeout is shorter than the caller's by this time, so that the server's error
+    arrives before the caller gives up.
+    peer: name of the server in errors.
+    waiting: queue of the calls to be sent.
+    check_server: called with the server's cluster information before any call is sent. The information is requested
+    over the stream's own connection.
     """
 
     def __init__(
@@ -98,11 +103,11 @@ class CallStream(ABC):
         self._timeout_margin_seconds = timeout_margin_seconds
         self._returned: ReturnUnexecuted = returned or fail
         self._request_bytes_max = 0
-        """Largest call that the server takes; 0 until the stream is up."""
+        """Size of the largest call that the server accepts; 0 until the stream is up."""
         self._packed_bytes_max = 0
-        """Largest call that shares a message with others. A larger one may arrive after later calls."""
+        """Size of the largest call that is batched with other calls. Later calls may overtake a larger one."""
         self._own_returns: dict[Call, tuple[str, ReturnUnexecuted]] = {}
-        """Group and return function of unanswered calls that have one of their own."""
+        """Group and `returned` callback of each unanswered call that does not use the defaults of the stream."""
         self._waiting = waiting
         self._lock = native_lock()
         self._sent: dict[int, Call] = {}
@@ -114,7 +119,7 @@ class CallStream(ABC):
 
     @property
     def broken(self) -> bool:
-        """Whether the stream has ended; open a new one then."""
+        """Whether the stream has ended. An ended stream can't be used again."""
         return self._error is not None
 
     @property
@@ -134,14 +139,14 @@ class CallStream(ABC):
 
     @property
     def unanswered(self) -> int:
-        """Calls that were sent or wait to be sent, and have no answer yet."""
+        """Number of queued or sent calls that have no answer yet."""
         return len(self._sent) + self._waiting.waiting_count + (self._next is not None)
 
     def submit(self, calls: list[Call], group: str = "", returned: ReturnUnexecuted | None = None) -> None:
-        """Send the calls. Each is answered once, or returned. Any thread; never blocks.
+        """Send the calls. Each call is either answered once or passed to `returned`. Any thread; never blocks.
 
-        group: the server's group that is meant, by default that of the stream. returned: takes back these calls, by
-        default the function given for the stream.
+        group: the group on the server that the calls are for; by default the stream's group.
+        returned: receives these calls if they are not executed; by default the stream's callback.
         """
         with self._lock:
             error = self._error
@@ -192,7 +197,7 @@ class CallStream(ABC):
             self._return(unsent, error if kept else Unreachable(str(error)))
 
     def _return(self, calls: list[Call], error: GeraftError) -> None:
-        """Return the calls, in one batch for each return function."""
+        """Pass unexecuted calls to their `returned` callbacks, in one batch for each callback."""
         if not self._own_returns:
             self._returned(calls, error)
             return
@@ -204,7 +209,7 @@ class CallStream(ABC):
             returned(some, error)
 
     def _forget(self, calls: Iterable[Call]) -> None:
-        """Drop what is kept for answered calls."""
+        """Remove answered calls from the stream's bookkeeping."""
         if self._own_returns:
             for call in calls:
                 self._own_returns.pop(call, None)
@@ -215,8 +220,10 @@ class CallStream(ABC):
         return call
 
     def _messages(self, first: Call | None = None) -> Iterator[bytes]:
-        """Pack the waiting calls into messages. For one thread or greenlet at a time. first: a call already taken from
-        the queue."""
+        """Pack the queued calls into messages. Only one thread or greenlet may do this at a time.
+
+        first: a call that was already taken from the queue.
+        """
         with self._lock:
             error = self._error
             if error is None and first is not None:
@@ -282,7 +289,7 @@ class CallStream(ABC):
         return packed
 
     def _encoded(self, calls: list[Call], number: int) -> bytes:
-        """Encode a message with these calls. number: of the first call."""
+        """Encode a message with these calls. `number` is the number of the first call."""
         record = pb.CallReq(forwarded=self._forwarded)
         add, notes, margin = record.calls.add, self._own_returns, self._timeout_margin_seconds
         is_large = len(calls) == 1 and len(calls[0].message) >= LARGE_BYTES
@@ -374,14 +381,15 @@ class CallStream(ABC):
 _CALL = "/geraft.Raft/Call"
 _CLUSTER_INFO = "/geraft.Raft/RequestClusterInfo"
 ANSWER_SECONDS = 3.0
-"""Limit for each answer of a server that precedes the first call of a connection."""
+"""Time limit for each answer that the server must send before the first call of a connection."""
 
 
 class GrpcCallStream(CallStream):
     """A CallStream over gRPC, for servers that do not support frames.
 
-    group: the server's group for calls that name none. header: metadata that identifies a member and the receiver.
-    options: those of CallStream.
+    group: the group for calls that do not specify one.
+    header: metadata that identifies the sending member and the receiver.
+    options: passed to CallStream.
     """
 
     def __init__(
@@ -407,7 +415,10 @@ class GrpcCallStream(CallStream):
 
     @property
     def is_narrow(self) -> bool:
-        """gRPC does not show data in transfer. But a live server answers each call in time, at least with an error."""
+        """Assume that a large message is being transferred while the stream is up, as gRPC does not report transfers.
+
+        This is safe because a live server answers each call in time, at least with an error.
+        """
         return self.is_up
 
     def close(self) -> None:
@@ -459,9 +470,10 @@ class GrpcCallStream(CallStream):
             self._break(error, taken)
 
     def _check_server_of(self, channel: Any) -> None:
-        """Check the server of the accepted stream, and cancel the stream if that fails.
+        """Check the cluster of the server that accepted the stream, and cancel the stream if the check fails.
 
-        A channel has one connection at a time. So if another server answers, the stream has ended and sends no call.
+        A channel has one connection at a time. So if a different server answers the check, the stream has already ended
+        and sends no call.
         """
         if self._check_server is not None:
             try:

@@ -2,8 +2,8 @@
 is call_server_frames.py.
 
 The calling thread writes its request to the socket, together with queued requests of other threads. A greenlet of a hub
-reads the answers. So a single call wakes no thread to be sent, and one thread to be answered. Many threads that
-call again and again wait for each other (crowd.py).
+reads the answers. So sending a single call wakes no other thread, and receiving its answer wakes one. When many threads
+call repeatedly, their calls are delayed briefly and sent in batches (crowd.py).
 """
 
 from __future__ import annotations
@@ -41,13 +41,15 @@ ANSWER_BYTES_MAX = 1024 * 1024
 """Largest answer to a request for the leader: the names and addresses of all members."""
 
 OnClusterInfo = Callable[[pb.ClusterInfoRep | None, GeraftError | None], None]
-"""Gets the answer, or the reason why there is none. Called in any thread; must not block."""
+"""Callback that receives a server's cluster information, or the error if there is no answer. Called in any thread; must
+not block."""
 
 
 class FramesUnsupported(Unreachable):
-    """The server does not support frames: use gRPC.
+    """The server does not support frames, so the caller must use gRPC.
 
-    sure: it answered in another protocol. Otherwise it only closed the connection, as a stopping node does.
+    sure: True if the server answered in another protocol. False if it only closed the connection, which a stopping node
+    does too.
     """
 
     def __init__(self, message: str, *, sure: bool) -> None:
@@ -105,10 +107,10 @@ def connection_error(peer: str, failed: Exception) -> GeraftError:
 def ask_who_leads(
     hub: HubThread, dialer: Dialer, address: str, group: str, timeout_seconds: float, answered: OnClusterInfo
 ) -> None:
-    """Ask the server at the address for the leader, over a new connection. answered: called once; with
-    FramesUnsupported if gRPC must be used. Any thread; never blocks. Raises as HubThread.post.
+    """Ask the server at the address for the leader, over a new connection. Any thread; never blocks.
 
-    The TLS handshake does not count for timeout_seconds: the answer may come dialer.handshake_seconds later.
+    `answered` is called once; its error is FramesUnsupported if gRPC must be used. timeout_seconds does not include the
+    TLS handshake, so the answer may come dialer.handshake_seconds later. Raises the errors of HubThread.post.
     """
     hub.spawn(_ask, hub, dialer, address, group, timeout_seconds, answered)
 
@@ -157,7 +159,7 @@ def _cluster_info_in(kind: int, encoded: bytes) -> pb.ClusterInfoRep:
 CONNECT_SECONDS = 2.0
 """Limit for establishing a connection."""
 LOOK_SECONDS = 0.5
-"""Interval at which the hub checks for calls that no thread sends."""
+"""Interval at which the hub checks for queued calls that no thread is sending."""
 RECEIVING_SECONDS = 1.0
 """For this long after its last bytes a large answer counts as being transferred."""
 
@@ -186,15 +188,18 @@ class PendingCalls:
 
 
 class FramedCallStream(CallStream):
-    """A CallStream over a connection of its own. Calls returned with FramesUnsupported were never sent.
+    """A CallStream in frames, over its own connection. Calls returned with FramesUnsupported were never sent.
 
-    A signal handler may raise in a sending thread at any point, more than once. The hub then completes or ends the
-    interrupted work, as no signal handler runs in the hub's thread.
+    A signal handler may raise in a sending thread at any point, and more than once. The hub then completes or aborts
+    the interrupted work, as no signal handler runs in the hub's thread.
 
-    gathers: the callers wait in hubs of their own; calls made in one turn of such a hub are sent together. id: of the
-    member that must answer; by default any member may. group: the server's group for calls that name none. header:
-    identifies this member, if the caller is one. store: rpcs.store_name of the node that must answer; by default any
-    node may. options: those of CallStream.
+    gathers: the callers are greenlets of other hubs, and the calls made in one loop iteration of such a hub are sent
+    together.
+    id: id of the member that must answer; by default any member may.
+    group: the group for calls that do not specify one.
+    header: identifies the caller, if it is a member.
+    store: rpcs.store_name of the node that must answer; by default any node may.
+    options: passed to CallStream.
     """
 
     def __init__(
@@ -280,7 +285,8 @@ class FramedCallStream(CallStream):
         self._frames.put_low_priority((pb.ITEM_KIND_CALL_REQ, message))
 
     def _take_next(self) -> Call | None:
-        """Copy the call to _next before it leaves the queue, so that an interrupted thread loses none."""
+        """Copy the call to _next before removing it from the queue, so that no call is lost if the thread is
+        interrupted."""
         calls = self._calls.calls
         if not calls:
             self._next = None
@@ -295,8 +301,11 @@ class FramedCallStream(CallStream):
             self._hub.post(self._continue_interrupted)
 
     def _continue_interrupted(self) -> None:
-        """Continue after an interrupted thread. Ends the connection if a message may be lost, as nothing tells how much
-        of it was sent; else sends the queue. On the hub."""
+        """Finish the work of an interrupted sending thread. On the hub.
+
+        If the thread was in the middle of a message, close the connection, as it is unknown how much was sent.
+        Otherwise send the queued calls.
+        """
         if not self._sending.acquire(False):
             return  # another thread is sending
         is_unfinished = self._is_mid_message
@@ -413,7 +422,7 @@ class FramedCallStream(CallStream):
         self._answered(record)
 
     def _ask_first(self, frames: Frames) -> pb.ClusterInfoRep:
-        """Ask for the leader while no call is sent yet. Raises as _exchange_frames."""
+        """Request the cluster information before any call is sent. Raises the errors of _exchange_frames."""
         self._frames.put((pb.ITEM_KIND_CLUSTER_INFO_REQ, b""))
         with _time_limit(ANSWER_SECONDS):
             kind, encoded = next(one for one in frames if one[0] != pb.ITEM_KIND_KEEPALIVE_REP)
@@ -439,6 +448,6 @@ class FramedCallStream(CallStream):
 
 
 def _answer(question: list[OnClusterInfo], answer: pb.ClusterInfoRep | None, error: GeraftError | None) -> None:
-    """Answer the question unless it was answered already."""
+    """Call the callback of a request for the leader, unless it was called already."""
     with suppress(IndexError):
         question.pop()(answer, error)

@@ -76,21 +76,22 @@ from geraft.transport.serving.limits import (
 log = Logger(__name__)
 
 DEFAULT_TIMEOUT_SECONDS = 5.0
-"""Timeout of a call that names none."""
+"""Timeout of a call that does not specify one."""
 TIMEOUT_SECONDS_MAX = 300.0
 """Upper bound for the timeout of a remote call. A caller may send the call again afterwards."""
 UNANSWERED_MAX = 10_000
-"""Unanswered calls of one stream; further ones fail with ProposalDropped."""
+"""Maximum number of unanswered calls on one stream; further calls fail with ProposalDropped."""
 CALLS_PER_MESSAGE_MAX = 16_384
 CALLS_AT_A_TIME = 64
-"""Calls submitted before other greenlets get their turn."""
+"""Number of calls that a stream submits before it yields to other greenlets."""
 SMALL_PACK_BYTES = 32 * 1024
 """Answers up to this total size fit into any message, so they need no size check."""
 REFUSED_PAUSE_SECONDS = 0.005
 SENT_SECONDS = 20e-9
 """Approximate cost of sending one byte of a large answer when the socket has room."""
 OTHERS_MAX = 1000
-"""Clients whose calls arrive forwarded over one stream, and that are marked as gone when it ends."""
+"""Maximum number of clients that one stream tracks when it carries their forwarded calls. Tracked clients are marked as
+gone when the stream ends."""
 
 WRITE_KINDS = frozenset(kind for kind, role in CALL_ROLES.items() if role is SecurityRole.WRITE)
 _KINDS = {int(kind): kind for kind in CallKind}
@@ -131,15 +132,16 @@ def answer_too_large(call: Call, message_bytes_max: int) -> GeraftError | None:
 
 
 class InboundCallStream:
-    """Server side of one Call stream.
+    """Server side of one Call stream. Calls are answered in any order.
 
-    One thread or greenlet runs `read`, another iterates over `answers`. Calls are answered in any order.
+    One thread or greenlet runs `read`, and another one iterates over `answers`.
 
-    services_of: returns the node of a group, with "" that of the stream; raises UnknownGroup. Called in the thread of
-    `read`; must not block.
-    message_bytes_max: largest message for both the caller and this server.
-    share: of the server's memory budget; released when all calls are answered.
-    cancel: ends the stream at once. identity: of the caller, as the Authorizer returns it.
+    services_of: returns the node of a group, or the stream's own node for "". Raises UnknownGroup. Called in the thread
+    of `read`; must not block.
+    message_bytes_max: largest message that both the caller and this server accept.
+    share: the stream's share of the server's memory budget; released when all calls are answered.
+    cancel: ends the stream at once.
+    identity: the caller's identity, as the Authorizer returns it.
     """
 
     def __init__(
@@ -167,7 +169,7 @@ class InboundCallStream:
         self.slot: ConcurrencySlot | None = None
         self._services_of = services_of
         self._services: Services | None = None
-        """Node for calls that name no group; set by the first of them."""
+        """The node for calls without a group; looked up at the first such call."""
         self._outbox = outbox
         self._message_bytes_max = message_bytes_max
         self._ready: list[RemoteCall] = []  # calls without a group, to be submitted together
@@ -177,11 +179,14 @@ class InboundCallStream:
         self.error: GeraftError | None = None
         """Why this server ends the stream; None if the caller ended it."""
         self.taken: int | None = None
-        """Number of submitted calls, once no further call will be submitted."""
+        """Final number of submitted calls; None while further calls may be submitted."""
 
     def end_if_idle(self) -> bool:
-        """End the stream if it is idle, or if the caller has not received answers for too long. Returns False if
-        neither is true. The caller learns which calls were not submitted. Any thread; never blocks."""
+        """End the stream if it is idle, or if the caller has not received its answers for too long.
+
+        Returns whether the stream was ended. The server reports to the caller which calls were not submitted. Any
+        thread; never blocks.
+        """
         since = self._sends_since
         if since is not None and monotonic() - since > UNTAKEN_SECONDS:
             self._cancel()
@@ -224,7 +229,7 @@ class InboundCallStream:
             self._submit_ready()  # also after an error: these calls were decoded before it
 
     def _take_message(self, record: pb.CallReq) -> bool:
-        """Submit the calls of one message; return False if the stream takes no more. Raises BadMessage."""
+        """Submit the calls of one message. Returns False if the stream accepts no more calls. Raises BadMessage."""
         account = self._share.account
         if len(record.calls) > CALLS_PER_MESSAGE_MAX:
             raise BadMessage(f"a message has at most {CALLS_PER_MESSAGE_MAX} calls, not {len(record.calls)}")
@@ -272,7 +277,8 @@ class InboundCallStream:
         """Let other greenlets of this thread run."""
 
     def _take(self, item: pb.CallItem, forwarded: bool) -> pb.CallAnswer | None:
-        """Submit a call, or queue it to be submitted with its neighbours. Returns the answer if the call is refused."""
+        """Submit a call, or queue it to be submitted in a batch with adjacent calls. Returns the answer if the call is
+        refused."""
         self._received += 1
         number = item.number
         if self._forbidden and item.kind in self._forbidden:
@@ -351,7 +357,7 @@ class InboundCallStream:
         return AccessDenied(f"the role of this caller does not allow {kind.name}")
 
     def _caller_for(self, client: str) -> RemoteCaller:
-        """The Caller object of a client whose calls arrive forwarded."""
+        """Return the RemoteCaller for a client whose calls are forwarded over this stream."""
         caller = self._others.get(client)
         if caller is None:
             caller = RemoteCaller(client)
@@ -360,7 +366,7 @@ class InboundCallStream:
         return caller
 
     def _answer(self, calls: Sequence[RemoteCall]) -> None:
-        """Send the answers of calls. Every call of this stream has it as its sink."""
+        """Send the answers of finished calls. This method is the sink of every call of the stream."""
         if followed:
             for call in calls:
                 followed.pop(call, None)
@@ -388,8 +394,10 @@ class InboundCallStream:
             account.count_reads(-sum(call.kind is CallKind.READ for call in calls))
 
     def _keep_answer(self, call: RemoteCall) -> int:
-        """Reserve memory for an answer and return its size. Without room the answer is replaced by an error that says
-        whether the write was applied."""
+        """Reserve memory for an answer and return its size.
+
+        If the budget is exhausted, the answer is replaced by an error that states whether the write was applied.
+        """
         size_bytes = answer_bytes(call.value)
         if not size_bytes or self._share.reserve(size_bytes):
             return size_bytes
@@ -416,7 +424,7 @@ class InboundCallStream:
         self._share.release(held_bytes)
 
     def answers(self) -> Iterator[bytes]:
-        """Pack answers into messages as they arrive. Ends when the stream should end."""
+        """Yield messages with batches of answers as the answers arrive, until the stream should end."""
         outbox = self._outbox
         for group in outbox:
             more: Sequence[Any] | None = group
@@ -529,9 +537,10 @@ class CallService:
             failures.abort(context, session.error, session.taken)
 
     def _is_of_member(self, context: Context) -> bool:
-        """Whether another member forwards calls of its callers over the stream.
+        """Return whether the stream comes from another member, which forwards the calls of its clients.
 
-        Raises WrongCluster for a node that this cluster rejects: its leader has left this address.
+        Raises WrongCluster if this cluster rejects the sending node: the leader of that node no longer has this
+        address.
         """
         try:
             header, proven_member = opening_header(context), self.authorizer.proven_member(context)
@@ -540,7 +549,7 @@ class CallService:
         return self.is_of_member(header, proven_member)
 
     def is_of_member(self, header: pb.Header | None, proven_member: str | None) -> bool:
-        """As _is_of_member, by the header and identity of the connection."""
+        """Like _is_of_member, but decide by the header and the identity of a connection."""
         if header is None:
             return False
         try:
@@ -556,8 +565,8 @@ class CallService:
 class UnaryCallRpcs:
     """Handlers of RequestApply, RequestCommit, OpenSession and CloseSession.
 
-    The take_* methods turn a request into a call, so that the request's memory is freed; the other methods answer that
-    call.
+    Each RPC has two steps. A take_* method converts the request into a call, so that the request's memory can be freed.
+    Then the handler method answers that call.
     """
 
     def __init__(
@@ -639,7 +648,8 @@ class UnaryCallRpcs:
         return caller
 
     def _share(self, context: Context) -> BudgetShare:
-        """Share of the authenticated client, or the share of all unauthenticated unary calls."""
+        """Return the memory budget share of the authenticated client, or the common share of all unauthenticated unary
+        calls."""
         client = client_for_quotas(self._authorizer.caller(context))
         return (
             self._server_limits.budget.share(self._server_limits.budget.account(client))
@@ -652,8 +662,8 @@ class UnaryCallRpcs:
         return self._share(context).reserve_until_end(size_bytes, context)
 
     def _answered(self, call: Call, context: Context) -> Any:
-        """Submit the call and return the node's answer. Waits for the client's turn first if the client uses much of
-        the server."""
+        """Submit the call and return the node's answer. A client that puts much load on the server first waits for its
+        turn."""
         account = call.caller.account if call.caller is not None else None
         if account is not None:
             account.wait_for_turn(lambda: context.is_active() and monotonic() < call.deadline)
@@ -671,7 +681,7 @@ def _session_write(record: pb.ApplyReq | pb.CommitReq) -> SessionWrite | None:
 
 
 def timed_out(call: Call) -> GeraftError:
-    """The error of a call without an answer within its timeout."""
+    """Return the error for a call that was not answered within its timeout."""
     if call.kind is CallKind.READ:
         return ReadTimeout("the read was not answered in time")
     return OutcomeUnknown("the write was not answered in time: it may have happened, or may still happen")

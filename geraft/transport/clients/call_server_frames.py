@@ -25,16 +25,18 @@ from geraft.transport.serving.limits import IDLE_SECONDS, REQUEST_SECONDS, SLOWE
 log = Logger(__name__)
 
 SIGN_SECONDS = 0.3
-"""Interval of signs of life to a caller that has to wait."""
+"""Interval at which the server sends signs of life to a waiting caller."""
 ARRIVING_SECONDS = 1.0
 """For this long after its last bytes a large request counts as being transferred."""
 
 
 class AnswerOutbox:
-    """Outbox whose items are sent by the thread that puts them. Items put while another thread packs answers are sent
-    by that thread.
+    """An outbox without a sender thread: the thread that puts an answer also sends it.
 
-    frames: outbox of the connection. session: packs the answers; set after construction.
+    If another thread is packing answers at that moment, that thread sends the new answer too.
+
+    frames: the outbox of the connection.
+    session: the stream that packs the answers; set after construction.
     """
 
     session: InboundCallStream
@@ -80,7 +82,7 @@ class AnswerOutbox:
                     return
 
     def close(self) -> None:
-        """Close the connection, after the reason if this server ends the stream."""
+        """Close the connection. If this server ends the stream, send the reason first."""
         with self._lock:
             if self.closed:
                 return
@@ -113,7 +115,7 @@ class AnswerOutbox:
 
 
 class FramedInboundCallStream(InboundCallStream):
-    """An InboundCallStream whose answers count as received when the socket has taken them all."""
+    """An InboundCallStream in frames. An answer counts as received once it is completely written to the socket."""
 
     def __init__(self, frames: FrameOutbox, *args: Any) -> None:
         super().__init__(*args)
@@ -184,7 +186,7 @@ class FramedCallService:
         encoded: bytes,
         identified: Callable[[], object],
     ) -> None:
-        """Submit calls until the connection ends. Raises the error to report to the caller."""
+        """Submit calls until the connection ends. An error that this method raises is reported to the caller."""
         calls = self._calls
         hello = wire.parse(pb.CallerHelloReq.FromString, encoded)
         identity = calls.authorizer.identity_in_frames(connection.caller, hello.token)
@@ -243,8 +245,11 @@ class FramedCallService:
     def answer_cluster_info(
         self, connection: FrameConnection, frames: Frames, encoded: bytes, identified: Callable[[], object]
     ) -> None:
-        """Answer a request for the leader, over a connection for this request alone. The caller has to close the
-        connection within the time limit for unidentified connections. Raises the error to report to the caller."""
+        """Answer a request for the leader on a connection that was opened only for this request.
+
+        The caller has to close the connection within the time limit for unidentified connections. An error that this
+        method raises is reported to the caller.
+        """
         hello = wire.parse(pb.CallerHelloReq.FromString, encoded)
         self._calls.authorizer.identity_in_frames(connection.caller, hello.token)  # every role may ask
         connection.send_last(pb.ITEM_KIND_CLUSTER_INFO_REP, _cluster_info(self._calls.services_of(hello.group)))

@@ -1,4 +1,4 @@
-"""Crowd: threads that were answered together send their next calls together."""
+"""Batching of calls from many threads: threads that got their answers together send their next calls together."""
 
 from __future__ import annotations
 
@@ -9,26 +9,30 @@ from geraft.threads.hub import HubThread
 from geraft.threads.native import monotonic
 
 CALLS_MIN = 4
-"""Number of answers in one message from which on their threads count as a crowd."""
+"""Minimum number of answers in one message for their threads to count as a crowd."""
 CALLS_MAX = 64
-"""So many calls are sent without waiting for the rest of a crowd, so that the server works while the rest runs."""
+"""This many queued calls are sent without waiting for the rest of the crowd, so that the server has work while the
+other threads run."""
 SECONDS_PER_CALL = 0.0002
 SECONDS_MAX = 0.01
-"""Time for one thread to take its answer and call again, and the limit for a whole crowd."""
+"""Longest delay for a whole crowd. SECONDS_PER_CALL is the time that one thread needs to take its answer and call
+again."""
 ABSENT_MAX = 3
 PAUSE_SECONDS = 0.1
-"""After so many crowds in a row whose threads did not call again, no call waits for this long. The threads of a single
-such crowd may only have lacked a processor."""
+"""Calls are not delayed for this long after ABSENT_MAX crowds in a row whose threads did not call again. One such crowd
+is not enough, as its threads may only have been waiting for a CPU."""
 
 
 class Crowd:
-    """Holds back the calls of native threads on one stream, while threads that were just answered are about to call.
+    """Delays the calls of native threads on one stream, so that they are sent in one batch.
 
-    Those threads get the GIL one by one. If each sent its call alone, the server would make many small batches, each
-    with its own sync and replication. So calls stay in the queue until as many were made as were answered, or a timer
-    ends. For the hub only, except for `holds`.
+    A crowd is a set of threads that got their answers together and are about to call again. These threads get the GIL
+    one by one. If each sent its call alone, the server would make many small batches, each with its own sync and
+    replication. So calls stay in the queue until there are as many new calls as there were answers, or a timer expires.
+    Only the hub may call the methods, except for `holds`.
 
-    count_calls: returns the number of the stream's calls so far, sent or queued. send: sends the queue.
+    count_calls: returns the number of the stream's calls so far, sent or queued.
+    send: sends the queued calls.
     """
 
     def __init__(self, hub: HubThread, count_calls: Callable[[], int], send: Callable[[], None]) -> None:
@@ -47,7 +51,7 @@ class Crowd:
         return self._complete_count > 0 and queued_count < CALLS_MAX and self._count_calls() < self._complete_count
 
     def expect(self, answered_count: int) -> None:
-        """Expect the calls of so many threads, which are about to be woken."""
+        """Expect one new call from each of answered_count threads, which are about to be woken."""
         if answered_count < CALLS_MIN or monotonic() < self._paused_until:
             return
         count = self._count_calls()
@@ -63,7 +67,7 @@ class Crowd:
         self._complete_count = max(self._complete_count, count) + answered_count
 
     def _time_is_up(self) -> None:
-        """Send the queue. Threads that joined late and have not called yet become a crowd of their own."""
+        """Send the queued calls. Threads that joined late and have not called yet form a new crowd."""
         count = self._count_calls()
         late_count = min(self._complete_count - count, self._joined_count)
         self.end()  # before the send: a call that is queued after it is sent by its thread, or by the next timer
@@ -74,7 +78,7 @@ class Crowd:
         self._send()
 
     def end(self) -> None:
-        """Hold no further calls."""
+        """Stop delaying calls."""
         self._complete_count = 0
         timer, self._timer = self._timer, None
         if timer is not None:

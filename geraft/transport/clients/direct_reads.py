@@ -25,14 +25,15 @@ from geraft.transport.protocol.wire import BadMessage
 from geraft.transport.serving.unix_socket import connect_unix
 
 REQUEST = Struct("<BQ")
-"""Consistency and min_index, before the app's request."""
+"""Head of a request: consistency and min_index. The app's request follows it."""
 REQUEST_BYTES_MAX = 64 * 1024
-"""A larger request uses the stream."""
+"""Size limit for a direct read. A larger request is sent over the stream of calls."""
 IDLE_SECONDS = 60.0
-"""A node closes a connection without a request for this long. A caller replaces it after half of this time."""
+"""A node closes a connection that has had no request for this long. A caller reconnects after half of this time."""
 HELLO_SECONDS = 0.25
 ANSWER_SECONDS = 1.0
-"""Limits for the first answer of a node, and for that to a read. A read also keeps half of its time for the stream."""
+"""Time limit for the answer to a read; HELLO_SECONDS limits the node's first answer on a connection. A direct read uses
+at most half of the caller's time, so that it can be repeated over the stream."""
 PAUSE_SECONDS = 2.0
 """Callers use the stream for this long after a connection has failed, or the node has declined that kind of read."""
 CHECK_SECONDS = 1.0
@@ -64,22 +65,29 @@ class LateRead:
 
 
 class DirectReads:
-    """The caller's end, for the threads and greenlets of one process. path: of the socket in the node's directory."""
+    """Client side of direct reads, shared by the threads and greenlets of one process.
+
+    path: the path of the socket in the node's directory.
+    """
 
     def __init__(self, path: str, message_bytes_max: int) -> None:
         self._path = path
         self._message_bytes_max = message_bytes_max
         self._idle: list[_Connection] = []
-        """The connection, unless a caller uses it. An interrupted caller drops it, as an answer may follow."""
+        """Holds the connection while no caller uses it. An interrupted caller does not put it back, as its answer may
+        still arrive."""
         self._open: weakref.WeakSet[_Connection] = weakref.WeakSet()
-        """The connection, also while a caller uses it."""
+        """Holds the connection whether or not a caller uses it."""
         self._paused_until = dict.fromkeys(Consistency, 0.0)
         self._is_closed = False
 
     def read(
         self, request: bytes, consistency: Consistency, min_index: int, timeout_seconds: float
     ) -> bytes | LateRead | None:
-        """Return the app's answer, or else the caller has to use its stream. Raises the errors of process_read."""
+        """Return the app's answer. Any other result (None or a LateRead) means that the caller has to use its stream.
+
+        Raises the errors of process_read.
+        """
         now = monotonic()
         if now < self._paused_until[consistency] or len(request) > REQUEST_BYTES_MAX:
             return None
@@ -101,7 +109,8 @@ class DirectReads:
     def _ask(
         self, connection: _Connection, encoded: bytes, consistency: Consistency, deadline: float
     ) -> bytes | LateRead | None:
-        """Send the request, and return as `read`. Keeps the connection only if the whole answer has arrived."""
+        """Send the request and return the same results as `read`. Keeps the connection only if the whole answer has
+        arrived."""
         is_complete, late = False, None
         try:
             frames = connection.frames if monotonic() < connection.valid_until else self._renew(connection, deadline)

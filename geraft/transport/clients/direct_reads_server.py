@@ -27,15 +27,17 @@ from geraft.transport.protocol.wire import BadMessage
 from geraft.transport.services import Services
 
 CONNECTIONS_MAX = 64
-"""Direct connections of a node, each of which has a thread. Further processes use their streams."""
+"""Maximum number of direct connections of a node. Each has its own thread. Further processes use their streams of
+calls."""
 SEND_SECONDS = 1.0
-"""Limit for a caller to take an answer."""
+"""Time limit for a caller to receive an answer."""
 
 _CONSISTENCIES = tuple(Consistency)
 
 
 class DirectReadService:
-    """The node's end. Only for the socket in its directory, whose callers may read everything."""
+    """Server side of direct reads. It serves only the socket in the node's directory, whose callers may read
+    everything."""
 
     def __init__(self, services: Services) -> None:
         self._services = services
@@ -44,7 +46,8 @@ class DirectReadService:
     def serve(
         self, connection: FrameConnection, frames: Frames, encoded: bytes, identified: Callable[[], object]
     ) -> None:
-        """Have a thread answer the reads of the connection, until that or the node ends. On the hub."""
+        """Start a thread that answers the reads of the connection, until the connection ends or the node stops. On the
+        hub."""
         hello = wire.parse(pb.CallerHelloReq.FromString, encoded)
         if self._count >= CONNECTIONS_MAX:
             raise NodeFull(f"the node has {CONNECTIONS_MAX} direct connections")

@@ -1,4 +1,4 @@
-"""Feeds over the wire: the RPCs that serve consumers, and the encoding of questions and pages."""
+"""Feeds over the wire: the RPCs that serve consumers, and the encoding of feed requests and pages."""
 
 from __future__ import annotations
 
@@ -29,9 +29,9 @@ WAIT_SECONDS_MAX = 30.0
 PAGE_BYTES_MAX = 1024 * 1024
 """Limit for the part of the log that one answer reads, unless a single command is larger."""
 ITEM_BYTES = 20
-"""Upper bound for a command's size in an answer beside its own bytes and those of its reply."""
+"""Upper bound for the encoding overhead of one command in an answer, without the command and its reply."""
 FAILURE_BYTES = 8192
-"""Upper bound for an error that stands in place of a reply."""
+"""Upper bound for the size of an error that replaces a reply."""
 
 
 class FeedRpcs:
@@ -70,7 +70,7 @@ class FeedRpcs:
 
 
 def checked_mark(record: pb.FeedMark) -> pb.FeedMark:
-    """Return the record if it may enter the log. Raises BadMessage."""
+    """Validate a consumer's position before it enters the log, and return it. Raises BadMessage."""
     try:
         check_id(record.name, "the name of a feed")
         if record.store_id:
@@ -94,15 +94,17 @@ def encode_ask(ask: FeedRequest) -> pb.ReadFeedReq:
 
 
 def decode_ask(record: pb.ReadFeedReq) -> FeedRequest:
-    """Raises BadMessage."""
+    """Decode a feed request. Raises BadMessage."""
     mark = checked_mark(record.mark) if record.HasField("mark") else None
     after, wait_seconds = wire.checked_index(record.after), record.timeout_ms / 1000
     return FeedRequest(mark, record.of_node, after, record.bytes_max, wait_seconds, record.client, record.acts)
 
 
 def encode_page(page: FeedPage, bytes_max: int) -> bytes:
-    """Encode as much of the page as fits. If only the first command fits without its reply, the reply is left out, as
-    one that is not known."""
+    """Encode as many items of the page as fit into one message.
+
+    If the first command fits only without its reply, the reply is omitted and marked as unknown.
+    """
     items = page.items
     count = _fitting(items, bytes_max)
     record = pb.ReadFeedRep(mark=page.mark, upto=page.upto, generation=page.generation)
@@ -157,7 +159,7 @@ def _encode_entries(shared: tuple[int, LogTime, bool, bool], items: Iterable[Fee
 
 
 def decode_page(record: pb.ReadFeedRep) -> FeedPage:
-    """Raises BadMessage."""
+    """Decode a page of a feed. Raises BadMessage."""
     items: list[FeedItem] = []
     for entries in record.entries:
         indexes, commands = entries.indexes, entries.commands

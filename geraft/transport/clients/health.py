@@ -36,7 +36,7 @@ class HealthService:
     """Health of the services of one server, and of OVERALL. Any thread."""
 
     def __init__(self, mode: GrpcMode, limit: ConcurrencyLimit) -> None:
-        """room: limit for health checks."""
+        """room: the concurrency limit for health checks."""
         self._mode = mode
         self._limit = limit
         self._lock = native_lock()
@@ -44,7 +44,7 @@ class HealthService:
         self._watches: dict[Outbox, str] = {}
         self._ended = False
         self.reasons: dict[str, str] = {}
-        """By service: why it is not healthy, as far as known."""
+        """The reason why each service is not healthy, if it is known, by service name."""
 
     def update(self, changes: Mapping[str, bool | None]) -> None:
         """Set the health of services. None removes a service."""
@@ -136,8 +136,8 @@ class HealthService:
 class NodeHealth:
     """Health of one node within the HealthService of its server. Any thread.
 
-    Sets the health of the node's Raft service, which is its readiness. If the node has the server for itself, it
-    also sets that of the whole server.
+    The node's Raft service is healthy when the node is ready. If the node is the only user of the server, this class
+    also sets the health of the whole server.
     """
 
     def __init__(self, health: HealthService, service: str, *, alone: bool) -> None:
@@ -154,12 +154,12 @@ class NodeHealth:
         self._update()
 
     def set_not_ready_reason(self, reason: str) -> None:
-        """Set why writes can't succeed; "" if they can. Unauthenticated callers may read it."""
+        """Set the reason why writes can't succeed; "" if they can. Unauthenticated callers can read the reason."""
         self._not_ready_reason = reason
         self._update()
 
     def end(self) -> None:
-        """Remove the node's service, or end the HealthService if the node has it for itself."""
+        """Remove the node's service. If the node is the only user of the HealthService, end that instead."""
         if self._alone:
             self._health.end()
         else:

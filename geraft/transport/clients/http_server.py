@@ -41,12 +41,12 @@ CHUNK_SECONDS = 900.0
 SMALL_BYTES = 16 * 1024
 """A chunk up to this size needs no reservation in the memory budget."""
 SEND_BYTES = 256 * 1024
-"""Part of a chunk that is handed to the connection at a time."""
+"""A chunk is written to the connection in parts of this size."""
 ROOM_SECONDS = 30.0
 """Longest time that a started response waits for memory for its next chunk."""
 LOOK_SECONDS = 0.05
 SENT_SECONDS = 900.0
-"""Longest time that an application waits for a chunk to be sent. The hub gives up long before that, and wakes the
+"""Longest time that an application waits for a chunk to be sent. Normally the hub times out much earlier and wakes the
 application."""
 
 
@@ -57,7 +57,11 @@ class RunBlocking(Protocol):
 
 
 class _Chunk(NamedTuple):
-    """A chunk of a response. taken: finished when the chunk was sent. data: None at the end."""
+    """A chunk of a response.
+
+    taken: a waiter that is finished when the chunk was sent.
+    data: the bytes; None marks the end of the response.
+    """
 
     data: bytes | None
     taken: Waiter
@@ -91,9 +95,13 @@ class WsgiResponse:
         request_bytes: int,
         on_first_chunk: Callable[[], object],
     ) -> None:
-        """Begin the response, in a greenlet of the hub. slot: counts as idle again when the response ends. share: the
-        response's part of the memory budget, in which the request takes request_bytes until the end. on_first_chunk:
-        called once, when the first chunk exists or the client has disconnected."""
+        """Begin the response, in a greenlet of the hub.
+
+        slot: the connection's slot, which counts as idle again when the response ends.
+        share: the response's share of the memory budget. It holds request_bytes for the request until the response
+        ends.
+        on_first_chunk: called once, when the first chunk exists or the client has disconnected.
+        """
         self._application = application
         self._environ = environ
         self._start_response = start_response
@@ -204,7 +212,10 @@ class WsgiResponse:
             self._share.release(held_bytes)
 
     def _hold(self, size_bytes: int) -> int:
-        """Reserve memory. A started response waits for it up to ROOM_SECONDS. Raises _NoRoom and _Disconnected."""
+        """Reserve memory for a chunk. A response that has started waits up to ROOM_SECONDS for memory.
+
+        Raises _NoRoom and _Disconnected.
+        """
         until = monotonic() + (ROOM_SECONDS if self._has_begun else 0.0)
         while not self._share.reserve(size_bytes):
             if monotonic() >= until:
@@ -216,19 +227,20 @@ class WsgiResponse:
 
 
 def _cut_off() -> ConnectionResetError:
-    """Closes the connection without the end of the response, so that the client does not take it for complete."""
+    """Close the connection without terminating the response, so that the client can see that it is incomplete."""
     return ConnectionResetError(errno.ECONNRESET, "the response is incomplete")
 
 
 READY = "/ready"
 REQUESTS_MAX = 16
-"""Requests that are being received at a time; each may have some megabytes of headers. A further one replaces the
-oldest."""
+"""Maximum number of requests that are received at a time, as each may have some megabytes of headers. A further request
+replaces the oldest."""
 PAGE_CONNECTIONS_MAX = 64
-"""Connections that request pages. A further one replaces an idle one."""
+"""Maximum number of connections that request pages. A further connection replaces an idle one."""
 PRODUCED_MAX = 6
 TURN_SECONDS = 10.0
-"""Responses that are being produced at a time, as each may be large, and the longest wait for one of these slots."""
+"""Longest time that a request waits for a slot to produce its response. PRODUCED_MAX is the number of these slots,
+which is limited because each response may be large."""
 BODY_BYTES_MAX = 8 * 1024 * 1024
 BODY_SECONDS = 30.0
 """Limits for the body of a request to a page: its size, and the time until it has arrived."""
@@ -238,12 +250,12 @@ IDLE_SECONDS = 60.0
 
 
 class HttpServer:
-    """Serves HTTP/1 on connections of a node's port. On the hub, so it must not block.
+    """Serves HTTP/1 on connections of a node's port. It runs on the hub, so it must not block.
 
-    application: the WSGI application for pages, which may block; run_blocking: runs it. Without them there are no
-    pages. The application finds the caller in its environ: geraft.role (read, write, admin, or "" for an
-    unauthenticated caller), geraft.caller (a description), and geraft.client (the name for the access rules for keys;
-    "" if none can apply).
+    application: the WSGI application for pages, which may block; run_blocking: runs the application. Without these two
+    arguments no pages are served. The application finds the caller in its environ: geraft.role (read, write, admin, or
+    "" for an unauthenticated caller), geraft.caller (a description), and geraft.client (the name for the access rules
+    for keys; "" if none can apply).
     """
 
     def __init__(
@@ -262,7 +274,8 @@ class HttpServer:
         self._producing = BoundedSemaphore(PRODUCED_MAX)
 
     def serve(self, sock: socket, identified: Callable[[], object], encrypted: TlsSocket | None = None) -> None:
-        """Serve one request within the time limit for unidentified connections, or any number of requests to pages."""
+        """Serve a connection. It may make one request within the time limit for unidentified connections, or any number
+        of requests for pages."""
         from gevent.pywsgi import WSGIServer
 
         unregister_private_descriptor(sock.fileno())
@@ -287,7 +300,7 @@ class HttpServer:
         return None
 
     def why_not(self, path: str) -> str:
-        """The body for a check that has failed: "no", and the reason if a node is not ready."""
+        """Return the response body for a failed check: "no", followed by the reason if a node is not ready."""
         service = f"geraft.Raft{path.removeprefix(READY)}"
         reasons = [
             why for name, why in list(self._health.reasons.items()) if why and (path == READY or name == service)
@@ -375,7 +388,10 @@ class _HttpConnection:
         )
 
     def _identity(self, authorization: str) -> TlsIdentity | None:
-        """Identity by certificate or token; None without either. Raises AccessDenied for an invalid token."""
+        """Return the caller's identity from its certificate or token; None if it has neither.
+
+        Raises AccessDenied for an invalid token.
+        """
         token = token_in(authorization)
         if self._encrypted is None or (self._encrypted.identity is None and not token):
             return None
@@ -400,7 +416,7 @@ def _handler() -> Any:
     from gevent.pywsgi import WSGIHandler
 
     class Handler(WSGIHandler):
-        """Does not log clients that stop receiving a response."""
+        """An HTTP handler that does not log clients which stop receiving a response."""
 
         ignored_socket_errors: Any = (*WSGIHandler.ignored_socket_errors, "timed out")
 
@@ -410,7 +426,7 @@ def _handler() -> Any:
                 self.response_use_chunked = False  # otherwise an end marker would be sent for the missing body
 
         def _write(self, data: bytes) -> None:
-            """Send part of the body, which a response to HEAD does not have."""
+            """Send a part of the body, unless the request is HEAD."""
             if self.command != "HEAD":
                 super()._write(data)  # type: ignore[misc]
 

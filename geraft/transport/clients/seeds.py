@@ -1,4 +1,5 @@
-"""Requests to servers known only by address: seeds, before the node is a member, and other members afterwards."""
+"""Requests to servers that are known only by their address: to seeds before the node has joined, and to other members
+afterwards."""
 
 from __future__ import annotations
 
@@ -27,7 +28,7 @@ A = TypeVar("A")
 PROBE_SECONDS = 2.0
 """Time limit for the answer of a seed."""
 CONNECT_SECONDS_MAX = 10.0
-"""More than a connection with its handshake may take."""
+"""Upper bound for the time to connect, including the TLS handshake."""
 
 
 def _late(address: str) -> Unreachable:
@@ -35,8 +36,10 @@ def _late(address: str) -> Unreachable:
 
 
 class SeedClient:
-    """Sends requests to servers over connections of its own. Blocks; for any thread and any greenlet. group: the
-    servers' group that is meant."""
+    """Sends requests to servers, over its own connections. Blocks only the calling thread or greenlet.
+
+    group: the group on the servers that the requests are for.
+    """
 
     def __init__(
         self, hub: HubThread, config: Config, dial: Mapping[str, str], group: str = "", tls: Tls | None = None
@@ -66,9 +69,9 @@ class SeedClient:
     def ask(
         self, addresses: Iterable[str], timeout_seconds: float = PROBE_SECONDS, *, use_dial: bool = True
     ) -> dict[str, pb.ClusterInfoRep | GeraftError]:
-        """The cluster information or the error of each server. Tries frames first, as gRPC takes long to load.
+        """Return the cluster information or the error of each server. Tries frames first, as gRPC takes long to load.
 
-        use_dial: False connects to the addresses themselves, as other servers do.
+        use_dial: False ignores this node's `dial` mapping and connects to the addresses directly, as other servers do.
         """
         waiters = {address: Waiter() for address in addresses}
         for address, waiter in waiters.items():
@@ -128,10 +131,11 @@ class SeedClient:
 
 
 def shows_leader(answer: pb.ClusterInfoRep) -> bool:
-    """Return whether the answer shows that its cluster has a leader.
+    """Return whether the answer shows that the server's cluster has a leader.
 
-    A voter drops a silent leader when it campaigns, but a learner names its last one for ever. Releases before 0.3.0
-    do not name the answering node, so any leader in their answers counts.
+    A voter clears a silent leader when it campaigns, but a learner reports its last leader for ever, so a learner's
+    answer does not count. Releases before 0.3.0 do not identify the answering node, so any leader in their answers
+    counts.
     """
     voter_ids = [voter.id for voter in answer.configuration.voters]
     return bool(answer.leader_id) and answer.node_id in ("", answer.leader_id, *voter_ids)

@@ -12,10 +12,12 @@ from geraft.threads.native import monotonic
 
 
 class ProcessKeepalive:
-    """Signs of life of another process, received on one stream.
+    """Tracks the signs of life of another process, which arrive on one stream.
 
-    Nodes may be quiescent as long as they arrive. When they stop, each of those nodes is woken. `seen` and `end`: any
-    thread; the rest: on the hub. post: runs a function on the hub soon.
+    Nodes may stay quiescent as long as signs of life arrive. When they stop arriving, all those nodes are woken. Any
+    thread may call `seen` and `end`; the other methods run on the hub.
+
+    post: runs a function on the hub soon.
     """
 
     def __init__(self, post: Callable[[Callable[[], None]], None], clock: Callable[[], float] = monotonic) -> None:
@@ -31,7 +33,7 @@ class ProcessKeepalive:
         self.seen_at = self._clock()
 
     def end(self) -> None:
-        """The stream has ended: wake all nodes, and accept none any more."""
+        """Wake all nodes and reject further registrations, because the stream has ended."""
         self.ended = True
         try:
             self._post(self._wake_all)
@@ -69,8 +71,10 @@ class ProcessKeepalive:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class QuiesceOffer:
-    """A leader asks this node, its follower, to be quiescent while `keepalive` receives signs of life. number 0: the
-    leader itself is not quiescent any more."""
+    """A leader's request that this node, its follower, stay quiescent while `keepalive` receives signs of life.
+
+    An offer with the number 0 means that the leader itself is no longer quiescent.
+    """
 
     sender: str
     term: int

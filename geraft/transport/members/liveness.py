@@ -1,11 +1,11 @@
 """Detection of peers that stopped responding, and of peers whose process has ended.
 
-KeepaliveTimeout closes connections without signs of life. A stopped process still accepts data, so writing to it shows
-nothing.
+KeepaliveTimeout closes connections without signs of life. The system still accepts data for a suspended process, so a
+successful write proves nothing.
 
 PeerExitDetector finds out quickly that a process has ended, which allows an election at once. A process that ended has
-no open connections, and the system refuses new ones to its port. A stopped process, a machine without power and a
-broken network do neither.
+no open connections, and the system refuses new ones to its port. These two signs do not occur with a suspended process,
+a machine without power or a broken network.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ from geraft.transport.protocol.frames import FrameConnection
 LISTEN_SECONDS = 0.5
 """Interval of the checks. If nothing arrived since the last one, the other end is asked for a sign of life."""
 SILENCES_MAX = 3
-"""Checks in a row without received data until the connection is given up."""
+"""Number of consecutive checks without received data after which the connection is closed."""
 LATE_SECONDS = 0.1
-"""A check that runs this much too late is ignored: this hub was blocked, and has not read what arrived."""
+"""A check that runs later than this is ignored: the hub was blocked, and has not yet read the data that arrived."""
 SILENCE_REASON = f"it gave no sign of life for {SILENCES_MAX * LISTEN_SECONDS} s"
 
 
 class KeepaliveTimeout:
-    """Watches one connection, on the hub. gone: called when nothing arrives any more."""
+    """Watches one connection, on the hub, and calls `gone` when no more data arrives."""
 
     def __init__(self, hub: HubThread, connection: FrameConnection, gone: Callable[[], object]) -> None:
         self._connection = connection
@@ -69,9 +69,11 @@ DIAL_SECONDS = 0.5
 class PeerExitDetector:
     """Reports members whose process has ended. On the hub.
 
-    is_connected: whether any connection with the member is open. address_of: address to reach the member; "" if it has
-    left. gone: called with each member whose process has ended. For processes with many groups, `member` is the
-    process's address.
+    is_connected: returns whether any connection with a member is open.
+    address_of: returns the address of a member; "" if it has left the cluster.
+    gone: called with each member whose process has ended.
+
+    A process with many groups is identified by its address instead of a member id.
     """
 
     def __init__(

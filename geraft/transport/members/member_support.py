@@ -1,6 +1,7 @@
-"""Feature level of each member.
+"""The feature levels that each member supports.
 
-Since release 0.2.0 the header of each message names it. A member of an earlier release is asked for its status.
+Since release 0.2.0 the header of each message carries the sender's level. For a member of an earlier release, the node
+requests the member's status.
 """
 
 from __future__ import annotations
@@ -12,17 +13,17 @@ from geraft.common.versions import FEATURE_LEVELS, level_of_log_version
 from geraft.pb import geraft_pb2 as pb
 
 SELF_REPORTING_LEVEL = 2
-"""From this level on, messages name the level."""
+"""From this feature level on, message headers carry the sender's level."""
 FRAMED_LEVEL = 1
 """From this level on, members support frames."""
 
 
 class MemberSupport(NamedTuple):
-    """Feature levels of a member, the sender.
+    """The feature levels of the member `sender`.
 
-    level: highest supported level; None for a release before 0.2.0 that has not answered yet. allowed: highest level
-    that the member allows its cluster; 0 if unknown. release: of geraft, from the member's status; "" if it was not
-    asked for, or before 0.1.0.
+    level: highest supported level; None if the member runs a release before 0.2.0 and has not answered yet.
+    allowed: highest level that the member allows its cluster to use; 0 if unknown.
+    release: geraft version from the member's status; "" if the status was not requested, or for a release before 0.1.0.
     """
 
     sender: str
@@ -32,12 +33,12 @@ class MemberSupport(NamedTuple):
 
     @property
     def reports_level(self) -> bool:
-        """Whether the member's messages name its level."""
+        """Whether the headers of the member's messages carry its level."""
         return self.level is not None and self.level >= SELF_REPORTING_LEVEL
 
 
 def support_from_status(id: str, status: pb.StatusRep) -> MemberSupport:
-    """Feature levels in a member's status, of any release."""
+    """Extract the feature levels from a member's status, whichever release the member runs."""
     level = status.feature_level_supported or level_of_log_version(status.log_version)
     return MemberSupport(id, level, status.feature_level_allowed or level, status.release)
 
@@ -68,6 +69,6 @@ class SupportTracker:
             self._on_change(MemberSupport(header.sender, level or None, allowed))
 
     def forget(self, member: str) -> None:
-        """Report the levels in the member's next message even if they are unchanged: another process may answer for the
-        member."""
+        """Report the levels in the member's next message even if they are unchanged, as its process may have been
+        replaced."""
         self._reported.pop(member, None)

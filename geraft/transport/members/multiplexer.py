@@ -2,8 +2,8 @@
 
 All nodes of a process share one server and one link to each other process. Messages of all groups that are sent at the
 same moment travel in one batch. Two streams lead to each process, over separate connections: one for appends, one for
-everything that must not wait behind them, such as heartbeats. The second one also shows when the other process stops
-responding. Callers' calls use the first connection.
+everything that must not wait behind them, such as heartbeats. The second stream also detects that the other process has
+stopped responding. Forwarded calls of clients use the first connection.
 
 Both ends of a stream exchange signs of life a few times a second. They replace the heartbeats of all quiescent groups
 (runtime/loop/quiescence.py), so an idle group causes no traffic.
@@ -53,11 +53,11 @@ MESSAGE_BATCH_BYTES = 1024 * 1024
 """Approximate limit for one batch; a larger message travels alone."""
 MESSAGE_BATCH_ITEMS = 4096
 ITEM_BYTES = 16
-"""Upper bound for an item's size in a batch beside its message."""
+"""Upper bound for the encoding overhead of one item in a batch, without its message."""
 ITEMS_WAITING_MAX = 100_000
-"""Limit for one stream."""
+"""Maximum number of queued items on one stream."""
 APPEND_KINDS = frozenset({pb.ITEM_KIND_APPEND_ENTRY_REQ, pb.ITEM_KIND_APPEND_ENTRY_REP})
-"""Kinds that use the first stream; all others use the second one."""
+"""Item kinds that use the stream for appends. All other kinds use the second stream."""
 
 
 def message_batches(outbox: Outbox) -> Iterator[bytes]:
@@ -135,7 +135,8 @@ class ProcessStream(GrpcPeerStream):
 class ProcessLink:
     """The link to one other process, shared by the peer links of all groups.
 
-    users: number of links that use it, counted by the multiplexer. released: called each time a link stops using it.
+    users: number of peer links that use this link, counted by the multiplexer.
+    released: called each time a peer link stops using this link.
     """
 
     def __init__(
@@ -182,7 +183,8 @@ class ProcessLink:
         (self._big if kind in APPEND_KINDS else self._small).put_item(kind, encoded)
 
     def connection_for(self, group: str, link: PeerConnectionOwner) -> GroupConnection:
-        """Connection for the link of one group, which receives its replies from now on."""
+        """Return the connection for the peer link of one group, and deliver that group's replies to the link from now
+        on."""
         with self._lock:
             self._links = {**self._links, (group, link.peer): link}
         self._big.open()
@@ -199,7 +201,7 @@ class ProcessLink:
         self._released(self)
 
     def forward(self, calls: list[Call], group: str, returned: ReturnUnexecuted) -> None:
-        """Send calls of a group's callers; each is answered or returned. Any thread; never blocks."""
+        """Forward client calls of a group. Each call is answered or returned unexecuted. Any thread; never blocks."""
         with self._lock:
             if self._calls is None or self._calls.broken:
                 self._calls = GrpcCallStream(self.patient_channel, self.mode, self.address, forwarded=True)
@@ -218,13 +220,15 @@ class ProcessLink:
         self.patient_channel.close()
 
     def keep_connected(self) -> bool:
-        """Open the second stream if it is closed. Returns whether it is up."""
+        """Open the second stream (for heartbeats) if it is closed. Returns whether it is up."""
         self._small.open()
         return self._small.up
 
     def is_silent(self) -> None:
-        """End the first stream and the calls as well when the second stream has ended, as they may not notice the
-        cause."""
+        """End the append stream and the call stream after the heartbeat stream has ended.
+
+        They can't detect an unresponsive process themselves.
+        """
         self._big.give_up()
         with self._lock:
             calls = self._calls
@@ -335,7 +339,7 @@ class GroupConnection:
         return self._process.keep_connected()
 
     def tune(self, config: Config) -> None:
-        """No tunable setting belongs to a single group."""
+        """Do nothing, as no tunable setting of the connection is specific to one group."""
 
     def close(self) -> None:
         self._process.leave(self._group, self._link)
@@ -343,15 +347,16 @@ class GroupConnection:
 
 CALL_METHOD = f"/{SERVICE}/Call"
 ELECTIONS_AT_A_TIME = 10
-"""After a process has ended, this many groups start elections at once; the next ones follow after ELECTIONS_SECONDS."""
+"""Number of groups that start elections at a time after a process has ended. The next groups follow after
+ELECTIONS_SECONDS."""
 ELECTIONS_SECONDS = 0.05
 
 
 class InboundProcessStream:
-    """Server side of a stream from another process, which also takes the replies of all nodes here.
+    """Server side of a stream from another process. All nodes of this process send their replies over it.
 
-    cancel: ends the stream at once. proven_member: as in InboundStream; all nodes of an authenticated process have the
-    same id.
+    cancel: ends the stream at once.
+    proven_member: as in InboundStream. All nodes of an authenticated process have the same id.
     """
 
     def __init__(
@@ -370,7 +375,7 @@ class InboundProcessStream:
         self.error: Exception | None = None
         """Why this server ends the stream."""
         self.slot: ConcurrencySlot | None = None
-        """Kept for good once a member's message was accepted; until then another stream may take it."""
+        """The stream's concurrency slot. Another stream may take it over until a member's message has been accepted."""
 
     def put(self, kind: int, encoded: bytes) -> None:
         """Send a reply. The stream is closed if the other process does not read its replies. Any thread; never
@@ -443,7 +448,7 @@ class InboundProcessStream:
 
 
 class GroupServer:
-    """One group's access to the shared server, with the interface of RaftServer."""
+    """One group's view of the shared server. It has the interface of RaftServer."""
 
     def __init__(self, multiplexer: Multiplexer, group: str, handlers: RaftHandlers) -> None:
         self._multiplexer = multiplexer
@@ -464,8 +469,10 @@ class GroupServer:
 
 
 class Multiplexer(grpc.GenericRpcHandler):
-    """Routes incoming RPCs to the node of their group, and keeps one link to each other process. address: of the shared
-    server; set once it is known."""
+    """Routes incoming RPCs to the node of their group, and keeps one link to each other process.
+
+    address: the address of the shared server; set once it is known.
+    """
 
     def __init__(self, hub: HubThread, config: Config, tls: Tls | None = None, *, hosted: bool = False) -> None:
         """hosted: the server belongs to the host application."""
@@ -514,7 +521,7 @@ class Multiplexer(grpc.GenericRpcHandler):
         return grpc.stream_stream_rpc_method_handler(refuse)
 
     def unknown(self, group: str) -> UnknownGroup:
-        """The error for an RPC to a group without a node here."""
+        """Return the error for an RPC to a group that has no node in this process."""
         return unknown_group(group, "this server", self._inner)  # clients add the address
 
     def services_of(self, group: str) -> Services:
@@ -590,8 +597,10 @@ class Multiplexer(grpc.GenericRpcHandler):
         return any(heard)
 
     def _process_exited(self, address: str) -> None:
-        """Notify the groups, in the same order in every process. Hundreds of elections at once would delay each other,
-        so they start in portions."""
+        """Notify the groups that a process has ended, in the same order in every process.
+
+        Hundreds of simultaneous elections would delay each other, so the groups are notified in batches.
+        """
         link = self._links.get(address)
         elections = 0
         for group, member in sorted(link.members) if link is not None else ():
@@ -603,8 +612,10 @@ class Multiplexer(grpc.GenericRpcHandler):
     # Links to other processes
 
     def link_to(self, address: str, id: str) -> ProcessLink:
-        """The link to the process at this address; released with `release`. id: the member to reach there. Any
-        thread."""
+        """Return the link to the process at this address. Call `release` after use. Any thread.
+
+        id: id of the member that is expected at the address.
+        """
         with self._lock:
             link = self._links.get(address)
             if link is None:
@@ -645,7 +656,8 @@ class Multiplexer(grpc.GenericRpcHandler):
                     log.exception("the signs of life of a process could not be checked")
 
     def _keepalives(self) -> list[ProcessKeepalive]:
-        """Signs of life of all processes with a stream from or to this one. Other threads change both sets."""
+        """Return the ProcessKeepalive of each stream from or to this process. Other threads may add and remove streams
+        meanwhile."""
         felt = [link.keepalive for link in list(self._links.values())]
         return [
             *(keepalive for keepalive in felt if keepalive is not None),

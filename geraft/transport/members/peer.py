@@ -1,4 +1,5 @@
-"""The link from a node to one other member: requests, forwarded calls and admin requests, and the check of replies."""
+"""The link from a node to one other member. It sends requests, forwards calls and admin requests, and checks
+replies."""
 
 from __future__ import annotations
 
@@ -49,14 +50,17 @@ REFUSED_PAUSE_SECONDS = 5.0
 it. Once the pause exceeds the peer's election timeout, the peer contacts this node and learns the reason."""
 REFUSED_PAUSE_SECONDS_MAX = 80.0
 PASSING_PAUSE_SECONDS = 0.5
-"""The same for a reason that may resolve itself: the peer's process does not hold the group (yet)."""
+"""The pause after a rejection whose reason may be temporary: the peer's process does not run the group (yet)."""
 
 REFUSALS = ("FAILED_PRECONDITION", "INVALID_ARGUMENT", "PERMISSION_DENIED")
 """gRPC status codes with which a peer rejects this node."""
 
 
 class PeerLink:
-    """Everything that is open towards one peer. Any thread; `close` only where gRPC may be used."""
+    """All connections and pending requests from this node to one peer.
+
+    Any thread may call the methods, but call `close` only where gRPC may be used.
+    """
 
     def __init__(
         self,
@@ -68,8 +72,9 @@ class PeerLink:
         dialer: Dialer,
         connect: Callable[[PeerConnectionOwner], PeerConnection],
     ) -> None:
-        """address: of the peer, as all members know it. connect: opens the connection, which delivers replies to this
-        link."""
+        """address: the peer's address in the cluster's configuration.
+        connect: opens the connection, which delivers replies to this link.
+        """
         self._services = services
         self._metadata = group_metadata(services.group)
         self._mode = mode
@@ -103,7 +108,7 @@ class PeerLink:
 
     @property
     def command_bytes_max(self) -> int:
-        """Largest command that the peer takes in an append, as far as known."""
+        """Size of the largest command that the peer accepts in an append, as far as known."""
         return self._connection.message_bytes_max - ENVELOPE_BYTES
 
     @property
@@ -113,7 +118,7 @@ class PeerLink:
 
     @property
     def read_questions(self) -> ReadQuestions | None:
-        """Takes questions for the read index; None while the peer can't be asked in frames."""
+        """The channel for read index requests; None while the peer can't be asked in frames."""
         connection = self._connection
         return connection.read_questions if isinstance(connection, FramedPeerConnection) else None
 
@@ -122,7 +127,8 @@ class PeerLink:
         return wire.header_for(self.peer, self._services).SerializeToString()
 
     def store(self) -> bytes:
-        """Name of the peer's store, for requests whose answers have no header. Any other node rejects them."""
+        """Name of the peer's store. Requests whose answers have no header carry it, so that any other node rejects
+        them."""
         return store_name(self._services.cluster_id, self._services.store_of(self.peer))
 
     def _metadata_with_store(self) -> tuple[tuple[str, str | bytes], ...]:
@@ -150,11 +156,12 @@ class PeerLink:
         self._connection.put(pb.ITEM_KIND_QUIESCE_REQ, offer.SerializeToString())
 
     def fetch_snapshot(self, sink: SnapshotSink) -> None:
-        """Fetch a snapshot from the peer into the sink. Resumes where it was if the stream breaks. Any thread."""
+        """Fetch a snapshot from the peer into the sink. If the stream breaks, the transfer resumes at the same offset.
+        Any thread."""
         self._fetches.start(sink)
 
     def forward(self, calls: list[Call]) -> None:
-        """Forward callers' calls to the peer, the presumed leader. Any thread; never blocks."""
+        """Forward client calls to the peer, the presumed leader. Any thread; never blocks."""
         self._connection.forward(calls, self._resubmit)
 
     def keep_connected(self) -> bool:
@@ -174,8 +181,12 @@ class PeerLink:
     # Unary calls
 
     def ask(self, method: str, encoded: bytes, kind: int | None) -> None:
-        """Send a request as a unary call. The reply is delivered as an event if it arrives in time. kind: of the reply;
-        None to ignore it. Any thread; never blocks."""
+        """Send a request as a unary call. Any thread; never blocks.
+
+        The reply is delivered as an event if it arrives in time.
+
+        kind: the pb.ItemKind of the reply; None to ignore the reply.
+        """
         self._mode.enter(self._ask, method, encoded, kind, name="geraft question")
 
     def _ask(self, method: str, encoded: bytes, kind: int | None) -> None:
@@ -296,7 +307,7 @@ class PeerLink:
             self._services.deliver(reply)
 
     def accepts(self, header: pb.Header) -> bool:
-        """Check the sender of a reply as for a request; it must also be this peer."""
+        """Return whether a reply with this header is accepted: its sender must be admitted, and must be this peer."""
         reason = admission_refusal(header, self._services)
         if not reason and header.sender != self.peer:
             reason = f"node {header.sender} answers at {self.address}, not {self.peer}: correct the address"
@@ -348,7 +359,7 @@ class PeerLink:
             self._services.peer_refused(self.peer, f"the server at {self.address} is not a geraft node")
 
     def connection_rejected(self, failure: pb.Failure) -> str:
-        """As `failed`, for a connection in frames. Returns the reason as text."""
+        """Report a rejection like `failed`, but for a connection in frames. Returns the reason as text."""
         error = failures.error_from_failure(failure)
         if self._closed:
             pass
@@ -359,8 +370,10 @@ class PeerLink:
         return str(error)
 
     def sender_rejected(self, reason: str, *, passing: bool = False) -> None:
-        """Pause appends and heartbeats, as the peer or its process rejected a message. passing: the reason may resolve
-        itself."""
+        """Pause appends and heartbeats, because the peer or its process rejected a message.
+
+        passing: the reason may be temporary.
+        """
         if not self._closed:
             pause_seconds = PASSING_PAUSE_SECONDS
             if not passing:

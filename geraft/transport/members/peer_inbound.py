@@ -1,5 +1,4 @@
-"""Messages from other members: who may send them, which stream gets the replies, and the handlers over gRPC and in
-frames.
+"""Messages from other members: admission of senders, routing of replies, and the handlers for gRPC and for frames.
 
 Each member opens one stream for appends and one for heartbeats. A request for a vote may also be a unary call.
 """
@@ -88,7 +87,10 @@ def admission_refusal(header: pb.Header, services: Services) -> str:
 
 
 def check_admitted(header: pb.Header, services: Services) -> None:
-    """Raise failures.RpcRefused unless messages with this header are accepted; NoLeader while the node is undecided."""
+    """Raise failures.RpcRefused unless messages with this header are accepted.
+
+    Raises NoLeader while the node has neither founded nor joined a cluster.
+    """
     if services.is_undecided:  # checked first, as the cluster id is final afterwards
         raise NoLeader(f"node {services.node_id} is a member of no cluster yet")
     reason = admission_refusal(header, services)
@@ -97,7 +99,7 @@ def check_admitted(header: pb.Header, services: Services) -> None:
 
 
 class ReplyStream(Protocol):
-    """Sends replies to a member: over a stream of its own or a shared one. Any thread; never blocks."""
+    """A stream for the replies to one member. Several nodes may share it. Any thread; never blocks."""
 
     def put(self, kind: int, encoded: bytes) -> None:
         """Send a reply of this pb.ItemKind."""
@@ -147,7 +149,7 @@ class PeerInbox:
             RequestVoteReply: votes,
             QuiesceOffer: self._quiesces,
         }
-        """Newest stream of each member, by type of message and of reply."""
+        """The newest stream of each member, indexed by the type of the message and by the type of its reply."""
         self.pending_votes = PendingVotes()
         self._support = SupportTracker(services.deliver_note)
 
@@ -176,8 +178,10 @@ class PeerInbox:
             self._services.deliver(message)
 
     def reply(self, to: str, message: Reply) -> None:
-        """Send a reply over the member's newest stream, or as the answer to a waiting unary call. Dropped if there is
-        neither."""
+        """Send a reply over the member's newest stream, or as the answer to a waiting unary call.
+
+        The reply is dropped if neither exists.
+        """
         if isinstance(message, RequestVoteReply) and self.pending_votes.answer(to, message):
             return
         replies = self._replies[type(message)].get(to)
@@ -185,13 +189,14 @@ class PeerInbox:
             replies.put(wire.ITEM_KINDS[type(message)], self.encode_reply(to, message))
 
     def encode_reply(self, to: str, message: Reply) -> bytes:
-        """Encode a reply. All but replies to appends name the feature level that this node allows."""
+        """Encode a reply. Each reply, except for a reply to an append, carries the feature level that this node
+        allows."""
         services = self._services
         level = 0 if type(message) is AppendEntriesReply else allowed_level(services.config.feature_level_max)
         return wire.encode(message, services.cluster_id, to, services.group, level)
 
     def answer_quiesce(self, to: str, term: int, number: int, quiescent: bool) -> None:
-        """Answer a leader's offer of this number: whether this node is quiescent."""
+        """Answer a leader's offer with this number, and report whether this node is quiescent."""
         replies = self._quiesces.get(to)
         if replies is not None:
             header = wire.header_for(to, self._services, term)
@@ -199,7 +204,7 @@ class PeerInbox:
             replies.put(pb.ITEM_KIND_QUIESCE_REP, answer.SerializeToString())
 
     def forget(self, gone: Collection[ReplyStream]) -> None:
-        """Send no more replies to streams that ended. Other threads may be replacing them at the same time."""
+        """Stop sending replies to streams that have ended. Safe while other threads replace these streams."""
         with self._lock:
             for members in self._replies.values():
                 for sender, replies in list(members.items()):
@@ -238,7 +243,7 @@ class PendingVotes:
     def answer(self, to: str, reply: RequestVoteReply) -> bool:
         """Answer the call that waits for this reply. Returns False if there is none.
 
-        A granted vote belongs to the request of its term. A refusal carries this node's term and answers the oldest
+        A granted vote answers the request with the same term. A refusal carries this node's term and answers the oldest
         request: refusals are sent in the order of the requests, as only a granted vote waits for the disk.
         """
         with self._lock:
@@ -257,15 +262,16 @@ class PendingVotes:
 
 CHANGES_MAX = 10
 CHANGES_SECONDS = 10.0
-"""So many changes between connections within this time mean that two processes use the same member id."""
+"""If a member changes its connection CHANGES_MAX times within this time, two processes use the same member id."""
 REPLIES_WAITING_MAX = 4096
-"""Unread replies after which a member's stream is closed."""
+"""Number of unread replies at which a member's stream is closed."""
 
 
 class InboundStream:
     """One stream from a member, for one kind of message. Replies use the same stream.
 
-    opener: member that opened the stream; "" if it did not say so. cancel: ends the stream at once.
+    opener: id of the member that opened the stream; "" if the member did not identify itself.
+    cancel: ends the stream at once.
     """
 
     def __init__(self, outbox: SendQueue, mode: GrpcMode, cancel: Callable[[], object], opener: str, kind: int) -> None:
@@ -276,9 +282,9 @@ class InboundStream:
         self.sender = ""
         """Sender of the messages; set by the first one."""
         self.proven_member: str | None = None
-        """Authenticated member id: "" for no member, None without authentication."""
+        """Id of the authenticated member; "" if the sender is not a member, None without authentication."""
         self.slot: ConcurrencySlot | None = None
-        """Held until the sender is known to be a member."""
+        """The stream's concurrency slot, which it holds until the sender is known to be a member."""
         self.carries_latest = False
         """Whether the sender's latest message of this kind came over this stream."""
         self.error: Exception | None = None
@@ -297,7 +303,8 @@ class InboundStream:
 
 
 class InboundStreamRegistry:
-    """All streams from members to one node, over gRPC or in frames: who may open one, and what its messages do."""
+    """Tracks all streams from members to one node, over gRPC or in frames. Admits new streams and delivers their
+    messages."""
 
     def __init__(self, services: Services, inbound: PeerInbox, newcomers: ConcurrencyLimit) -> None:
         self._services = services
@@ -312,8 +319,10 @@ class InboundStreamRegistry:
         """Times at which a member changed to another stream."""
 
     def register(self, stream: InboundStream) -> None:
-        """Register a new stream. If its peer is unidentified or in no configuration, the stream needs a slot until that
-        changes. Raises NodeFull."""
+        """Register a new stream. Raises NodeFull.
+
+        The stream occupies a concurrency slot as long as its peer is unidentified or not in the configuration.
+        """
         opener, kind = stream.opener, stream.kind
         if self._services.is_member(opener):
             with self._lock:
@@ -384,7 +393,7 @@ class InboundStreamRegistry:
             log.error("two connections send as member %s at the same time: %s", stream.sender, why)
 
     def _note_used(self, member: str, stream: InboundStream) -> None:
-        """The stream has carried a message or ended: it is not a silent one any more."""
+        """Remove the stream from the unused streams, because it has carried a message or ended."""
         with self._lock:
             if self._unused.get((member, stream.kind)) is stream:
                 del self._unused[member, stream.kind]
@@ -487,7 +496,7 @@ class PeerRpcs:
 
 
 UNKNOWN_PEER_MESSAGES_MAX = 4
-"""Memory for incomplete messages of all unknown peers together, in messages of the largest size."""
+"""Memory limit for the incomplete messages of all unknown peers together, as a multiple of the largest message size."""
 
 
 class FramedInboundStream(InboundStream):
@@ -498,8 +507,10 @@ class FramedInboundStream(InboundStream):
 
 
 class FramedPeerService:
-    """Serves members' connections in frames, each in a greenlet of the hub. ended: called on the hub with the member
-    whose connection ended."""
+    """Serves members' connections in frames, each in a greenlet of the hub.
+
+    ended: called on the hub with the id of a member whose connection has ended.
+    """
 
     def __init__(
         self,
@@ -557,8 +568,8 @@ class FramedPeerService:
                 self._ended(stream.opener)
 
     def _allow_large(self, connection: FrameConnection) -> None:
-        """Raise the size limit for a known member: its log may have larger entries from an earlier release or other
-        settings."""
+        """Raise the message size limit for a known member, whose log may hold larger entries from an earlier release or
+        from other settings."""
         connection.share = None
         connection.large = LargeMessages(pb.ITEM_KIND_APPEND_ENTRY_REQ, self._large_bytes_max, self._large.share())
 

@@ -31,25 +31,27 @@ from geraft.transport.protocol.wire import BadMessage
 log = Logger(__name__)
 
 OPENING_COUNT_MAX = 8
-"""Queued messages while a stream is being opened."""
+"""Maximum number of queued messages while a stream is being opened."""
 OPENING_SECONDS = 1.0
-"""A stream that takes longer to open accepts no more messages."""
+"""A stream that is still not open after this time stops queueing messages."""
 WAITING_COUNT_MAX = 4096
-"""Queued messages on one open stream."""
+"""Maximum number of queued messages on an open stream."""
 WANTED_SECONDS = 3.0
 """A broken stream is not reopened if nothing was sent for this long."""
 RETRY_SECONDS = 0.05
 RETRY_SECONDS_MAX = 0.5
-"""Pause before a broken stream is reopened. Doubles while the stream keeps breaking at once."""
+"""Longest pause before a broken stream is reopened. The pause doubles each time the stream breaks again immediately."""
 
 
 class PeerConnection(Protocol):
-    """All streams to one member, or its part of the link to its process. Any thread; never blocks; `close` only where
-    gRPC may be used."""
+    """The connection to one member: either its own streams, or a share of the link to the member's process.
+
+    Any thread may call the methods, and they never block. Call `close` only where gRPC may be used.
+    """
 
     @property
     def channel(self) -> LazyChannel:
-        """For unary calls."""
+        """The gRPC channel for unary calls."""
 
     @property
     def up(self) -> bool:
@@ -61,7 +63,7 @@ class PeerConnection(Protocol):
 
     @property
     def message_bytes_max(self) -> int:
-        """Largest message that the member takes, as far as known."""
+        """Size of the largest message that the member accepts, as far as known."""
 
     @property
     def keepalive(self) -> ProcessKeepalive | None:
@@ -69,13 +71,13 @@ class PeerConnection(Protocol):
 
     @property
     def unanswered(self) -> int:
-        """Forwarded calls without an answer that `close` would interrupt."""
+        """Number of unanswered forwarded calls that `close` would interrupt."""
 
     def put(self, kind: int, encoded: bytes | Pieces) -> None:
         """Send a message of this pb.ItemKind; it may be lost."""
 
     def forward(self, calls: list[Call], returned: ReturnUnexecuted) -> None:
-        """Forward callers' calls; each is answered or returned."""
+        """Forward client calls. Each call is answered or returned unexecuted."""
 
     def keep_connected(self, returned: ReturnUnexecuted) -> bool:
         """Open a stream if there is none. Returns whether calls can reach the member now. returned: as in forward."""
@@ -86,7 +88,7 @@ class PeerConnection(Protocol):
 
 
 class PeerConnectionOwner(Protocol):
-    """The user of a connection (peer.PeerLink): it is notified of changes and gets the replies."""
+    """The owner of a connection (peer.PeerLink). The connection reports state changes and delivers replies to it."""
 
     peer: str
     address: str
@@ -98,14 +100,14 @@ class PeerConnectionOwner(Protocol):
         """Name of the member's store, for requests whose answers have no header."""
 
     def connected(self, carrier: str = "grpc") -> None:
-        """Appends can be sent from now on. carrier: grpc or frames."""
+        """Handle a new connection: appends can be sent from now on. carrier: "grpc" or "frames"."""
 
     def disconnected(self, reason: str) -> None: ...
 
     def failed(self, error: Any) -> None: ...
 
     def connection_rejected(self, failure: pb.Failure) -> str:
-        """The member ended a stream with this failure. Returns its text."""
+        """Handle the failure with which the member ended a stream. Returns the text of the failure."""
 
     def sender_rejected(self, reason: str, *, passing: bool = False) -> None: ...
 
@@ -119,11 +121,11 @@ class PeerConnectionOwner(Protocol):
         """Deliver an encoded reply. Raises BadMessage."""
 
     def ask(self, method: str, encoded: bytes, kind: int | None) -> None:
-        """Send a request as a unary call. kind: of the reply; None to ignore it."""
+        """Send a request as a unary call. kind: the pb.ItemKind of the reply; None to ignore the reply."""
 
 
 class StreamOwner(Protocol):
-    """What a stream needs of its owner."""
+    """The interface that a stream requires of its owner."""
 
     peer: str
     mode: GrpcMode
@@ -140,11 +142,13 @@ class StreamOwner(Protocol):
 
 
 class ReconnectingStream(ABC):
-    """A stream to a peer. It is opened for the first message, and reopened after a break while there is something to
+    """A stream to a peer. It is opened for the first message, and reopened after a break while there are messages to
     send.
 
-    newest_waits: keep the newest message until the stream is up. reports: notify the owner when the stream is up or
-    down. opening_count_max, waiting_count_max: queued messages while the stream is being opened, and while it is open.
+    newest_waits: keep the newest message until the stream is up.
+    reports: notify the owner when the stream goes up or down.
+    opening_count_max: maximum number of queued messages while the stream is being opened.
+    waiting_count_max: maximum number of queued messages while the stream is open.
     """
 
     retry_seconds_max = RETRY_SECONDS_MAX
@@ -183,16 +187,18 @@ class ReconnectingStream(ABC):
 
     @abstractmethod
     def _start_runner(self) -> None:
-        """Call _run where it may block."""
+        """Start _run in a thread or greenlet where it may block."""
 
     @abstractmethod
     def _run_stream(self, outbox: Any) -> str:
-        """Open the stream, call _is_up once the peer has accepted it, and read replies until it ends. Returns the
-        reason."""
+        """Open the stream and read replies until it ends. Returns the reason for the end.
+
+        Calls _is_up once the peer has accepted the stream.
+        """
 
     @abstractmethod
     def _end_current(self) -> None:
-        """End the current stream, if there is one. Where close may be called."""
+        """End the current stream, if there is one. Call this only where `close` may be called."""
 
     @property
     def up(self) -> bool:
@@ -308,8 +314,13 @@ class ReconnectingStream(ABC):
 
 
 class GrpcPeerStream(ReconnectingStream):
-    """A ReconnectingStream over gRPC. method: RPC to call. header: opens the stream. channel: by default that of the
-    owner. options: those of ReconnectingStream."""
+    """A ReconnectingStream over gRPC.
+
+    method: the RPC to call.
+    header: the header that opens the stream.
+    channel: by default the owner's channel.
+    options: passed to ReconnectingStream.
+    """
 
     def __init__(
         self,
@@ -406,7 +417,10 @@ class GrpcPeerConnection:
         self._heartbeats.ended = self._give_up
 
     def _give_up(self) -> None:
-        """End the streams of the patient channel with that of heartbeats, as they may not notice the cause."""
+        """End the append stream and the call stream after the heartbeat stream has ended.
+
+        Their channel can't detect an unresponsive member itself.
+        """
         self._appends.give_up()
         if (calls := self._calls) is not None:
             calls.give_up()
@@ -443,8 +457,8 @@ class GrpcPeerConnection:
         return self._heartbeats.up
 
     def stop_reopening(self) -> None:
-        """Do not reopen broken streams until there is something to send: the member may have ended them in favour of
-        frames."""
+        """Do not reopen broken streams until there is a message to send. The member may have closed them because it
+        uses frames now."""
         self._appends.stop_reopening()
         self._heartbeats.stop_reopening()
 
@@ -479,7 +493,7 @@ class GrpcPeerConnection:
 
 
 class HeartbeatStream(GrpcPeerStream):
-    """A stream that notices when the member stops responding. ended: called then."""
+    """A stream that detects an unresponsive member, and then calls `ended`."""
 
     ended: Callable[[], object]
 

@@ -1,7 +1,7 @@
 """Connections to one other member in frames: one for appends, and one for everything that must not wait behind them.
 
-The second one also detects that the member stopped responding. A stopped process still accepts data, so this end asks
-for a sign of life after a period of silence.
+The second one also detects that the member stopped responding. The system still accepts data for a suspended process,
+so this end asks for a sign of life after a period of silence.
 """
 
 from __future__ import annotations
@@ -41,16 +41,19 @@ CONNECT_SECONDS = 1.0
 ANSWER_SECONDS = 2.0
 """Limit for the answer to a hello."""
 REPLY_BYTES_MAX = 64 * 1024
-"""Largest reply of a member."""
+"""Size limit for a member's reply."""
 UNANSWERED_MAX = 3
-"""After so many hellos in a row that the other end answers by closing the connection, this end tries gRPC."""
+"""This end tries gRPC after the other end has closed the connection without an answer to this many hellos in a row."""
 GRPC_SECONDS = 5.0
-"""A member that does not support frames is reached over gRPC for at least this long, and then as long as the gRPC
-stream is up."""
+"""Minimum time for which gRPC is used for a member that does not support frames. After that, gRPC is used as long as
+its stream is up."""
 UNSURE_SECONDS = 60.0
-"""The same, but at most this long, until the member has answered the preface in another protocol while it was reached
-over gRPC. Before that, the member may be an earlier release that is being replaced, or a proxy that accepts
-connections while the process is down."""
+"""Maximum time for which gRPC is used while it is not certain that the member lacks support for frames.
+
+It is certain once the member has answered the preface in another protocol while gRPC was connected to it. Until then
+the other end may be an earlier release that is being replaced, or a proxy that accepts connections while the process is
+down.
+"""
 VOTE_SECONDS = 1.0
 """A request for votes is repeated over gRPC only if it is not older than this."""
 
@@ -58,8 +61,8 @@ VOTE_SECONDS = 1.0
 class FramedPeerConnection:
     """Two connections to a member, and a third one for forwarded calls if there are any.
 
-    A member without support for frames is reached over gRPC: one of an earlier release, or on a gRPC server of the host
-    application.
+    gRPC is used for a member that does not support frames: a member of an earlier release, or a member on a gRPC server
+    of the host application.
     """
 
     keepalive: ProcessKeepalive | None = None
@@ -129,7 +132,8 @@ class FramedPeerConnection:
         wanted.put((kind, encoded), len(encoded))
 
     def disconnected(self, reason: str) -> None:
-        """One of the carriers is down. The other may be up already, and may have caused this."""
+        """Handle the end of the connection in frames or over gRPC. The other of the two may already be up, and may have
+        caused the end."""
         if not self.up:
             self.link.disconnected(reason)
 
@@ -172,7 +176,11 @@ class FramedPeerConnection:
         stream.submit(calls)
 
     def keep_connected(self, returned: ReturnUnexecuted) -> bool:
-        """Once calls were forwarded their connection decides: a firewall may reject only new connections."""
+        """Open a connection if there is none, and return whether calls can reach the member.
+
+        Once calls have been forwarded, the result depends on their connection, as a firewall may reject only new
+        connections.
+        """
         if self._grpc.any_up or not self.takes_frames:
             return self._grpc.keep_connected(returned)
         calls = self._calls
@@ -186,7 +194,7 @@ class FramedPeerConnection:
 
     @property
     def read_questions(self) -> ReadQuestions | None:
-        """Takes questions for the read index; None while the member can't be asked. Any thread."""
+        """The channel for read index requests; None while the member can't be asked. Any thread."""
         return self._others.read_questions
 
     def _not_forwarded(self, returned: ReturnUnexecuted, calls: list[Call], error: GeraftError) -> None:
@@ -209,7 +217,8 @@ class FramedPeerConnection:
 
 
 class FramedPeerStream(ReconnectingStream):
-    """One of the two connections. A greenlet of the hub keeps it open and reads the replies."""
+    """One of the two connections of a FramedPeerConnection. A greenlet of the hub keeps it open and reads the
+    replies."""
 
     retry_seconds_max = 0.25
 
@@ -224,12 +233,12 @@ class FramedPeerStream(ReconnectingStream):
         self._close_reason = ""
         self._takes_timeout_now = False
         self.read_questions: ReadQuestions | None = None
-        """Set while the connection is up, if the member answers such questions."""
+        """The channel for read index requests. Set while the connection is up, if the member supports these
+        requests."""
 
     @property
     def takes_timeout_now(self) -> bool:
-        """Whether the member starts an election when it is asked to over this connection; it says so in its answer to
-        the hello."""
+        """Whether the member accepts TimeoutNow over this connection, according to its answer to the hello."""
         return self._up and self._takes_timeout_now
 
     def _new_outbox(self) -> SendQueue:
@@ -329,5 +338,5 @@ class FramedPeerStream(ReconnectingStream):
             questions.end()
 
     def _report_failure(self, encoded: bytes) -> str:
-        """The member ended the connection with this failure. Returns its text."""
+        """Report the failure with which the member ended the connection. Returns the text of the failure."""
         return self._streams.link.connection_rejected(wire.parse(pb.Failure.FromString, encoded))

@@ -1,7 +1,8 @@
-"""A follower's questions for the read index, over its connection to the leader that carries no appends.
+"""A follower's requests for the read index, sent over its heartbeat connection to the leader.
 
-Such a question bypasses the node loops and the streams of calls: the asking thread writes it, and the greenlets of the
-two connections handle it. The rule that makes the answer safe is in core/reads.py.
+Such a request (a "question") bypasses the node loops and the streams of calls. The requesting thread writes it to the
+socket, and the greenlets at both ends of the connection handle it. The rule that makes the answer safe is in
+core/reads.py.
 """
 
 from __future__ import annotations
@@ -16,11 +17,12 @@ from geraft.transport.protocol.frames import FrameOutbox
 from geraft.transport.services import Services
 
 OnReadIndex = Callable[[ReadIndexAnswer | None], None]
-"""Gets the answer, on the hub; or None, in any thread, if there is no valid answer. Must not block."""
+"""Callback that receives the answer, on the hub. If there is no valid answer it receives None, in any thread. Must not
+block."""
 
 
 class ReadQuestions:
-    """The unanswered questions of one connection. Each gets exactly one result.
+    """The unanswered read index requests of one connection. Each request gets exactly one result.
 
     accepts: checks the sender of an answer.
     """
@@ -33,7 +35,7 @@ class ReadQuestions:
         self._has_ended = False
 
     def ask(self, term: int, answered: OnReadIndex) -> None:
-        """Send a question in this term. Any thread; never blocks."""
+        """Send a read index request for this term. Any thread; never blocks."""
         number = next(self._numbers)
         self._open[number] = term, answered
         self._outbox.put((pb.ITEM_KIND_READ_INDEX_REQ, pb.ReadIndexReq(number=number, term=term).SerializeToString()))
@@ -57,7 +59,10 @@ class ReadQuestions:
 
 
 def answer_question(services: Services, header: pb.Header, encoded: bytes) -> bytes:
-    """Return the encoded answer. header: that with which the connection was admitted. On the hub. Raises BadMessage."""
+    """Answer a read index request, and return the encoded answer. On the hub. Raises BadMessage.
+
+    header: the header with which the connection was admitted.
+    """
     question = wire.parse(pb.ReadIndexReq.FromString, encoded)
     _, commit_index, read_index = services.answer_read_question(header.sender, header.sender_store, question.term)
     answer = pb.ReadIndexRep(

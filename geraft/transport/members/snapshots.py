@@ -1,4 +1,4 @@
-"""Transfer of snapshots between members, and backups for clients: the RPCs, and the fetching member."""
+"""Transfer of snapshots between members, and of backups to clients: the RPC handlers and the fetching side."""
 
 from __future__ import annotations
 
@@ -38,11 +38,11 @@ log = Logger(__name__)
 PIECE_BYTES = 512 * 1024
 """Approximate size of the data in one message."""
 WAITING_BYTES_MAX = 4 * 1024 * 1024
-"""Limit for data that was read but not sent."""
+"""Limit for data that was read from the snapshot but not sent yet."""
 PAUSE_SECONDS = 0.005
 """Interval at which a full queue is checked."""
 TIMEOUT_SECONDS = 60.0
-"""Timeout of a request that names none."""
+"""Timeout of a request that does not specify one."""
 BROKEN_CODES = ("UNAVAILABLE", "CANCELLED", "UNKNOWN")
 """gRPC status codes after a failure of the network or the other process; the transfer is then resumed."""
 
@@ -64,8 +64,11 @@ class SnapshotHead(NamedTuple):
     sessions_checksum: int
 
     def with_sessions(self, sessions: bytes) -> Snapshot:
-        """The record with the table of sessions. Raises BadMessage if the table is damaged, which would otherwise
-        appear only after the record was stored."""
+        """Return the snapshot record with its session table.
+
+        Raises BadMessage if the table is damaged. Without this check the damage would be found only after the record
+        was stored.
+        """
         if (len(sessions), crc32(sessions)) != (self.sessions_size_bytes, self.sessions_checksum):
             raise BadMessage(f"the session table of snapshot {self.record.index} arrived damaged")
         wire.parse(pb.SessionTable.FromString, sessions)
@@ -99,8 +102,8 @@ class SnapshotRpcs:
         self._streams = streams
 
     def get_snapshot(self, requests: Iterator[bytes], context: Context) -> Iterator[bytes]:
-        """Send a snapshot to a member. A thread of its own reads it from the app, which may block; the handler sends
-        it."""
+        """Send a snapshot to a member. A separate thread reads the data from the app, which may block, and the handler
+        sends it."""
         yield from self._in_place(self._server_limits.snapshots, requests, context, self._pieces_asked_for)
 
     def backup(self, requests: Iterator[bytes], context: Context) -> Iterator[bytes]:
@@ -128,7 +131,7 @@ class SnapshotRpcs:
         context: Context,
         pieces: Callable[[bytes, Context], Iterator[bytes]],
     ) -> Iterator[bytes]:
-        """Send the data in a slot of the limit. A receiver that does not take the data loses its slot."""
+        """Send the data while holding a concurrency slot. A receiver that stops reading loses the slot."""
         slot = limit.enter(context)
         try:
             for piece in pieces(limit.read(slot, requests, context), context):
@@ -165,8 +168,10 @@ class SnapshotRpcs:
         return self._send(newest.last_entry, offset, "", context)
 
     def _wait_until_answered_writes_applied(self, timeout_seconds: float) -> None:
-        """Wait until this node has applied every write that was answered. A new leader may lag behind, and a replaced
-        one never catches up. Raises NotLeader."""
+        """Wait until this node has applied every write that was answered. Raises NotLeader.
+
+        A new leader may lag behind, and a deposed leader never catches up.
+        """
         barrier = AppliedBarrier(monotonic() + timeout_seconds)
         self._services.submit(barrier)
         barrier.result(timeout_seconds, lambda: ReadTimeout(f"the app did not catch up within {timeout_seconds:.1f} s"))
@@ -247,7 +252,7 @@ class SnapshotSource(Protocol):
 
 
 class SnapshotFetcher:
-    """Receiving side: fetches snapshots of one member into sinks, each over a connection of its own."""
+    """Receiving side: fetches snapshots from one member into sinks, with a separate connection for each snapshot."""
 
     def __init__(self, source: SnapshotSource, services: Services, mode: GrpcMode, dialer: Dialer) -> None:
         self._source = source
@@ -298,8 +303,12 @@ class SnapshotFetcher:
             channel.close()
 
     def _pull(self, channel: LazyChannel, sink: SnapshotSink, sessions: bytearray) -> str:
-        """Read one stream until it ends. Returns why the rest is unavailable from this member, or "" if another attempt
-        may succeed. sessions: the received part of the session table, which precedes the other data."""
+        """Read one stream until it ends.
+
+        Returns the reason why this member can't supply the remaining data, or "" if another attempt may succeed.
+
+        sessions: the received part of the session table, which precedes the other data.
+        """
         source = self._source
         request = pb.GetSnapshotReq(
             header=wire.header_for(source.peer, self._services),

@@ -27,9 +27,11 @@ class NoFrame(OSError):
 
 
 class BlockingFrames:
-    """One end of a connection on which the two ends send a frame in turn. Blocks only the calling thread or greenlet.
+    """One end of a connection on which the two ends alternately send one frame.
 
-    All methods raise OSError, also at their deadline. keeps_hub: whether a waiting greenlet keeps its hub running.
+    Blocks only the calling thread or greenlet. All methods raise OSError, also when their deadline expires.
+
+    keeps_hub: whether a waiting greenlet keeps its hub running.
     """
 
     def __init__(self, sock: socket, *, keeps_hub: bool) -> None:
@@ -108,7 +110,10 @@ class BlockingFrames:
 
 
 def _wait_in_hub(hub: Any, watcher: Any) -> None:
-    """Wait for the watcher. A function of its own, so that a traceback shows an exception that was thrown into it."""
+    """Wait for the watcher.
+
+    This is a separate function so that a traceback shows whether an exception was thrown into the waiting greenlet.
+    """
     hub.wait(watcher)
 
 

@@ -32,12 +32,12 @@ from geraft.transport.protocol.tls_socket import TlsSocket
 from geraft.transport.serving.unix_socket import connect_unix
 
 GREETING_SECONDS = 3.0
-"""Limit for a TLS handshake. Both ends compute for it, and may have to wait on a busy machine."""
+"""Time limit for a TLS handshake. It needs CPU time at both ends, which may be scarce on a busy machine."""
 HANDSHAKES_MAX = 8
-"""Handshakes of one kind that the clients of a process have with one server at a time. Hundreds would share the
-processor until all of them time out."""
+"""Maximum number of concurrent handshakes of one kind between the clients of a process and one server. Hundreds of
+handshakes would share the CPU until all of them time out."""
 TURN_SECONDS = 10.0
-"""Longest wait for one of these places."""
+"""Longest wait for one of the HANDSHAKES_MAX handshake slots."""
 
 _turns: WeakValueDictionary[tuple[HubThread, str, str], BoundedSemaphore] = WeakValueDictionary()
 
@@ -77,7 +77,10 @@ def connect(address: str, timeout_seconds: float) -> native_socket:
 
 
 def is_refused(address: str, timeout_seconds: float) -> bool:
-    """Whether every address of the name refuses connections, so that nothing listens there. In a greenlet of a hub."""
+    """Return whether every address of the host refuses connections, which means that nothing listens there.
+
+    Call this in a greenlet of a hub.
+    """
     try:
         connect(address, timeout_seconds).close()
     except ConnectionRefusedError:
@@ -127,13 +130,14 @@ BULK_OPTIONS = [
     ("grpc.keepalive_timeout_ms", 3000),
     ("grpc.http2.ping_timeout_ms", 3000),
 ]
-"""Options of a channel for snapshots, beside channel_options. A long transfer must survive gaps between its bytes."""
+"""Options that a channel for snapshots adds to channel_options. A long transfer must survive pauses in the data."""
 PATIENT_OPTIONS = [
     ("grpc.keepalive_time_ms", 10_000),
     ("grpc.keepalive_timeout_ms", 30_000),
     ("grpc.http2.ping_timeout_ms", 30_000),
 ]
-"""Options of a channel for large messages, beside channel_options. On a slow link gRPC's pings wait behind the data."""
+"""Options that a channel for large messages adds to channel_options. On a slow link gRPC's pings wait behind the
+data."""
 
 
 class Dialer:
@@ -156,15 +160,16 @@ class Dialer:
         self._dialled: WeakSet[TlsSocket] = WeakSet()
         self.message_bytes_max = int(message_bytes_max)
         self.takes_turns = False
-        """Whether `turn` limits the handshakes. For clients, of which a process may have hundreds."""
+        """Whether `turn` limits the number of concurrent handshakes. Set for clients, as a process may have hundreds of
+        them."""
         self.beside: Callable[[str], str] | None = None
-        """Returns the path of the Unix socket by which processes of the same user reach the node at an address; ""
-        without one."""
+        """Maps a node's address to the path of its Unix socket, which processes of the same user may use instead.
+        Returns "" if the node has no such socket."""
         self._options = channel_options(int(message_bytes_max), keepalive_ms)
 
     @classmethod
     def of(cls, config: Config, dial: Mapping[str, str] | None = None, tls: Tls | None = None) -> Dialer:
-        """Dialer of a node with this config, for members of its cluster."""
+        """Create the dialer with which a node of this config connects to the members of its cluster."""
         return cls(config.largest_message_bytes, dial=dial, tls=tls)
 
     @property
@@ -192,8 +197,10 @@ class Dialer:
         return self._dial.get(address, address)
 
     def channel(self, address: str, id: str = "") -> LazyChannel:
-        """Channel for messages that must not wait behind others. id: the member to reach; with TLS no other server is
-        accepted."""
+        """Return a channel for messages that must not wait behind others.
+
+        id: id of the expected member. With TLS any other server is rejected.
+        """
         return self._made(address, id, self._options)
 
     def bulk_channel(self, address: str, id: str = "") -> LazyChannel:
@@ -201,8 +208,10 @@ class Dialer:
         return self._made(address, id, list({**dict(self._options), **dict(BULK_OPTIONS)}.items()))
 
     def patient_channel(self, address: str, id: str = "") -> LazyChannel:
-        """Channel for large messages, over a connection of its own. It does not notice that the server has stopped
-        responding; the user of the channel needs another one for that."""
+        """Return a channel for large messages, with its own connection.
+
+        This channel does not detect an unresponsive server; use a second channel for that.
+        """
         return self._made(address, id, list({**dict(self._options), **dict(PATIENT_OPTIONS)}.items()))
 
     def _made(self, address: str, id: str, options: Sequence[tuple[str, Any]]) -> LazyChannel:
@@ -218,8 +227,11 @@ class Dialer:
 
     @contextmanager
     def turn(self, hub: HubThread, address: str, kind: str) -> Iterator[None]:
-        """Hold one of HANDSHAKES_MAX places while connecting, if this dialer takes turns and uses TLS. Start the time
-        limits within the block. In a greenlet of the hub. Raises TimeoutError."""
+        """Hold one of HANDSHAKES_MAX handshake slots within the context, if takes_turns is set and TLS is used.
+
+        Start any timeouts inside the context, so that they exclude the wait for the slot. Call this in a greenlet of
+        the hub. Raises TimeoutError.
+        """
         if not (self.takes_turns and self.encrypts):
             yield
             return
@@ -232,8 +244,11 @@ class Dialer:
             places.release()
 
     def connect(self, hub: HubThread, address: str, id: str, timeout_seconds: float) -> native_socket:
-        """Connect to a member for frames; without an id any member will do. In a greenlet of the hub. Raises OSError,
-        of which ssl.SSLError is one, and AccessDenied if another server answers."""
+        """Open a connection for frames to the member with this id, or to any member if the id is empty.
+
+        Call this in a greenlet of the hub. Raises OSError (including ssl.SSLError), and AccessDenied if a different
+        server answers.
+        """
         path = self.beside(address) if self.beside is not None else ""
         if path:
             with suppress(OSError):  # the node has just ended, or has no such socket
@@ -286,8 +301,11 @@ class LazyChannel:
         return int(dict(self._options).get("grpc.max_receive_message_length", GRPC_BYTES_MAX))
 
     def get(self) -> grpc.Channel:
-        """Return the channel. Call this only where gRPC may be used. Raises ValueError once the channel is closed, as
-        gRPC's own calls do. An interpreter that can start no more threads gets a channel for unary calls alone."""
+        """Return the gRPC channel. Call this only where gRPC may be used.
+
+        Raises ValueError once the channel is closed, as gRPC's own calls do. If the interpreter is shutting down and
+        can't start threads, the returned channel supports only unary calls.
+        """
         channel = self._get()
         return ShutdownChannel(channel) if interpreter_is_ending() else channel  # type: ignore[return-value]
 
@@ -322,8 +340,10 @@ class LazyChannel:
 
 
 class ShutdownChannel:
-    """Unary calls of a channel in an interpreter that can start no more threads: each blocks one of geraft's
-    threads."""
+    """A channel for an interpreter that is shutting down and can't start threads.
+
+    It supports only unary calls. Each call blocks one of geraft's reserve threads.
+    """
 
     def __init__(self, channel: grpc.Channel) -> None:
         self._channel = channel
@@ -345,7 +365,7 @@ class ShutdownCall:
         self._call = call
 
     def future(self, request: Any, **options: Any) -> futures.Future[Any]:
-        """Raises ValueError if no thread can run the call."""
+        """Start the call and return its future. Raises ValueError if no thread can run the call."""
         future: futures.Future[Any] = futures.Future()
         run = partial(run_task, future, self._call, (request,), options)
         if monkey.is_module_patched("threading"):
@@ -360,7 +380,7 @@ class ShutdownCall:
 
 class SecureChannel(LazyChannel):
     """A channel with TLS. A gRPC channel keeps the credentials that it was created with, so new credentials get a new
-    channel. Calls in progress continue on the old one, which is closed when the credentials change once more."""
+    channel. Calls in progress continue on the old channel, which is closed at the next change of the credentials."""
 
     def __init__(self, address: str, options: Sequence[tuple[str, Any]], tls: Tls) -> None:
         super().__init__(address, options)

@@ -20,8 +20,11 @@ FAILURE_KEY = "geraft-failure-bin"
 MESSAGE_CHARACTERS_MAX = 2000
 """Limit for the text of a pb.Failure."""
 METADATA_BYTES_MAX = 3500
-"""Limit for the details of a gRPC status. The text travels twice, in the details and in the pb.Failure, and a client
-takes 8 KiB of metadata, including names and the other headers. It rejects slightly more at random."""
+"""Size limit for the details of a gRPC status.
+
+The text is sent twice, in the details and in the pb.Failure. A client accepts 8 KiB of metadata, including the keys and
+the other headers, and randomly rejects metadata that is slightly larger.
+"""
 
 TAKEN_KEY = "geraft-taken"
 """Trailing metadata key of a Call stream that the server ends: how many of its calls the server received."""
@@ -35,7 +38,7 @@ _CLASSES: dict[str, type[GeraftError]] = {
 
 
 def failure_from_error(error: BaseException) -> pb.Failure:
-    """Encode an error. One that is not geraft's becomes OutcomeUnknown, as its effects are unknown."""
+    """Encode an error. An exception that is not a GeraftError becomes OutcomeUnknown, as its effects are unknown."""
     message = str(error)[:MESSAGE_CHARACTERS_MAX].encode(errors="backslashreplace").decode()
     if not isinstance(error, GeraftError):
         return pb.Failure(error=OutcomeUnknown.__name__, message=f"{type(error).__name__}: {message}")
@@ -51,7 +54,7 @@ def failure_from_error(error: BaseException) -> pb.Failure:
 
 
 def error_from_failure(failure: pb.Failure) -> GeraftError:
-    """Decode an error. A class that this release doesn't know becomes OutcomeUnknown, the careful choice."""
+    """Decode an error. A class that does not exist in this release becomes OutcomeUnknown, which is the safe choice."""
     kind = _CLASSES.get(failure.error)
     if kind is None:
         return OutcomeUnknown(printable(f"{failure.error}: {failure.message}"))
@@ -63,7 +66,7 @@ def error_from_failure(failure: pb.Failure) -> GeraftError:
 
 
 def status_from_error(error: BaseException) -> grpc.StatusCode:
-    """gRPC status of an error, so that a client without geraft can tell the kinds of errors apart."""
+    """Return the gRPC status for an error, so that a client without geraft can distinguish the kinds of errors."""
     if isinstance(error, NotLeader | errors.SessionExpired):
         return grpc.StatusCode.FAILED_PRECONDITION
     if isinstance(error, UnknownGroup):
@@ -82,7 +85,7 @@ def status_from_error(error: BaseException) -> grpc.StatusCode:
 
 
 class RpcRefused(Exception):
-    """Ends an RPC with this status in place of the error's own."""
+    """Ends an RPC with the given status instead of the status that status_from_error would choose."""
 
     def __init__(self, status: grpc.StatusCode, error: GeraftError) -> None:
         super().__init__(str(error))
@@ -108,8 +111,10 @@ def status_and_failure(error: BaseException) -> tuple[grpc.StatusCode, pb.Failur
 
 
 def abort(context: grpc.ServicerContext, error: BaseException, taken: int | None = None) -> None:
-    """End the RPC with the error; raises. taken: number of calls of the stream that were submitted, if that is
-    certain."""
+    """End the RPC with the error. Always raises.
+
+    taken: number of the stream's calls that were submitted, if it is known for certain.
+    """
     refuse(context, *status_and_failure(error), taken)
 
 
@@ -136,8 +141,11 @@ def _fitting(message: str) -> str:
 
 
 def error_from_rpc(error: Any, address: str, *, sent: bool = False, has_secret: bool = False) -> GeraftError:
-    """The error of a failed unary call: the server's pb.Failure, or else a connection that broke. sent: the request
-    would change something, and the server may have received it. has_secret: see Dialer."""
+    """Return the error for a failed unary call: the server's pb.Failure if there is one, else a connection error.
+
+    sent: the request changes state and the server may have received it, so a connection error is OutcomeUnknown.
+    has_secret: see Dialer.
+    """
     for key, value in error.trailing_metadata() or ():
         if key == FAILURE_KEY:
             try:
@@ -163,9 +171,9 @@ def _is_unresponsive(error: Any) -> bool:
 
 
 def error_from_secret(codes: str, address: str) -> GeraftError | None:
-    """The error of a process with a secret whose handshake failed because the server has another one, or none.
+    """Return AccessDenied if a handshake failed because the server has a different secret or none; otherwise None.
 
-    codes: text with the error code, which OpenSSL and gRPC's TLS name alike.
+    codes: a text that contains the TLS error code. OpenSSL and gRPC use the same names for these codes.
     """
     for code, has in (("CERTIFICATE_VERIFY_FAILED", "another one, or certificates"), ("WRONG_VERSION_NUMBER", "none")):
         if code in codes:
@@ -177,7 +185,7 @@ def error_from_secret(codes: str, address: str) -> GeraftError | None:
 
 
 def with_server_address(address: str, failure: GeraftError) -> GeraftError:
-    """Name the server in an UnknownGroup error, as another server may have the group."""
+    """Prefix an UnknownGroup error with the server's address, as another server may have the group."""
     if isinstance(failure, UnknownGroup):
         return UnknownGroup(f"{address}: {failure}")
     return failure
@@ -197,7 +205,7 @@ def never_connected(error: Any) -> bool:
 
 
 def reason_of(error: Any) -> str:
-    """Short reason for a failed RPC, for people."""
+    """Return a short, human-readable reason for a failed RPC."""
     return printable(_reason_of(error))
 
 

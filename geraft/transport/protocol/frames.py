@@ -1,11 +1,12 @@
 """Messages in frames on a socket: any thread writes, one greenlet of the hub reads.
 
-Both ends first send PREFACE, with which no other protocol begins. Frames follow: HEAD, with the size of the message and
-its pb.ItemKind, and the message. The thread that has a message writes it to the socket itself, without waking the hub
-or another thread. The hub writes only what the socket had no room for.
+Both ends first send PREFACE, which differs from the first bytes of all other protocols. Frames follow. Each frame
+consists of a HEAD, with the size of the message and its pb.ItemKind, and of the message. The thread that has a message
+writes it to the socket itself, without waking the hub or another thread. The hub writes only the bytes that did not fit
+into the socket's buffer.
 
 A large message that others may overtake travels in pieces, if the other end supports that. Each piece is a frame of the
-message's kind whose size has the bit PIECE; the last one also has the bit LAST. Only whole messages may stand between
+message's kind whose size has the bit PIECE; the last one also has the bit LAST. Only whole messages may be sent between
 two pieces.
 """
 
@@ -47,24 +48,25 @@ bytes."""
 RECEIVED_BYTES_MAX = 128 * 1024
 """Limit for one read from a socket; other greenlets of the hub run before the next read."""
 FRAMES_AT_A_TIME = 64
-"""Frames delivered before other greenlets run."""
+"""Number of frames that the reader delivers before it yields to other greenlets."""
 JOINED_BYTES_MAX = 16 * 1024
-"""A message up to this size is copied behind its head; a larger one is written without a copy."""
+"""A message up to this size is copied into one buffer with its head; a larger message is written without a copy."""
 PIECES_AT_A_TIME = 64
-"""Buffers written with one system call, which takes up to 1024."""
+"""Maximum number of buffers written with one system call. The system allows up to 1024."""
 PIECE_BYTES_MAX = RECEIVED_BYTES_MAX - HEAD.size
 """Size of a piece. Other messages wait for at most one piece."""
 UNSENT_BYTES_MAX = 256 * 1024
-"""Limit for unsent bytes in the system's buffer on a connection with large messages, as no message overtakes another
-one there."""
+"""Limit for unsent bytes in the system's send buffer of a connection that carries large messages. Once bytes are in
+that buffer, no other message can overtake them."""
 UNHEARD_SECONDS = 35
-"""The system closes a connection whose other end takes no data for this long: its machine or network is down, or its
-process has stopped. Longer than limits.UNTAKEN_SECONDS, as the system does not tell these cases apart."""
+"""The system closes a connection whose other end has accepted no data for this long, because its machine or network is
+down or its process is suspended. The system can't distinguish these cases, so this is longer than
+limits.UNTAKEN_SECONDS."""
 PROBED_SECONDS = 5
 """After this long without data the system probes the other end, so that a silent connection is closed, too."""
 PATIENCE_STEP_SECONDS = 0.02
 CLOSE_GRACE_SECONDS = 1.0
-"""Time for the other end to read the reason for a closed connection and to close it first."""
+"""Time that the other end has to read why the connection ends, and to close the connection first."""
 READ, WRITE = 1, 2
 
 Frames = Iterator[tuple[int, bytes]]
@@ -76,8 +78,10 @@ def frame(kind: int, encoded: bytes) -> bytes:
 
 
 class FrameOutbox:
-    """Messages to be sent on one connection; filled also before the connection exists. An item is a pb.ItemKind and an
-    encoded message. put and close: any thread; never blocks."""
+    """Messages to be sent on one connection. Messages can be queued before the connection exists.
+
+    An item is a pb.ItemKind and an encoded message. Any thread may call `put` and `close`; they never block.
+    """
 
     def __init__(self, hub: HubThread) -> None:
         self._hub = hub
@@ -85,7 +89,8 @@ class FrameOutbox:
         self._pieces: deque[bytes | memoryview] = deque()
         self._large: deque[tuple[int, memoryview]] = deque()  # unsent rest of each message that others may overtake
         self.splits_large = False
-        """Whether later messages may overtake every large one. Only for another end that supports pieces."""
+        """Whether all large messages are sent in pieces, so that later messages can overtake them. Set this only if the
+        other end supports pieces."""
         self.waiting_bytes = 0
         self.sent_bytes = 0
         self.closed = False
@@ -95,7 +100,7 @@ class FrameOutbox:
         self._is_released = False
         self._writable: Any = None
         self.drained: Callable[[], object] | None = None
-        """Called each time all messages have left. In any thread; must not block."""
+        """Called each time the queue has been sent completely. Called in any thread; must not block."""
 
     @property
     def waiting_count(self) -> int:
@@ -125,8 +130,10 @@ class FrameOutbox:
         self._write()
 
     def put_low_priority(self, item: tuple[int, bytes]) -> None:
-        """As `put`, but later messages may overtake this one unless they are sent with put_low_priority as well. For
-        another end that supports pieces."""
+        """Queue a message like `put`, but let later messages of normal priority overtake it.
+
+        The other end must support pieces.
+        """
         kind, encoded = item
         with self._lock:
             if self.closed:
@@ -161,7 +168,7 @@ class FrameOutbox:
         self._write()
 
     def _write(self) -> None:
-        """Write until the queue is empty or the socket is full. Only for the thread that has set _writing."""
+        """Write until the queue is empty or the socket is full. Only the thread that has set _writing may call this."""
         sock = self._socket
         assert sock is not None
         sent = 0
@@ -190,7 +197,7 @@ class FrameOutbox:
             self.drained()
 
     def _continue_on_hub(self, sock: socket) -> None:
-        """The socket is full: have the hub continue once there is room."""
+        """Let the hub continue writing once the full socket has room again."""
         with self._lock:
             self._writing = False
             self._full = True
@@ -262,7 +269,10 @@ class FrameOutbox:
 
 
 class LargeMessages(NamedTuple):
-    """Exception to the size limit for messages of one pb.ItemKind, up to bytes_max. share: of the memory for them."""
+    """Allows messages of one pb.ItemKind to exceed the reader's usual size limit, up to bytes_max.
+
+    share: the share of the memory budget for these messages.
+    """
 
     kind: int
     bytes_max: int
@@ -272,8 +282,9 @@ class LargeMessages(NamedTuple):
 class FrameReader(ABC):
     """Decodes frames from received bytes.
 
-    bytes_max: largest message that may arrive. share: memory for incomplete messages; None for no limit. large:
-    messages that may be larger; None by default.
+    bytes_max: size of the largest message that may arrive.
+    share: share of the memory budget for incomplete messages; None for no limit.
+    large: allows larger messages of one kind; None by default.
     """
 
     def __init__(self, bytes_max: int) -> None:
@@ -283,7 +294,7 @@ class FrameReader(ABC):
         self.patience_seconds = 0.0
         """Longest time that a large message waits for memory."""
         self.has_received = True
-        """Set whenever bytes arrive, also in the middle of a large message: the sender lives."""
+        """Set whenever bytes arrive, even in the middle of a large message. It shows that the sender is alive."""
         self.arriving: Callable[[int], object] | None = None
         """Called repeatedly while a large message arrives, with the number of new bytes."""
         self.takes_pieces = False
@@ -304,8 +315,10 @@ class FrameReader(ABC):
         return preface
 
     def frames(self) -> Frames:
-        """Iterate over all messages after the preface; for one call. Raises OSError when the connection has ended, and
-        BadMessage for a message that is too large."""
+        """Iterate over all messages after the preface. Call this only once.
+
+        Raises OSError when the connection has ended, and BadMessage for a message that is too large.
+        """
         data, self._received = self._received, b""
         taken = 0
         try:
@@ -342,7 +355,8 @@ class FrameReader(ABC):
             self._joined()
 
     def _share_for_large(self, size: int, kind: int) -> BudgetShare:
-        """The share for a message beyond the usual limit. Raises BadMessage unless `large` allows the message."""
+        """Return the memory share for a message above the usual size limit. Raises BadMessage unless `large` allows
+        it."""
         large = self.large
         if large is None or kind != large.kind or size > large.bytes_max:
             raise self._too_large(size)
@@ -355,7 +369,7 @@ class FrameReader(ABC):
         )
 
     def _rest_of(self, begun: bytes, size: int, share: BudgetShare | None) -> bytes:
-        """Receive the rest of a message. Memory is taken for bytes that arrived, not for the announced size."""
+        """Receive the rest of a message. Memory is reserved as the bytes arrive, not for the announced size."""
         whole, held_bytes = bytearray(begun), 0
         try:
             while len(whole) < size:
@@ -378,7 +392,7 @@ class FrameReader(ABC):
         return more
 
     def _take_piece(self, begun: bytes, size: int) -> None:
-        """Receive a piece of this size, of which `begun` has arrived."""
+        """Receive a piece of this size. `begun` is the part that has already arrived."""
         if len(self._parts) + size > self.bytes_max:
             raise self._too_large(len(self._parts) + size)
         if self.arriving is not None:
@@ -411,8 +425,12 @@ class FrameReader(ABC):
 
 
 class FrameConnection(FrameReader):
-    """A connected socket that carries frames in both directions. For one greenlet of the hub, which must call release
-    at the end. outbox: messages to send, once `begin` was called."""
+    """A connected socket that carries frames in both directions.
+
+    One greenlet of the hub uses it, and must call `release` at the end.
+
+    outbox: the messages to send. Sending starts when `begin` is called.
+    """
 
     proven_member: str | None = None
     """Id of the member at the other end, "" if it is no member; None without authentication."""
@@ -444,7 +462,7 @@ class FrameConnection(FrameReader):
             self._socket.setsockopt(IPPROTO_TCP, TCP_NOTSENT_LOWAT, UNSENT_BYTES_MAX)
 
     def send_now(self, encoded: bytes) -> None:
-        """Send a few bytes before the outbox begins. Raises OSError."""
+        """Send a few bytes directly, before the outbox is started. Raises OSError."""
         if self._socket.send(encoded, MSG_NOSIGNAL) != len(encoded):
             raise OSError(errno.EAGAIN, "a new connection has no room for its first bytes")
 
@@ -458,9 +476,10 @@ class FrameConnection(FrameReader):
     ) -> None:
         """Accept the connection: answer the hello and start the outbox. Raises OSError.
 
-        bytes_max: largest message that this end takes. tells_cluster: whether this end answers the question who leads
-        over the connection. takes_timeout_now: whether a leader may transfer its leadership over it.
-        tells_read_index: whether a follower may ask for the read index over it.
+        bytes_max: size of the largest message that this end accepts.
+        tells_cluster: whether this end answers requests for the leader over the connection.
+        takes_timeout_now: whether a leader may transfer its leadership over the connection.
+        tells_read_index: whether a follower may request the read index over the connection.
         """
         answer = pb.HelloRep(
             message_bytes_max=bytes_max,

@@ -14,7 +14,7 @@ from geraft.errors import ConfigError, UnknownGroup
 from geraft.names import abridged
 
 GROUP_KEY = "geraft-group"
-"""Metadata key of an RPC's group. Without it, or empty, the RPC is for the only node of the process."""
+"""Metadata key of an RPC's group. If the key is missing or empty, the RPC is for the only node of the process."""
 GROUP_CHARACTERS_MAX = 100
 NAMES_LISTED_MAX = 10
 """Limit for the number of group names in an error message."""
@@ -46,8 +46,11 @@ def group_in_metadata(metadata: Iterable[Any] | None) -> str:
 
 
 def unknown_group(group: str, where: str, groups: Iterable[str] = ()) -> UnknownGroup:
-    """The error for an RPC that names an unknown group, or no group where there are several. where: the server, for
-    people. groups: names of the server's groups; empty if its node has no group."""
+    """Return the error for an RPC that names an unknown group, or that names no group on a server with several.
+
+    where: a human-readable name of the server.
+    groups: names of the server's groups; empty if its node has no group.
+    """
     names = sorted(groups)
     having = ", ".join(names[:NAMES_LISTED_MAX]) + (
         f" and {more} more" if (more := len(names) - NAMES_LISTED_MAX) > 0 else ""

@@ -29,7 +29,10 @@ T = TypeVar("T")
 
 
 class GrpcMode(Protocol):
-    """How to block, to start background work and to enter the context where gRPC may be used."""
+    """Runs functions in the context where gRPC may be used, and creates outboxes and executors for that context.
+
+    In native mode gRPC may be used in any thread. In gevent mode it may be used only in greenlets of one hub.
+    """
 
     def outbox(self) -> Outbox: ...
 
@@ -41,8 +44,11 @@ class GrpcMode(Protocol):
         thread."""
 
     def call(self, run: Callable[..., T], *args: Any, timeout_seconds: float | None = None) -> T:
-        """Run the function where gRPC may be used and return its result. In native mode without a timeout it runs in
-        the calling thread. Any thread. Raises GeraftError after the timeout; the function continues then."""
+        """Run the function where gRPC may be used and return its result. Any thread.
+
+        In native mode without a timeout the function runs in the calling thread. Raises GeraftError after the timeout,
+        but the function keeps running.
+        """
 
     def executor(self, workers_max: int) -> futures.Executor:
         """Executor for the handlers of a gRPC server. It never delays the end of the interpreter."""
@@ -107,8 +113,10 @@ def mode_for(hub: HubThread) -> GrpcMode:
 
 
 class ThreadExecutor(futures.Executor):
-    """Native threads, started when needed and then kept. Unlike those of a ThreadPoolExecutor they are not joined at
-    exit."""
+    """An executor whose native threads are started when needed and then kept.
+
+    Unlike ThreadPoolExecutor, it does not join its threads at exit.
+    """
 
     def __init__(self, workers_max: int) -> None:
         self._pool = ThreadPool("geraft rpc", workers_max)

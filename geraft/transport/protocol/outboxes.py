@@ -51,8 +51,10 @@ class Outbox(SendQueue, Protocol):
 
 
 class _Counted:
-    """Counts queued items and bytes. Only putters write the first two counters, under their lock; only the one taker
-    writes the other two."""
+    """Counts queued items and bytes.
+
+    Producers write the two _put counters, under the lock. The single consumer writes the two _taken counters.
+    """
 
     def __init__(self) -> None:
         self._lock = native_lock()

@@ -52,7 +52,7 @@ def limited_by_deadline(context: Context, seconds: float) -> float:
 
 
 class OpenStreams:
-    """The streams that are being served, by their outboxes. Any thread."""
+    """The set of streams that a server is serving, each represented by its outbox. Any thread."""
 
     def __init__(self, mode: GrpcMode) -> None:
         self._mode = mode
@@ -101,14 +101,14 @@ HEADER_KEY = "geraft-header-bin"
 """Metadata key of a member's stream: the pb.Header of the following messages. It allows a rejection before the first
 message."""
 UP_KEY = "geraft-node-bin"
-"""Metadata key with which a server accepts a stream: the id of its node, or "-" if there are several. Absent in a
-rejection."""
+"""Metadata key with which a server accepts a stream. The value is the id of its node, or "-" if it has several nodes. A
+rejection does not have this key."""
 BYTES_KEY = "geraft-message-bytes-max"
-"""Metadata key of the largest message that an end takes; used by both ends. A larger message would end the stream, also
-for other callers."""
+"""Metadata key with which each end announces the largest message that it accepts. A larger message would end the stream
+for all callers that share it."""
 STORE_KEY = "geraft-store-bin"
-"""Metadata key of the store_name of the node that an RPC is for. A gRPC channel reconnects by itself, perhaps to
-another node, so the server has to compare."""
+"""Metadata key of the store_name of the node that an RPC is for. The server has to compare it with its own, because a
+gRPC channel reconnects automatically, perhaps to a different node."""
 
 
 def store_name(cluster_id: str, store_id: str) -> bytes:
@@ -117,12 +117,13 @@ def store_name(cluster_id: str, store_id: str) -> bytes:
 
 
 def store_metadata(store: bytes) -> tuple[tuple[str, bytes], ...]:
-    """Metadata that restricts an RPC to the node with this store_name, unless that is empty."""
+    """Return metadata that restricts an RPC to the node with this store_name. An empty name gives no restriction."""
     return ((STORE_KEY, store),) if store else ()
 
 
 def store_refusal(store: bytes, node: wire.MessageSender) -> WrongCluster | None:
-    """The error for a request that names this store_name; None if it is empty or that of the node."""
+    """Return the error for a request that is meant for another store; None if the store_name is empty or matches the
+    node."""
     if store in (b"", store_name(node.cluster_id, node.store_id)):
         return None
     return WrongCluster(
@@ -144,20 +145,26 @@ def opening_header(context: grpc.ServicerContext) -> pb.Header | None:
 
 
 def accept_stream(context: grpc.ServicerContext, node_id: str, message_bytes_max: int) -> None:
-    """Accept a stream. node_id: of the node that serves it, "" if there are several. message_bytes_max: largest message
-    that may arrive."""
+    """Accept a stream.
+
+    node_id: id of the node that serves the stream; "" if there are several nodes.
+    message_bytes_max: size of the largest message that may arrive.
+    """
     context.send_initial_metadata(((UP_KEY, node_id.encode() or b"-"), (BYTES_KEY, str(message_bytes_max))))
 
 
 def wait_until_accepted(rpc: Any) -> int:
-    """Block until the server has accepted the stream. Returns the largest message that it takes, or 0 if the stream
-    failed."""
+    """Block until the server has accepted the stream.
+
+    Returns the size of the largest message that the server accepts, or 0 if the stream failed.
+    """
     metadata = rpc.initial_metadata() or ()
     return announced_bytes_max(metadata) if any(key == UP_KEY for key, _ in metadata) else 0
 
 
 def announced_bytes_max(metadata: Iterable[tuple[str, str | bytes]]) -> int:
-    """Largest message that the other end takes. Without its metadata, the largest that any end may take."""
+    """Return the largest message size that the other end accepts, or the highest possible limit if it announced
+    none."""
     for key, value in metadata:
         if key == BYTES_KEY and str(value).isdecimal():
             return int(value)

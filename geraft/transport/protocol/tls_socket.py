@@ -24,19 +24,21 @@ from geraft.transport.serving.authorization import check_cluster
 RECORD_BYTES = 17 * 1024
 """Upper bound for one TLS record."""
 ALL_BYTES = 128 * 1024
-"""A read of this size returns everything that has arrived."""
+"""A read of this size returns all data that has been received."""
 RECEIVED_BYTES_MAX = ALL_BYTES - RECORD_BYTES
-"""Limit for one read from the system. The start of a record may have been read before."""
+"""Size limit for one read from the underlying socket. It leaves room for the start of a record that was read
+earlier."""
 SENT_BYTES_MAX = 128 * 1024
-"""Limit for data encrypted at a time; a value of 64 KiB leaves at once. The data waits here if the system's buffer is
-full."""
+"""Limit for the data that is encrypted at a time; large enough to send a value of 64 KiB at once. The encrypted data
+waits in this object if the system's buffer is full."""
 
 
 class TlsSocket(socket):
-    """A connected socket with TLS. As with any full socket, a caller must offer the same bytes again until they are
-    taken.
+    """A connected socket with TLS.
 
-    identity: named by the other end's certificate; None without one. Set by `identify`.
+    As with a plain socket whose buffer is full, a caller must send the same bytes again until they are accepted.
+
+    identity: the identity in the other end's certificate; None without one. Set by `identify`.
     """
 
     def __init__(self, sock: socket, credentials: TlsCredentials, *, dialled: bool) -> None:
@@ -53,7 +55,7 @@ class TlsSocket(socket):
         self._encrypted_bytes = 0  # plaintext bytes that are in _unsent or were sent before
         self._peeked = b""
         self.has_more = False
-        """Whether decrypted data may be available of which no watcher of the event loop knows."""
+        """Whether decrypted data may be buffered here. The event loop's watchers do not fire for such data."""
         self.began_at = monotonic()
         self.remote_host = ""
         """Address of the host that opened the connection."""
@@ -96,9 +98,13 @@ class TlsSocket(socket):
                 watcher.close()
 
     def identify(self, *, of_our_cluster: bool = True) -> None:
-        """Read the identity in the other end's certificate, if there is one. Raises AccessDenied for a valid
-        certificate without an acceptable identity. of_our_cluster: False for clients, which leave the check of the
-        cluster to the member."""
+        """Read the identity from the other end's certificate, if there is one.
+
+        Raises AccessDenied if the certificate is valid but has no acceptable identity.
+
+        of_our_cluster: require that the identity belongs to this process's cluster. Clients pass False, as the member
+        checks the cluster.
+        """
         certificate = self._tls.getpeercert()
         if not certificate:
             return
@@ -127,9 +133,10 @@ class TlsSocket(socket):
     # Interface of a socket
 
     def recv(self, size: int, flags: int = 0, /) -> bytes:
-        """Return received data, up to this size; b"" at the end. Raises BlockingIOError if there is none.
+        """Return received data, up to this size; b"" at the end of the connection.
 
-        With MSG_PEEK it also raises that if nothing was added to the few bytes that the last such call returned.
+        Raises BlockingIOError if there is no data. With MSG_PEEK it also raises BlockingIOError if the previous peek
+        returned only a few bytes and no more have arrived.
         """
         with self._lock:
             if flags & MSG_PEEK:

@@ -60,8 +60,8 @@ class UnaryCall:
 def error_for_caller(error: Exception, address: str, *, has_secret: bool, changes_state: bool = False) -> GeraftError:
     """Convert an error of `UnaryCall.on_end` into one of geraft's errors.
 
-    changes_state: the request is no mere query, so a connection that breaks after it was sent gives OutcomeUnknown.
-    has_secret: see Dialer.
+    changes_state: the request may change the server's state, so a connection that breaks after it was sent gives
+    OutcomeUnknown. has_secret: see Dialer.
     """
     if isinstance(error, grpc.RpcError):
         sent = changes_state and not failures.never_connected(error)

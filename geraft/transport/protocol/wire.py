@@ -1,4 +1,4 @@
-"""Conversion between the core's messages and protobuf. It lets only valid messages pass to the core."""
+"""Conversion between the core's messages and protobuf. Only valid messages reach the core."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class BadMessage(ValueError):
 
 
 class MessageSender(Protocol):
-    """The identity of a node as message headers name it."""
+    """The identity of a node in message headers."""
 
     @property
     def cluster_id(self) -> str: ...
@@ -87,7 +87,8 @@ def _header(
 def _encoded_header(
     cluster_id: str, group: str, sender: str, sender_store: str, receiver: str, term: int, forgot: bool, allowed: int
 ) -> bytes:
-    """The first field of every message of a member. Cached, as it changes only with the term."""
+    """Return the encoded header, which is the first field of every message of a member. Cached, as it changes only with
+    the term."""
     header = _header(cluster_id, group, sender, sender_store, receiver, term, forgot=forgot, level_allowed=allowed)
     return pb.TimeoutNowReq(header=header).SerializeToString()  # a message with no other field
 
@@ -100,7 +101,10 @@ def encode(message: PeerMessage, cluster_id: str, receiver: str, group: str = ""
 def encode_in_pieces(
     message: PeerMessage, cluster_id: str, receiver: str, group: str = "", level_allowed: int = 0
 ) -> bytes | Pieces:
-    """As `encode`. Batches were encoded only once, for the disk and all peers; large ones are not copied."""
+    """Encode a message like `encode`, but without copying large batches.
+
+    Each batch was already encoded once, for the disk and for all peers.
+    """
     header = _encoded_header(
         cluster_id,
         group,
@@ -193,14 +197,15 @@ def name_of_session(answer: bytes) -> int:
 
 
 def empty_answer(call: Call, answer: pb.CallAnswer) -> bytes:
-    """Value of an answer without bytes. A release before 0.1.0 identifies an opened session only by its index."""
+    """Return the value of an answer that has no payload. A release before 0.1.0 identifies an opened session only by
+    its index."""
     if call.kind is CallKind.OPEN_SESSION and answer.index:
         return pb.OpenSessionRep(session=answer.index, index=answer.index).SerializeToString()
     return b""
 
 
 def header_of(record: Any) -> pb.Header:
-    """Return the record's header, with all names present and a valid term. Raises BadMessage."""
+    """Return the record's header, after checking that it has all names and a valid term. Raises BadMessage."""
     if not record.HasField("header"):
         raise BadMessage("the header is missing")
     header: pb.Header = record.header
@@ -250,7 +255,7 @@ def parse(parser: Callable[[bytes], R], encoded: bytes) -> R:
 
 
 def parse_answer(parser: Callable[[bytes], R], encoded: bytes) -> R:
-    """As `parse`, for an answer that people read: makes all texts safe for a terminal."""
+    """Decode protobuf like `parse`, and escape all texts so that they are safe to print on a terminal."""
     record = parse(parser, encoded)
     _make_printable(record)
     return record
@@ -454,7 +459,7 @@ def _entry_id(entry: EntryId) -> pb.EntryId:
 
 
 def checked_entry_id(record: pb.EntryId) -> EntryId:
-    """Check term and index. Both are zero or neither, as the log starts at term 1, index 1."""
+    """Validate a term and an index. Either both or neither must be zero, as the log starts at term 1, index 1."""
     term, index = record.term, record.index
     if term > INDEX_MAX or index > INDEX_MAX or (term == 0) != (index == 0):
         raise BadMessage(f"no entry can have term {term} and index {index}")
@@ -480,7 +485,7 @@ def _checked_silence(seconds: float) -> float:
 
 
 def _campaign_term(header: pb.Header) -> int:
-    """Term of a message that only candidates and leaders send."""
+    """Validate and return the term of a message that only candidates and leaders send."""
     if header.term < 1:
         raise BadMessage("a candidate or leader has term 0, but terms start at 1")
     return header.term
@@ -508,8 +513,8 @@ PARSERS: dict[int, tuple[Callable[[bytes], Any], Callable[[Any], Any]]] = {
     pb.ITEM_KIND_QUIESCE_REP: (pb.QuiesceRep.FromString, quiesce_answer),
     pb.ITEM_KIND_TIMEOUT_NOW_REQ: (pb.TimeoutNowReq.FromString, timeout_now),
 }
-"""Parser of each pb.ItemKind, and decoder of the parsed record. Quiesce offers are missing, as decoding one needs the
-stream."""
+"""The parser of each pb.ItemKind, and the decoder of the parsed record. Quiesce offers are not listed, as decoding them
+requires their stream."""
 
 REPLY_KINDS = frozenset(
     {

@@ -85,13 +85,16 @@ PLAIN = [b"insecure"]
 
 
 class IdentifiedConnection(Protocol):
-    """A connection whose other end may be authenticated. identity: named by its certificate; None without one."""
+    """A connection whose other end may be authenticated.
+
+    identity: the identity in the other end's certificate; None without a certificate.
+    """
 
     identity: TlsIdentity | None
 
 
 class Authorizer:
-    """Allows everything to every caller: for a server without TLS."""
+    """The authorizer of a server without TLS, which allows every call. Subclasses authenticate callers."""
 
     proves = False
     """Whether callers are authenticated."""
@@ -117,18 +120,21 @@ class Authorizer:
         return None
 
     def caller(self, context: Context) -> TlsIdentity | None:
-        """Identity of the caller; None for a connection without TLS, where those are accepted. Raises AccessDenied."""
+        """Return the caller's identity; None for an accepted connection without TLS. Raises AccessDenied."""
         return None
 
     def identity_in_frames(self, caller: IdentifiedConnection | None, token: str) -> TlsIdentity | None:
-        """As `caller`, for a connection in frames. token: sent in place of a certificate."""
+        """Return the caller's identity like `caller`, but for a connection in frames.
+
+        token: the token that the caller sent instead of a certificate.
+        """
         return None
 
     def check(self, needed: SecurityRole, what: str, identity: TlsIdentity | None) -> None:
         """Raise AccessDenied unless the identity's role suffices. identity: as `caller` returns it."""
 
     def identity_of(self, caller: IdentifiedConnection, token: str) -> TlsIdentity:
-        """Identity by certificate, or else by token. Raises AccessDenied."""
+        """Return the identity from the certificate, or else from the token. Raises AccessDenied."""
         raise AccessDenied("callers are not authenticated on this server")
 
     def guard(self, handler: grpc.GenericRpcHandler) -> grpc.GenericRpcHandler:
@@ -139,8 +145,8 @@ class Authorizer:
 class TlsAuthorizer(Authorizer):
     """Authenticates callers by certificate or token.
 
-    The gRPC server stands behind the port, and knows a caller only by the name of the socket through which the port
-    reached it. Each connection gets a random name, which stays its own as long as the connection lives.
+    The node's port terminates TLS and relays each connection to the gRPC server. So the gRPC server sees only the name
+    of the relay socket. Each connection gets a random name, by which its identity is looked up as long as it is open.
     """
 
     proves = True
@@ -157,8 +163,10 @@ class TlsAuthorizer(Authorizer):
 
     @contextmanager
     def registered(self, caller: IdentifiedConnection | None) -> Iterator[str]:
-        """Random name of a connection, valid within the context. caller: None for a connection without TLS, which may
-        do everything."""
+        """Register a connection within the context, and yield its random name.
+
+        caller: None for a connection without TLS, which may make every call.
+        """
         name = token_urlsafe(16)
         self._callers[name] = caller
         try:
@@ -173,7 +181,8 @@ class TlsAuthorizer(Authorizer):
         self._tokens.pop(caller, None)
 
     def is_late(self, caller: IdentifiedConnection) -> bool:
-        """Whether a token sent over the connection has expired, was withdrawn or has another role by now."""
+        """Return whether a token that was sent over the connection has since expired, been withdrawn or changed its
+        role."""
         tokens = self._tls.credentials.tokens
         for shown in list(self._tokens.get(caller, ())):
             token = valid_token(tokens, shown.digest)
@@ -235,7 +244,8 @@ class TlsAuthorizer(Authorizer):
 
 
 class HostedServerAuthorizer(TlsAuthorizer):
-    """For a gRPC server of the host application, which terminates TLS and verifies certificates itself."""
+    """The authorizer for a gRPC server of the host application. That server terminates TLS and verifies certificates
+    itself."""
 
     def caller(self, context: Context) -> TlsIdentity | None:
         proven: Any = context.auth_context()
@@ -312,8 +322,10 @@ def forbidden_kinds(identity: TlsIdentity | None) -> frozenset[int]:
 
 
 def client_for_key_rules(identity: TlsIdentity | None) -> str:
-    """Name of the client for the access rules for keys; "" if none apply: for members, admins and unauthenticated
-    callers."""
+    """Return the client name to which the access rules for keys are applied.
+
+    Returns "" for members, admins and unauthenticated callers, as no rules apply to them.
+    """
     return identity.name if identity is not None and identity.role < SecurityRole.ADMIN else ""
 
 
@@ -326,7 +338,7 @@ def check_cluster(identity: TlsIdentity, ours: TlsIdentity) -> None:
 
 
 def check_sender(sender: str, proven_member: str | None) -> None:
-    """Raise AccessDenied if a message names another sender than the member that the connection authenticates."""
+    """Raise AccessDenied if the sender in a message differs from the authenticated member of the connection."""
     if proven_member is not None and proven_member != sender:
         who = f"member {proven_member}" if proven_member else "no member"
         raise AccessDenied(f"a message names {sender} as its sender, but the certificate is that of {who}")

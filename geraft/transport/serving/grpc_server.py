@@ -1,5 +1,5 @@
-"""The gRPC server of a node. Usually it stands behind the node's port (port.py), and starts with the first connection
-that needs gRPC."""
+"""The gRPC server of a node. Usually the node's port (port.py) relays connections to it, and it starts at the first
+connection that needs gRPC."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from geraft.transport.serving.listening_sockets import check_address_free
 
 
 def check_socket_directory() -> None:
-    """Raise ConfigError if there is no place for a PrivateSocket."""
+    """Raise ConfigError if no temporary directory is available for a PrivateSocket."""
     os.rmdir(make_short_directory())
 
 
@@ -37,9 +37,10 @@ CONNECTIONS_MAX = 10_000
 START_SECONDS = 30.0
 """Limit for starting to listen."""
 PING_SECONDS = 90
-"""Limit for the answer to a ping, which waits behind a caller's whole window of 2.5 MiB: enough at 32 KiB a second."""
+"""Time limit for the answer to a ping. The answer may wait behind a caller's whole window of 2.5 MiB, so this limit is
+enough for a link of 32 KiB a second."""
 UNREAD_BYTES_MAX = 256 * 1024
-"""Limit for received data of one RPC that waits in gRPC."""
+"""Limit for the data of one RPC that gRPC buffers before a handler reads it."""
 
 
 def _listen(server: grpc.Server, address: str) -> int:
@@ -48,7 +49,8 @@ def _listen(server: grpc.Server, address: str) -> int:
 
 
 def _connections_max() -> int:
-    """Half of the process's file descriptors; the others are for its stores and everything else."""
+    """Return the limit for connections: half of the process's file descriptors. The rest is left for stores and other
+    files."""
     descriptors, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return CONNECTIONS_MAX if descriptors < 0 else max(min(descriptors // 2, CONNECTIONS_MAX), 16)
 
@@ -130,13 +132,17 @@ def start_server(server: grpc.Server) -> None:
 
 
 class LazyGrpcServer:
-    """A gRPC server behind the node's port. It starts with the first caller that needs it: a node whose peers and
-    clients all use frames has neither the server nor its threads. handlers: called at the start. Any thread."""
+    """A gRPC server behind the node's port, which starts when the first caller needs it. Any thread.
+
+    If all peers and clients of a node use frames, neither the server nor its threads are created.
+
+    handlers: returns the server's handlers; called when the server starts.
+    """
 
     def __init__(
         self, handlers: Callable[[], Sequence[grpc.GenericRpcHandler]], mode: GrpcMode, config: Config, rpcs_max: int
     ) -> None:
-        """Raises ConfigError if there is no place for the server's socket."""
+        """Raises ConfigError if no temporary directory is available for the server's socket."""
         check_socket_directory()
         self._handlers = handlers
         self._mode = mode
@@ -199,7 +205,7 @@ class LazyGrpcServer:
 
 
 DESCRIPTORS_LEAST = 32
-"""Free descriptors that gRPC needs to start; without them it aborts the whole process."""
+"""Number of free file descriptors that gRPC needs to start. With fewer it aborts the whole process."""
 
 
 def _check_descriptors() -> None:
@@ -210,7 +216,8 @@ def _check_descriptors() -> None:
 
 
 def stop_server(server: grpc.Server, mode: GrpcMode, grace_seconds: float, timeout_seconds: float) -> None:
-    """Stop the server, and after grace_seconds its RPCs. Blocks until it has stopped, at most for timeout_seconds."""
+    """Stop the server, and cancel its RPCs after grace_seconds. Blocks until it has stopped, at most for
+    timeout_seconds."""
 
     def stop() -> None:
         # With a grace period gRPC starts a thread that waits for its end.

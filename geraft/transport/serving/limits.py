@@ -1,17 +1,17 @@
 """Protection of a server from overload, in three parts.
 
 ConcurrencyLimit bounds how many RPCs of one kind are open at a time. Each kind has its own limit, so clients can
-displace neither members nor health checks. An RPC whose caller keeps the server waiting, with the rest of its request
-or with receiving the answer, loses its slot to a new one, and is ended after a while.
+displace neither members nor health checks. An RPC is idle while the server waits for the caller to send its request or
+to receive the answer. An idle RPC loses its slot to a new RPC, and is ended after a while.
 
 MemoryBudget bounds the bytes of unanswered calls and of answers that wait to be received. Each stream has a share,
-which may grow as long as at least as much remains for all others. So one greedy stream leaves half of the budget free,
-two leave a third, and a modest caller is served while greedy ones are refused. All streams of an authenticated client
-have one share.
+which may grow as long as it is no larger than the free part of the budget. So one greedy stream leaves half of the
+budget free, two leave a third, and a modest caller is served while greedy ones are refused. All streams of an
+authenticated client have one share.
 
 ClientUsage makes clients take turns. A client with many calls in progress is served for a while; then it waits for
-twice as long while others are served. So it takes less than half of their time, whatever its calls cost. A client alone
-may use the whole node.
+twice as long while others are served. So it takes less than half of the node's time, whatever its calls cost. If no
+other client is active, a client may use the whole node.
 """
 
 from __future__ import annotations
@@ -36,53 +36,56 @@ from geraft.transport.protocol.rpcs import Context
 REQUEST_SECONDS = 15.0
 """Limit for the arrival of a request."""
 SMALL_REQUEST_SECONDS = 5.0
-"""The same for requests that fit into one packet."""
+"""Time limit for the arrival of a request that fits into one packet."""
 IDLE_SECONDS = 10.0
 """A caller's stream without calls is ended after this long."""
 UNTAKEN_SECONDS = 30.0
 """A caller that does not receive its answers is disconnected after this long."""
 SLOWEST_BYTES = 32 * 1024
-"""Bytes per second. A caller that transfers a large message in frames at this rate does not count as idle."""
+"""Minimum transfer rate, in bytes per second. A caller that transfers a large message in frames at this rate or faster
+does not count as idle."""
 TURN_SECONDS = 0.5
-"""A request may arrive for this long undisturbed, however many others wait."""
+"""A request that is being received keeps its slot for at least this long, however many other requests wait."""
 TURN_PAUSE_SECONDS = 0.01
-"""Base interval at which a waiting request checks for a free slot; grows with the number of waiting requests for each
-slot."""
+"""Base interval at which a waiting request checks for a free slot. The interval grows with the number of waiting
+requests per slot."""
 WATCH_SECONDS = 1.0
 """Interval at which a server checks for idle RPCs."""
 
 UNARY_CALLS_MAX = 256
 LARGE_REQUESTS_MAX = 8
-"""Unary calls whose requests are arriving; that many incomplete messages may be in memory."""
+"""Maximum number of unary requests that are received at a time. This bounds the incomplete messages in memory."""
 FAST_REQUESTS_MAX = 2
-"""Those of them that may have been arriving for less than TURN_SECONDS. gRPC assembles all messages in one thread, so
-other messages, also of members, wait there behind large ones."""
+"""Maximum number of large requests in their first TURN_SECONDS of transfer.
+
+gRPC assembles all messages in one thread, so large requests delay all other messages, including those of members.
+"""
 QUESTIONS_MAX = 128
 ADMIN_REQUESTS_MAX = 32
 VOTES_MAX = 32
 NEWCOMERS_MAX = 32
-"""Streams of peers that are in no configuration or have not identified themselves yet."""
+"""Maximum number of streams from peers that are not in the configuration or have not identified themselves yet."""
 FORWARDERS_MAX = 64
 PROCESSES_MAX = 256
-"""Streams of processes with many groups; each process has two."""
+"""Maximum number of streams from processes with many groups; each process has two."""
 SNAPSHOTS_MAX = 16
 BACKUPS_MAX = 4
 HEALTH_MAX = 32
 FEEDS_MAX = 64
-"""Consumers of feeds, which wait at the node for new entries."""
+"""Maximum number of feed consumers that wait at the node for new entries."""
 SIGNALS_MAX = 64
-"""Processes attached to the node that receive its signals."""
+"""Maximum number of attached processes that receive the node's signals."""
 
 
 RESERVED = 8
-"""One slot in this many is reserved for owners of less than half of the slots."""
+"""One in RESERVED slots is kept for clients that hold less than half of all slots."""
 
 
 class ConcurrencySlot:
     """One RPC's slot within a ConcurrencyLimit.
 
-    end: ends the RPC; must not block. Returns False if the RPC is being served and must continue. idle_since: since
-    when the server has waited for the caller; None while the caller waits for the server.
+    end: ends the RPC; must not block. Returns False if the RPC is being served and must continue.
+    idle_since: the time since which the server has waited for the caller; None while the caller waits for the server.
     """
 
     __slots__ = ("_limit", "end", "owner", "idle_since")
@@ -99,11 +102,13 @@ class ConcurrencySlot:
 
 
 class ConcurrencyLimit:
-    """Limit for open RPCs of one kind.
+    """Limits the number of open RPCs of one kind.
 
-    holds: what they are, for the error message. patience_seconds: an RPC may be idle for this long; 0: without limit
-    while there are free slots. grace_seconds: the same while others wait for a slot. new_max: limit for slots taken
-    within the last grace_seconds; 0: none. turns: limit under which requests arrive.
+    holds: a description of the RPCs, for the error message.
+    patience_seconds: how long an RPC may be idle. With 0 there is no limit while slots are free.
+    grace_seconds: how long an RPC may be idle while other RPCs wait for a slot.
+    new_max: maximum number of slots taken within the last grace_seconds; 0 for no limit.
+    turns: a second limit, in which an RPC holds a slot while its request is being received.
     """
 
     def __init__(
@@ -131,8 +136,12 @@ class ConcurrencyLimit:
         return len(self._slots)
 
     def acquire(self, end: Callable[[], bool | None], owner: str = "") -> ConcurrencySlot:
-        """Take a slot, which counts as idle at first. Ends an idle RPC if there is no free slot. Raises NodeFull. Where
-        gRPC may be used. owner: the authenticated client; one that has half of the slots can't take the last ones."""
+        """Take a slot, which counts as idle at first. If no slot is free, end an idle RPC.
+
+        Call this only where gRPC may be used. Raises NodeFull.
+
+        owner: the authenticated client. A client that holds half of the slots can't take the reserved ones.
+        """
         slot = ConcurrencySlot(self, end, owner)
         served: set[ConcurrencySlot] = set()
         while True:
@@ -186,12 +195,14 @@ class ConcurrencyLimit:
         take: Callable[[Any, grpc.ServicerContext], Any] | None = None,
         owner_of: Callable[[grpc.ServicerContext], str] = lambda context: "",
     ) -> grpc.RpcMethodHandler[Any, Any]:
-        """gRPC handler of a unary call, which runs in a slot of this limit once its request has arrived.
+        """Return the gRPC handler of a unary call. `handler` runs in a slot of this limit once the request has arrived.
 
-        take: converts the request before the next one may arrive; the handler gets its result, and the request's memory
-        is freed. owner_of: returns the owner of the slot.
+        The result is registered as a handler of a request stream, because gRPC would wait for a unary request without a
+        time limit.
 
-        For gRPC it is the handler of a request stream: for a unary request gRPC itself would wait without a time limit.
+        take: converts the request before the next request is received, so that its memory is freed. `handler` gets the
+        result.
+        owner_of: returns the owner of the slot.
         """
 
         def serve(requests: Iterator[Any], context: grpc.ServicerContext) -> Any:
@@ -247,7 +258,7 @@ class ConcurrencyLimit:
                 turn.release()
 
     def _wait_for_turn(self, slot: ConcurrencySlot, context: grpc.ServicerContext) -> ConcurrencySlot | None:
-        """Wait until the request may arrive."""
+        """Block until a slot for receiving a large request is free."""
         if self._turns is None:
             return None
         slot.idle_since = None
@@ -320,16 +331,16 @@ class ServerLimits:
 
 
 CALL_BYTES = 1024
-"""Approximate memory of a call with a small answer, beside its message. An answer up to this size needs no
-reservation."""
+"""Approximate memory that a call with a small answer needs in addition to its message. An answer up to this size needs
+no reservation."""
 BUDGET_EXHAUSTED = (
     "the node's memory for waiting calls and answers is used up (waiting_bytes_max): try again in a moment"
 )
 TRIM_BYTES = 32 * 1024 * 1024
-"""The process returns free memory to the system after it has held this much and released most of it, or has refused
-this much."""
+"""The process returns free memory to the system after it has held this many bytes and released most of them, or after
+it has refused reservations of this total size."""
 LARGE_BYTES = 1024 * 1024
-"""Refusals from this size on count towards TRIM_BYTES, as the refused answer was already in memory."""
+"""A refused reservation of this size or more counts towards TRIM_BYTES, as the refused answer was already in memory."""
 
 
 class MemoryBudget:
@@ -345,8 +356,10 @@ class MemoryBudget:
         self._forwarded_at = -math.inf
 
     def trim(self) -> None:
-        """Return free memory to the system if much was released lately. Otherwise glibc keeps it in fragments, several
-        times as much as was held. Called periodically; never blocks."""
+        """Return free memory to the system if much was released recently. Called periodically; never blocks.
+
+        Otherwise glibc would keep fragmented memory, several times as much as was held.
+        """
         was_held = self._most_bytes > TRIM_BYTES and self._held_bytes < self._most_bytes // 4
         if was_held or self._refused_bytes > TRIM_BYTES:
             self._most_bytes, self._refused_bytes = self._held_bytes, 0
@@ -366,11 +379,11 @@ class MemoryBudget:
         return self._held_bytes > account.held_bytes or now - self._forwarded_at < OTHERS_SECONDS
 
     def share(self, account: ClientUsage | None = None) -> BudgetShare:
-        """A new, empty share. account: usage of the authenticated client."""
+        """Return a new, empty share. account: the ClientUsage of the authenticated client."""
         return BudgetShare(self, account)
 
     def account(self, client: str) -> ClientUsage:
-        """Usage of a client; exists as long as it is referenced."""
+        """Return the ClientUsage of a client. It is kept as long as something references it."""
         with self._lock:
             account = self._accounts.get(client)
             if account is None:
@@ -389,7 +402,8 @@ class BudgetShare:
         self.held_bytes = 0
 
     def reserve(self, size_bytes: int) -> bool:
-        """Reserve this much. Returns False, without any change, if too little would remain for others."""
+        """Reserve this many bytes. Returns False and reserves nothing if too little memory would remain for other
+        shares."""
         budget, account = self._budget, self.account
         with budget._lock:
             held_bytes = self.held_bytes if account is None else account.held_bytes
@@ -406,7 +420,7 @@ class BudgetShare:
             return True
 
     def reserve_until_end(self, size_bytes: int, context: Context) -> bool:
-        """Reserve this much until the RPC ends. Returns False if there is too little memory, or if the RPC has
+        """Reserve this many bytes until the RPC ends. Returns False if there is too little memory, or if the RPC has
         ended."""
         if not self.reserve(size_bytes):
             return False
@@ -416,7 +430,7 @@ class BudgetShare:
         return False
 
     def release(self, size_bytes: int) -> None:
-        """Release this much."""
+        """Release this many bytes."""
         budget, account = self._budget, self.account
         with budget._lock:
             self.held_bytes -= size_bytes
@@ -428,7 +442,7 @@ class BudgetShare:
 
 
 def answer_bytes(answer: object) -> int:
-    """Memory of a call's answer beside what the call itself has reserved."""
+    """Return the memory that a call's answer needs in addition to the call's own reservation."""
     return len(answer) if type(answer) is bytes and len(answer) > CALL_BYTES else 0
 
 
@@ -439,30 +453,31 @@ def _trim() -> None:
 
 
 WINDOW_BYTES = 128 * 1024
-"""A client may have this much in progress before it takes turns with others: some hundred small calls with their
-answers."""
+"""Bytes that a client may have in progress before it has to take turns with other clients. This is enough for some
+hundred small calls with their answers."""
 ALONE_BYTES = 4 * 1024 * 1024
-"""The same while no other client is active. A limit is needed, as all these calls precede those of the next client."""
+"""Bytes that a client may have in progress while no other client is active. A limit is needed because the next client
+has to wait for all these calls."""
 READS_SECONDS = 0.005
-"""Estimated time in the app for the reads that a client may have in progress."""
+"""Limit for the estimated time that the app needs for the reads that one client has in progress."""
 READS_MAX = 32
-"""Limit for the number of these reads, as later ones may take longer than the estimate."""
+"""Maximum number of reads that one client may have in progress, as they may take longer than estimated."""
 CLIENT_TURN_SECONDS = 0.02
 """Shortest turn of a client that exceeds its limit."""
 PAUSE_FACTOR = 2.0
 """The pause after a turn is this many times as long as the turn."""
 READ_PAUSE_FACTOR = 8.0
-"""The same after a read that takes the app long, as its answer causes further work."""
+"""The pause after a slow read is this many times as long as the read, as its answer causes further work."""
 PAUSE_SECONDS_MAX = 0.5
-"""Limit for the pause, as another cause may have delayed the node."""
+"""Longest pause of a client. The measured time may be too high, as something else may have delayed the node."""
 OTHERS_SECONDS = 0.25
-"""For this long after its last call another client counts as active, as it is about to make the next one."""
+"""A client counts as active for this long after its last call, as it is probably about to make another call."""
 LONG_SECONDS = 0.001
-"""A read that takes the app this long is followed by a pause."""
+"""If the app takes longer than this for a read, the client has to pause."""
 LOOK_SECONDS = 0.05
 IN_LINE_SECONDS = 0.4
-"""Intervals at which waiting connections check for their turn without being woken: the first one, and those behind
-it."""
+"""Interval at which a waiting connection checks for its turn if it is not woken. The first connection in the queue uses
+LOOK_SECONDS instead."""
 
 
 class ClientUsage:
@@ -500,10 +515,10 @@ class ClientUsage:
         self._full_at = 0.0
         self._pauses_until = 0.0
         self.line: deque[Waiter] = deque()
-        """Connections that wait for the client's turn."""
+        """Queue of the connections that wait for the client's turn."""
 
     def is_others_turn(self) -> bool:
-        """Whether others have their turn now. Any thread."""
+        """Return whether this client has to wait, because it is the turn of other clients. Any thread."""
         now = monotonic()
         if self._are_others_active(self, now):
             self._others_at = now
@@ -549,7 +564,7 @@ class ClientUsage:
         return self.reads > 0 and (self.reads * self._read_seconds >= READS_SECONDS or self.reads >= READS_MAX)
 
     def took(self, seconds: float) -> None:
-        """Note the time that the app took for a read, or the server for an answer. Any thread."""
+        """Record how long the app took for a read, or the server for sending an answer. Any thread."""
         self._read_seconds = max(seconds, 0.9 * self._read_seconds)  # a slow read is seldom the only one
         if seconds > LONG_SECONDS:
             now = monotonic()
@@ -581,6 +596,8 @@ class ClientUsage:
 
 
 def client_for_quotas(identity: TlsIdentity | None) -> str:
-    """Name under which an identity's use of the server is counted; "" for members, as they forward calls of many
-    clients, and without authentication."""
+    """Return the name under which an identity's use of the server is counted.
+
+    Returns "" for unauthenticated callers, and for members because they forward the calls of many clients.
+    """
     return identity.name if identity is not None and not identity.is_member else ""

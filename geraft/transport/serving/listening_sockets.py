@@ -1,4 +1,5 @@
-"""Listening TCP sockets: which addresses a name has, whether they are free, and whether other machines reach them."""
+"""Listening TCP sockets: resolves a host name, checks that its addresses are free, and detects whether other machines
+can reach them."""
 
 from __future__ import annotations
 
@@ -14,10 +15,11 @@ from geraft.names import join_address, split_address
 
 
 def check_address_free(address: str, *, guarded: bool = True) -> None:
-    """Raise AddressInUse if any socket listens at the address, and ConfigError if this machine does not have it, or if
-    other machines reach it and it is not guarded.
+    """Check that a server can listen at the address.
 
-    gRPC would accept a single free address of a name with several, and reports no reasons.
+    Raises AddressInUse if any socket listens there. Raises ConfigError if this machine does not have the address, or if
+    other machines can reach it and the server is not guarded. gRPC's own check is not enough: it succeeds if only one
+    of a name's addresses is free, and it reports no reasons.
     """
     probes = _bound(address, 0)
     exposed = _is_exposed(probes)
@@ -43,7 +45,7 @@ def _is_exposed(sockets: Sequence[native_socket]) -> bool:
 
 
 PORTS_TRIED = 10
-"""Free ports to try until one is free at every address of the name."""
+"""Number of free ports to try in search of one that is free at every address of the host name."""
 
 
 def bind(address: str) -> tuple[list[native_socket], str, bool]:

@@ -51,27 +51,29 @@ OWN = True
 """Whether the node's hub owns the port and members use frames. Otherwise gRPC owns it, and all messages use gRPC."""
 
 FIRST_SECONDS = 5.0
-"""Time for a connection to identify its other end."""
+"""Time limit for the other end of a new connection to identify itself."""
 UNKNOWN_MAX = 256
-"""Connections that are not identified yet. A further one replaces the oldest."""
+"""Maximum number of connections that are not identified yet. A further connection replaces the oldest."""
 LOG_SECONDS = 10.0
 """Shortest interval between log lines that unauthenticated peers can cause."""
 NO_DESCRIPTOR_SECONDS = 0.1
-"""Pause after a connection for which the process had no file descriptor."""
+"""Pause in accepting connections after the process has run out of file descriptors."""
 
 ServeConnection = Callable[[socket, Callable[[], object]], None]
-"""Serves a connection, none of whose bytes were read, and closes it at the end. Calls the function once the other end
-is identified. On the hub."""
+"""Function that serves a connection from its first byte, and closes it at the end. It calls its second argument once
+the other end is identified. On the hub."""
 ServeHttp = Callable[[socket, Callable[[], object], TlsSocket | None], None]
-"""The same for HTTP/1. Also gets the TLS connection behind the socket, if there is one."""
+"""Like ServeConnection, for HTTP/1. It also gets the TLS connection that the socket is relayed from, if there is
+one."""
 
 
 class Port:
-    """Accepts connections and hands each to the server for its protocol.
+    """Accepts connections and passes each to the server for its protocol.
 
-    listeners: listening sockets, owned by the port from now on. relayed_max: limit for connections relayed to gRPC.
-    frames, http: servers for frames and HTTP/1; without one such connections are closed. terminator: terminates TLS;
-    None for a node without a certificate.
+    listeners: listening sockets, owned by the port from now on.
+    relayed_max: maximum number of connections relayed to gRPC.
+    frames, http: the servers for frames and for HTTP/1. Connections of a protocol without a server are closed.
+    terminator: terminates TLS; None for a node without a certificate.
     """
 
     def __init__(
@@ -256,15 +258,18 @@ class Port:
 
 
 HELLO_BYTES_MAX = 4096
-"""Largest hello: it consists of a few names."""
+"""Size limit for a hello, which consists of a few names."""
 
 ServeFrames = Callable[[FrameConnection, Frames, bytes, Callable[[], object]], None]
-"""Serves a connection until it ends, which may raise. Gets the connection, its frames, the encoded hello, and a
-function to call once the other end is identified."""
+"""Function that serves a connection in frames until it ends; it may raise. Its arguments are the connection, its
+frames, the encoded hello, and a function to call once the other end is identified."""
 
 
 class FrameRouter:
-    """Hands a connection in frames to the server for its hello. servers: by pb.ItemKind of the hello."""
+    """Passes a connection in frames to the server for its kind of hello.
+
+    servers: the server for each pb.ItemKind of a hello.
+    """
 
     def __init__(self, hub: HubThread, servers: Mapping[int, ServeFrames]) -> None:
         self._hub = hub
@@ -303,8 +308,10 @@ def relay(
 ) -> None:
     """Relay bytes between a caller and the gRPC server until either end closes, then close both connections.
 
-    greenlets: group for the greenlet that relays the answers. known_as: name by which the gRPC server can look up the
-    caller; random by default, as addresses are not unique across nodes. begun: bytes already received.
+    greenlets: the group for the greenlet that relays the answers.
+    known_as: the name by which the gRPC server can look up the caller. It is random by default, as addresses are not
+    unique across nodes.
+    begun: bytes that were already received from the caller.
     """
     try:
         close_when_silent(outer, PROBED_SECONDS, UNHEARD_SECONDS)  # gRPC's own socket can't notice a lost machine

@@ -42,13 +42,13 @@ SERVICE = "geraft.Raft"
 END_SECONDS = 1.0
 """Time for remaining connections to close after the servers have stopped."""
 REFUSALS_MAX = 256
-"""RPCs that are being rejected at a time; beyond that gRPC itself answers RESOURCE_EXHAUSTED."""
+"""Maximum number of RPCs that the handlers reject at a time. Beyond that, gRPC itself answers RESOURCE_EXHAUSTED."""
 
 
 class _NodeHandler(grpc.GenericRpcHandler):
-    """Restricts handlers to the RPCs that are meant for one node. Others would be answered from the wrong state.
+    """Restricts handlers to the RPCs that are meant for one node. Other RPCs would be answered from the wrong state.
 
-    refusal: returns the error for an RPC with this metadata; None if the RPC is for the node.
+    refusal: returns the error for an RPC with the given metadata; None if the RPC is meant for the node.
     """
 
     def __init__(self, inner: grpc.GenericRpcHandler, refusal: Callable[[Any], GeraftError | None]) -> None:
@@ -70,11 +70,12 @@ class _NodeHandler(grpc.GenericRpcHandler):
 
 
 class RaftHandlers:
-    """The service geraft.Raft for one node. It validates all messages, so the node gets only valid ones.
+    """The service geraft.Raft for one node. It validates all messages before they reach the node.
 
-    group: name of the node's group; RPCs for another one are rejected. services_of: returns the node of any group in
-    the process, for calls in a Call stream that name their group; raises UnknownGroup. By default there is only this
-    node. server_limits, authorizer: limits and authorization of the server.
+    group: name of the node's group. RPCs for another group are rejected.
+    services_of: returns the node of any group in the process, or raises UnknownGroup. It is used for calls in a Call
+    stream that specify their group. By default only this node is available.
+    server_limits, authorizer: the limits and the authorization of the server.
     """
 
     def __init__(
@@ -103,8 +104,10 @@ class RaftHandlers:
         self._feeds = FeedRpcs(services, int(config.message_bytes_max), authorizer)
 
     def generic_handler(self) -> grpc.GenericRpcHandler:
-        """Handlers for a gRPC server. Messages pass as bytes, as these handlers decode them and explain what is
-        invalid. RPCs for another group or another store are rejected."""
+        """Return the handlers for a gRPC server. RPCs for another group or another store are rejected.
+
+        gRPC passes messages as bytes. The handlers decode them, so that they can explain why a message is invalid.
+        """
         return _NodeHandler(self._every_method(), self._refusal)
 
     def _refusal(self, metadata: Any) -> GeraftError | None:
@@ -174,10 +177,11 @@ class RaftHandlers:
 
 
 class RaftServer:
-    """A server on a port of its own for these handlers, and for reflection if the config enables it.
+    """A server with its own port. It serves the given handlers, and reflection if the config enables it.
 
-    hub: owns the port and relays gRPC connections; without it gRPC owns the port. frames, http: servers for the other
-    protocols of the port. tls, authorizer: credentials and authorization; None for a server without TLS.
+    hub: owns the port and relays gRPC connections. Without a hub, gRPC owns the port.
+    frames, http: servers for the other protocols of the port.
+    tls, authorizer: credentials and authorization; None for a server without TLS.
     """
 
     def __init__(
@@ -282,11 +286,12 @@ class RaftServer:
 
 
 PROBE_BYTES = 5 * 1024 * 1024
-"""Size of a message that a gRPC server without options rejects."""
+"""A message size that a gRPC server with default options rejects."""
 PROBE_SECONDS = 60.0
 """Longest wait for the host application to start its server."""
 WORKERS_MIN = 24
-"""Threads that a cluster of three needs at least: each peer holds two, and each caller's stream one."""
+"""Minimum number of server threads for a cluster of three. Each peer occupies two threads, and each client stream
+one."""
 
 
 class HostedHandler(grpc.GenericRpcHandler):
@@ -335,7 +340,8 @@ def _warn_if_too_few_workers(server: Any) -> None:
 
 
 class HostedServer:
-    """A RaftServer's interface to a gRPC server that the host application starts and stops."""
+    """Adapts a gRPC server of the host application to the interface of RaftServer. The application starts and stops
+    that server."""
 
     def __init__(
         self,
@@ -373,8 +379,10 @@ class HostedServer:
         self._hosted_handler.close()
 
     def _probe(self) -> None:
-        """Send a message that a server without options rejects, and log that. Otherwise the first large command would
-        reveal it."""
+        """Send a large message to the server, and log an error if it is rejected.
+
+        This finds a server without raft_server_options() before the first large command fails.
+        """
         channel = Dialer.of(self._config, tls=self._tls).channel(self.address)
         padding = b"\xfa\x07" + _varint(PROBE_BYTES) + bytes(PROBE_BYTES)  # a field that none of geraft's messages has
         try:

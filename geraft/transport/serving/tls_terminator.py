@@ -1,5 +1,4 @@
-"""TLS on a node's port: handshakes, authentication, and rejection of connections with the reason in their own
-protocol."""
+"""TLS on a node's port: handshakes and authentication. A rejected client gets the reason in its own protocol."""
 
 from __future__ import annotations
 
@@ -27,7 +26,7 @@ log = Logger(__name__)
 TLS_BYTE = b"\x16"
 """First byte of every TLS connection."""
 UNKNOWN_AUTHORITY = "TLSV1_ALERT_UNKNOWN_CA"
-"""OpenSSL's code for the alert of a caller that does not know the authority of this node."""
+"""OpenSSL's code for the alert that a caller sends when it does not trust this node's certificate authority."""
 OUTDATED_SECONDS = 1.0
 """Interval at which expired certificates are looked for."""
 HTTP = (b"G", b"H", b"D", b"O", b"PO", b"PU", b"PA")
@@ -36,14 +35,15 @@ PROTOCOL_BYTES = 2
 """Bytes needed to recognise a protocol: HTTP/2 begins with PRI, HTTP/1 may begin with P, too."""
 AMBIGUOUS = b"P"
 AMBIGUOUS_PAUSE_SECONDS = 0.05
-"""Interval at which a connection is checked for its second byte. With an unread byte a socket is always readable."""
+"""Interval at which a connection is polled for its second byte. Polling is needed because the unread first byte keeps
+the socket readable."""
 
 
 def wait_for_protocol(hub: HubThread, sock: socket) -> bytes:
-    """Wait for the bytes that identify the protocol, and leave them in the socket. The caller limits the time.
+    """Wait for the bytes that identify the protocol, and leave them in the socket. The caller sets the time limit.
 
-    Returns the first byte, two where HTTP/1 and HTTP/2 begin alike, or b"" if the connection ends without any. Raises
-    OSError.
+    Returns the first byte, or two bytes if the first could be HTTP/1 or HTTP/2. Returns b"" if the connection ends
+    without data. Raises OSError.
     """
     readable = hub.hub.loop.io(sock.fileno(), READ)
     try:
@@ -62,12 +62,14 @@ def wait_for_protocol(hub: HubThread, sock: socket) -> bytes:
 
 
 INADEQUATE_SECURITY = 12
-"""HTTP/2's error code for it."""
+"""HTTP/2's error code for a connection that does not meet the security requirements."""
 
 
 class TlsTerminator:
-    """Terminates the TLS connections of one port. authorizer: is told the identity behind each connection that is
-    relayed to gRPC."""
+    """Terminates the TLS connections of one port.
+
+    authorizer: receives the identity of each connection that is relayed to gRPC.
+    """
 
     def __init__(self, hub: HubThread, tls: Tls, authorizer: TlsAuthorizer) -> None:
         self._hub = hub
@@ -89,8 +91,10 @@ class TlsTerminator:
         return TlsSocket(sock, self._tls.credentials, dialled=False)
 
     def accept_tls(self, sock: TlsSocket) -> bytes:
-        """Do the handshake and authenticate the other end. Returns the first bytes inside, which stay in the socket, or
-        b"" if the connection ended or was rejected. Raises OSError."""
+        """Do the handshake and authenticate the other end. Raises OSError.
+
+        Returns the first decrypted bytes, which stay in the socket, or b"" if the connection ended or was rejected.
+        """
         sock.remote_host = sock.getpeername()[0]
         self._handshake_limiter.wait_for_turn(sock.remote_host)
         try:
@@ -117,8 +121,10 @@ class TlsTerminator:
         return first
 
     def admit_plaintext(self, sock: socket, first: bytes) -> bool:
-        """Whether to serve a connection without TLS; otherwise it is rejected with the reason. Health and readiness are
-        always served on the same machine."""
+        """Return whether to serve a connection without TLS. If not, send it the reason.
+
+        Health and readiness checks from the same machine are always served.
+        """
         if self.accepts_plaintext or (first in HTTP and is_neighbour(sock)):
             return True
         self._reject(sock, first, TLS_REQUIRED)
@@ -176,7 +182,8 @@ def is_neighbour(sock: socket) -> bool:
 
 
 def rejection(first: bytes, reason: str) -> bytes:
-    """The reason in the protocol that these first bytes belong to, as a final message."""
+    """Encode the reason for a rejection as a final message, in the protocol that the connection's first bytes
+    indicate."""
     encoded = reason.encode()
     if first == PREFACE[:1]:
         failure = failures.failure_from_error(AccessDenied(reason))
@@ -190,23 +197,26 @@ def rejection(first: bytes, reason: str) -> bytes:
 
 
 HANDSHAKE_PAUSE = 12.0
-"""Pause until the next connection from the same address, in multiples of the handshake's CPU time. A connection costs
-about three times its handshake in total, which leaves others three times as much."""
+"""Pause before the next connection from the same address, as a multiple of the handshake's CPU time.
+
+A whole connection costs about three times its handshake. So other clients get three times as much CPU time as this
+address.
+"""
 LASTING_SECONDS = 1.0
 LINE_SECONDS = 1.0
-"""Longest wait of a connection for its handshake, as other clients may share the address."""
+"""Longest time that a connection waits for its handshake, as other clients may have the same address."""
 BURST_SECONDS = 0.1
-"""Handshake time that an address may use at once after a pause."""
+"""CPU time for handshakes that an address may use in one burst after it has been idle."""
 ADDRESSES_MAX = 1000
 
 
 class HandshakeLimiter:
-    """Limits the handshakes of clients that connect and disconnect repeatedly, so that most of the time remains for
-    others. On the hub.
+    """Slows down clients that connect and disconnect repeatedly, so that most of the CPU time remains for other
+    clients. On the hub.
 
-    A handshake takes longer than hundreds of calls, and the client is not authenticated before it. So each short
-    connection delays the next one from the same address. Connections that last are free, as after a restart all clients
-    connect at once.
+    A handshake takes longer than hundreds of calls, and the client is not authenticated before it. So each short-lived
+    connection delays the next one from the same address. Long-lived connections cause no delay, as all clients connect
+    at once after a restart.
     """
 
     def __init__(self) -> None:
@@ -239,7 +249,7 @@ class HandshakeLimiter:
 
 
 class _HandshakeQueue(BoundedSemaphore):
-    """Connections from one address, one after the other."""
+    """Serializes the handshakes of the connections from one address."""
 
     def __init__(self) -> None:
         super().__init__(1)
