@@ -56,16 +56,22 @@ def make_raft_service(
 ) -> RaftNode:
     """Return a node whose RPCs are served by your gRPC server. Start the node like any other.
 
-    server: must not be started yet, and be created with raft_server_options(). You start and stop it.
-    address: "host:port" under which other nodes reach the server.
-    tls: requires that the server listens with raft_server_credentials(tls). With a secret, pass
-    SecretTls(secret, member=id) to both.
+    server: a gRPC server that was created with raft_server_options() and is not started yet. You start and stop it.
+    address: "host:port" under which other nodes reach the server. tls: requires that the server listens with
+    raft_server_credentials(tls). With a secret, pass SecretTls(secret, member=id) to both.
 
     The other arguments are those of RaftNode. With join, start the server before the node, as the leader must reach it.
     Stop the node before the server, so that it can transfer leadership. While the node is not running, the server
     answers calls to it with NodeStopped.
 
     Logs a warning if the server has too few threads or rejects large messages, as far as that can be detected.
+
+    Each member occupies two threads of the server. Each stream of a caller and each Watch of the health service
+    occupies one. The warning is logged for an executor with fewer than 24 threads.
+
+    The node serves grpc.health.v1.Health unless you call add_HealthServicer_to_server. For reflection, include
+    "geraft.Raft" in the names that you pass to enable_server_reflection. To start again after a stop, create a new
+    server and a new node.
     """
     return RaftNode(
         app,
@@ -83,7 +89,10 @@ def make_raft_service(
 
 
 def raft_server_options(config: Config | None = None) -> list[tuple[str, Any]]:
-    """Return the options that a gRPC server needs to serve a node: limits for message sizes and for pings of peers."""
+    """Return the options that a gRPC server needs to serve a node: limits for message sizes and for pings of peers.
+
+    By default gRPC rejects messages over 4 MiB and closes connections that ping often; members ping twice a second.
+    """
     set_grpc_environment()
     return list(server_options((config or Config()).message_bytes_max))
 
@@ -112,12 +121,15 @@ def raft_server_credentials(tls: Tls | str | os.PathLike[str]) -> grpc.ServerCre
 
 
 RPCS_MAX = ServerLimits(Config()).slots_max + REFUSALS_MAX
-"""Concurrent RPCs of a node. In an unpatched process each uses one thread."""
+"""Maximum number of concurrent RPCs of a node. In an unpatched process each RPC uses one thread."""
 
 
 def grpc_executor(workers_max: int = RPCS_MAX) -> futures.Executor:
-    """Return an executor for a gRPC server: threads, started on demand, that do not delay the exit of the interpreter,
-    or greenlets in a patched process."""
+    """Return an executor for a gRPC server.
+
+    In an unpatched process it starts threads on demand, and they do not delay the exit of the interpreter. In a patched
+    process it uses greenlets.
+    """
     return GreenletExecutor() if _patched() else ThreadExecutor(workers_max)
 
 

@@ -1,6 +1,6 @@
 """Distributed tracing: the interface of a tracer, and the trace context of each traced call.
 
-Tracing is off until trace_with is called, and then costs one look-up in an empty dict per batch.
+Tracing is off until trace_with is called, and while it is off it costs one look-up in an empty dict per batch.
 """
 
 from __future__ import annotations
@@ -27,15 +27,18 @@ class Tracer(ABC):
 
     @abstractmethod
     def follow(self, kind: str) -> AbstractContextManager[bytes]:
-        """Return a span around a call of this process. kind: apply, commit, read and so on.
+        """Return a context manager for a span around a call of this process. Must not block.
 
-        Its value is the trace context to send to other processes, b"" if the call is not sampled. Must not block.
+        The value of the context manager is the trace context to send to other processes; b"" if the call is not
+        sampled.
+
+        kind: apply, commit, read and so on.
         """
 
 
 tracer: Tracer | None = None
 followed: dict[Call, bytes] = {}
-"""Trace context of each traced call without an answer. Used by all threads."""
+"""Trace context of each traced call that has no answer yet. All threads use this dict."""
 
 
 def trace_with(new: Tracer | None) -> None:

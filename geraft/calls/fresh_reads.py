@@ -14,7 +14,7 @@ AGE_SECONDS_MAX = 1e9
 
 
 class _Seen(NamedTuple):
-    """An index that the cluster had committed, and the time at which it was asked for."""
+    """A commit index of the cluster, and the time at which it was requested from the leader."""
 
     asked_at: float = float("-inf")
     entry: int = 0
@@ -36,8 +36,8 @@ class FreshReads:
     ) -> tuple[int, float]:
         """Return the min_index for a stale read of that maximum age, and the time left for the read.
 
-        read_index: asks the leader within so many seconds; called only if its last answer is older than
-        max_age_seconds. Raises ConfigError, and what read_index raises.
+        read_index: asks the leader, with a timeout in seconds as its argument. It is called only if its last answer is
+        older than max_age_seconds. Raises ConfigError, and the errors of read_index.
         """
         _check(max_age_seconds, consistency)
         check_timeout(timeout_seconds)

@@ -43,8 +43,8 @@ class MembershipMethods(ABC):
         A removed leader transfers leadership at once. The data of the member may be deleted afterwards; to add it
         again, start it with an empty store and join.
 
-        Raises the errors of add_server. MembershipRefused for the last voter, and for a voter without which the others
-        have no quorum.
+        Raises the errors of add_server. MembershipRefused is raised for the last voter, and for a voter without which
+        the others have no quorum.
         """
         check_id(id)
         self._change(RemoveServer(id=id), timeout_seconds)
@@ -57,7 +57,7 @@ class MembershipMethods(ABC):
     def demote(self, id: str, *, timeout_seconds: float = 30.0) -> None:
         """Make a voter a learner. Blocks until the change is committed. Raises the errors of add_server.
 
-        If it leads, it transfers leadership.
+        If the voter is the leader, it transfers leadership.
         """
         check_id(id)
         self._change(DemoteServer(id=id), timeout_seconds)
@@ -86,7 +86,8 @@ class MembershipMethods(ABC):
 
 
 def named_members(given: Mapping[str, str] | Iterable[str]) -> tuple[Member, ...]:
-    """Return members from ids, or from addresses by id; an empty address keeps the present one. Raises ConfigError."""
+    """Convert ids, or addresses by id, into members. An empty address keeps a member's present address. Raises
+    ConfigError."""
     named = dict(given) if isinstance(given, Mapping) else dict.fromkeys(given, "")
     return tuple(
         Member(check_id(id), checked_member_address(named[id], f"the address of {id}") if named[id] else "")

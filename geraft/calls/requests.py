@@ -1,4 +1,4 @@
-"""Calls and admin requests: what callers send to a node, and how they wait for its answer."""
+"""Calls and admin requests that callers send to a node. Each is also the waiter for its answer."""
 
 from __future__ import annotations
 
@@ -14,10 +14,13 @@ from geraft.threads import waiters
 from geraft.threads.waiters import Waiter
 
 ANSWER_GRACE_SECONDS = 0.25
-"""Extra time that each waiting party allows the next one on the path to the answer, because that one knows the reason
-for a delay: a client waits longer than its server, and the server longer than its node."""
+"""Extra time that each party on the path of a call waits for the next party.
+
+A client waits longer than its server, and the server waits longer than its node. So a caller gets the error of the
+innermost party, which has the reason for the delay.
+"""
 SWEEP_GRACE_SECONDS = 5.0
-"""Time after its deadline for which a call is kept, in case another component still answers it."""
+"""A call is kept for this long after its deadline, in case another component still answers it."""
 
 
 TIMEOUT_MS_MAX = 2**31 - 1
@@ -39,7 +42,8 @@ class CallKind(IntEnum):
     OPEN_SESSION = 4
     CLOSE_SESSION = 5
     INDEX = 6
-    """A read that does not ask the app: returns the applied index once a read of that consistency may be answered."""
+    """A read that does not run the app. It returns the applied index as soon as a read of that consistency could be
+    answered."""
     READ_INDEX = 7
     """Asks the leader for the index that a linearizable read must wait for (Raft dissertation 6.4). Sent by followers
     that answer reads themselves."""
@@ -48,16 +52,16 @@ class CallKind(IntEnum):
     RECORD_ACT = 9
     """Writes an admin action into the log, where its access rules take effect. Sent by members only."""
     WAIT = 10
-    """Waits on the leader until an entry after min_index notifies one of the topics in the message. Returns the commit
-    index."""
+    """Waits on the leader until an entry after min_index notifies one of the topics that the call's message lists.
+    Returns the commit index."""
 
 
 NO_SESSION_KINDS = frozenset({CallKind.OPEN_SESSION, CallKind.MARK_FEED, CallKind.RECORD_ACT})
-"""Session commands that name no session."""
+"""Kinds of calls that are written as session commands, but belong to no session."""
 INDEX_KINDS = frozenset({CallKind.COMMIT, CallKind.CLOSE_SESSION, CallKind.INDEX, CallKind.READ_INDEX, CallKind.WAIT})
-"""Answered with the index of an entry. All other kinds are answered with bytes."""
+"""Kinds of calls that are answered with the index of an entry. All other kinds are answered with bytes."""
 READ_KINDS = frozenset({CallKind.READ, CallKind.INDEX, CallKind.READ_INDEX, CallKind.WAIT})
-"""These change nothing, so they may be repeated."""
+"""Kinds of calls that change nothing, so they may be repeated."""
 
 
 class Consistency(IntEnum):
@@ -67,11 +71,12 @@ class Consistency(IntEnum):
     LEASE = 1
     STALE = 2
     REACHED = 3
-    """STALE, but only after the node has applied the entry named by min_index. STALE with a min_index becomes this."""
+    """Like STALE, but waits until the node has applied the entry at min_index. A STALE read with a min_index becomes
+    REACHED."""
 
 
 LOCAL_CONSISTENCIES = frozenset({Consistency.STALE, Consistency.REACHED})
-"""Answered by any node without the leader."""
+"""Consistency levels that any node can serve without the leader."""
 
 _BY_NAME = {level.name.lower(): level for level in Consistency if level is not Consistency.REACHED}
 
@@ -104,10 +109,12 @@ def check_index(index: int, what: str) -> None:
 
 
 class SessionWrite(NamedTuple):
-    """Identifies a write that is applied once however often it is sent: by its session, and its number there.
+    """Identifies a write by its session and its number in that session, so that it is applied once however often it is
+    sent.
 
-    answered_below: the client has the answers to all writes with lower numbers. All three are 0 for NO_SESSION_KINDS;
-    both numbers are 0 to close a session.
+    All three fields are 0 for NO_SESSION_KINDS. Both numbers are 0 in the call that closes a session.
+
+    answered_below: the client has received the answers to all writes with lower numbers.
     """
 
     session: int
@@ -153,9 +160,11 @@ class RemoteCaller:
 class Call(Waiter):
     """A call to a node, and the waiter for its answer.
 
-    deadline: on the clock `monotonic`; until then the node looks for a leader and an answer. forwarded: a member has
-    forwarded the call, so it is not forwarded again. session: for writes of a session and for its opening and closing.
-    caller: the remote client, if any. min_index: for reads with Consistency.REACHED, and for WAIT.
+    deadline: the time, on the clock `monotonic`, until which the node waits for a leader and an answer.
+    forwarded: a member has forwarded the call, so it is not forwarded again.
+    session: set for the writes of a session, and for the calls that open and close a session.
+    caller: the remote client, if any.
+    min_index: used by reads with Consistency.REACHED, and by WAIT.
     """
 
     __slots__ = (
@@ -214,9 +223,10 @@ class Call(Waiter):
 
 
 class InlineRead(Call):
-    """A read for which the caller runs process_read itself. Answered with None as soon as this node may answer it.
+    """A read for which the caller runs process_read itself.
 
-    If another member has answered the read instead, the answer is that member's.
+    The answer None means that the caller may now run the read on this node. Any other answer comes from another member,
+    which has served the read instead.
     """
 
     __slots__ = ()
@@ -264,7 +274,8 @@ class RemoteCall(Call):
 
 
 class AppliedBarrier(Call):
-    """Answered once the app of this node, which must lead, has applied all writes that were answered before."""
+    """A barrier on the leader. It is answered once the app has applied all writes that were answered before the
+    barrier."""
 
     __slots__ = ()
 
@@ -275,8 +286,8 @@ class AppliedBarrier(Call):
 class AdminRequest(Waiter):
     """An admin request to the leader, and the waiter for its answer.
 
-    deadline: on the clock `monotonic`; until then a leader is looked for. forwarded: a member has forwarded the
-    request, so it is not forwarded again.
+    deadline: the time, on the clock `monotonic`, until which the node looks for a leader.
+    forwarded: a member has forwarded the request, so it is not forwarded again.
     """
 
     __slots__ = ("deadline", "forwarded")

@@ -34,9 +34,11 @@ LEADER_LOST_ERRORS = (NotLeader, NoLeader, NodeStopped, Unreachable)
 class Backup(NamedTuple):
     """A backup in progress.
 
-    node_id, address: the node that sends its state. last_index: the last entry included. written_at: log time of that
-    entry. pieces: the bytes of the file, as they arrive; raises SnapshotFailed at the end if they fail the
-    verification.
+    node_id, address: the node that sends its state.
+    last_index: index of the last entry that the backup includes.
+    written_at: log time of that entry.
+    pieces: the bytes of the file, as they arrive. The iterator raises SnapshotFailed at the end if the verification
+        fails.
     """
 
     cluster_id: str
@@ -49,7 +51,8 @@ class Backup(NamedTuple):
 
 
 def keep_connection(backup: Backup, holder: object) -> Backup:
-    """Return the backup with a reference to the owner of its connection, kept until the last piece has arrived."""
+    """Return the backup with a reference to the owner of its connection, so that the connection stays open until the
+    last piece has arrived."""
 
     def pieces(_: object) -> Iterator[bytes]:
         yield from backup.pieces
@@ -65,9 +68,8 @@ def written_at(head: pb.BackupHead) -> datetime:
 def request_leader_backup(
     gateway: Gateway, info: Callable[[], ClusterInfo], timeout_seconds: float, metadata: Metadata = ()
 ) -> Backup:
-    """Request a backup from the leader, and wait for one during an election. Raises NoLeader if there is none in the
-    end.
-    """
+    """Request a backup from the leader. During an election, wait for a leader; raise NoLeader if none is elected in
+    time."""
     deadline = monotonic() + min(timeout_seconds, LEADER_SECONDS)
     while True:
         leader = info().leader_address
@@ -86,7 +88,10 @@ def request_leader_backup(
 def request_backup(
     gateway: Gateway, address: str, timeout_seconds: float, *, of_leader: bool = False, metadata: Metadata = ()
 ) -> Backup:
-    """Request a backup from a server. of_leader: only if it leads. Raises the errors of the server, and Unreachable."""
+    """Request a backup from a server. Raises the errors of the server, and Unreachable.
+
+    of_leader: fail unless the server is the leader.
+    """
     return gateway.ask_checked(
         address,
         monotonic() + timeout_seconds,

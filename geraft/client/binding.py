@@ -1,14 +1,15 @@
-"""Bindings decide whether a server belongs to the cluster of a client, by its answer to a request for the leader.
+"""A binding decides whether a server belongs to a client's cluster. It uses the server's answer to a request for the
+leader.
 
 An address proves nothing, as addresses are reused. Neither does a cluster id, which may be a hash of the member list.
-Two values are random:
+So bindings compare two random values:
 
 - The identity of a cluster. It is replicated state from feature level 3 on, and survives a restore or a recovery. A
   node reports it once it has applied the entry.
 - The ids of the members' stores. Every release records them in the configuration, and a node reports them from its
   start on. A restore creates new stores.
 
-A cluster from its founding, restore or recovery to the next one is an *incarnation*.
+An *incarnation* of a cluster begins with its founding, a restore or a recovery, and lasts until the next of these.
 """
 
 from __future__ import annotations
@@ -23,7 +24,11 @@ from geraft.pb import geraft_pb2 as pb
 
 
 class Incarnation(NamedTuple):
-    """What is known of an incarnation. identity: "" if it is unknown. stores: the known store ids, by member id."""
+    """The known facts about one incarnation of a cluster.
+
+    identity: the cluster's identity; "" if it is unknown.
+    stores: the known store ids, by member id.
+    """
 
     cluster_id: str
     identity: str
@@ -42,13 +47,16 @@ class Incarnation(NamedTuple):
         return any(other.stores.get(id) == store for id, store in self.stores.items())
 
     def contradicts(self, other: Incarnation) -> bool:
-        """Whether the two have different identities, or different stores under one member id."""
+        """Return whether the two incarnations have different identities, or different stores for the same member id."""
         if self.identity and other.identity and self.identity != other.identity:
             return True
         return any(other.stores.get(id, store) != store for id, store in self.stores.items())
 
     def may_be(self, other: Incarnation) -> bool:
-        """Whether the two are one incarnation, as far as is known. Members may be replaced, or not be known yet."""
+        """Return whether the two records may describe the same incarnation.
+
+        Their members may differ, as members can be replaced or may not be known yet.
+        """
         return self.cluster_id == other.cluster_id and (self.shares_store_with(other) or not self.contradicts(other))
 
     def updated(self, newer: Incarnation) -> Incarnation:
@@ -59,28 +67,34 @@ class Incarnation(NamedTuple):
 
 
 class OtherIncarnation(WrongCluster):
-    """The server's cluster was restored or recovered from that of the client, or the other way round."""
+    """The server belongs to another incarnation of the client's cluster: one of the two was restored or recovered from
+    the other."""
 
     answer: pb.ClusterInfoRep
 
 
 class OwnAddressTaken(WrongCluster):
-    """The server of another cluster has the name of the store's own node, so that node will not listen there."""
+    """A server of another cluster has both the address and the id of the store's node, so that node will never listen
+    there."""
 
 
 class Binding(ABC):
-    """The cluster of one client. For one thread at a time; a forked child continues with its copy."""
+    """Identifies the cluster that one client belongs to.
+
+    Only one thread at a time may use it. A forked child continues with its own copy.
+    """
 
     _known: Incarnation | None = None
     _left: tuple[Incarnation, ...] = ()
-    """The incarnations that the client has left. Their members may return, without its later writes."""
+    """The incarnations that the client has left. Their members may come back, but they lack the client's later
+    writes."""
 
     @abstractmethod
     def check(self, address: str, answer: pb.ClusterInfoRep) -> None:
         """Raise WrongCluster unless the server that gave this answer belongs to the cluster."""
 
     def follow(self, answer: pb.ClusterInfoRep) -> None:
-        """Go over to the incarnation of this answer, for which `check` has raised OtherIncarnation."""
+        """Switch to the incarnation of this answer, after `check` has raised OtherIncarnation for it."""
         if self._known is not None:
             self._left += (self._known,)
         self._known = Incarnation.of(answer)

@@ -26,7 +26,8 @@ LOOK_AGAIN_SECONDS = 0.05
 
 
 class LeaderChannel(grpc.Channel):
-    """The result of Client.channel. Each call goes to the server that leads when the call starts, and stays there."""
+    """The channel that Client.channel returns. Each call goes to the server that is the leader when the call starts,
+    and is not moved afterwards."""
 
     def __init__(self, gateway: Callable[[], Gateway]) -> None:
         """gateway: returns the gateway of the calling process."""
@@ -102,7 +103,7 @@ class LeaderChannel(grpc.Channel):
         wait_for_ready: bool | None = None,
         compression: Any = None,
     ) -> Any:
-        """Start the call at the leader, and return gRPC's call object; a FailedCall if there is no leader."""
+        """Start the call on the leader and return gRPC's call object, or a FailedCall if there is no leader."""
         deadline = None if timeout is None else monotonic() + timeout
         try:
             gateway, address = self._leader(deadline, bool(wait_for_ready))
@@ -138,7 +139,7 @@ class LeaderChannel(grpc.Channel):
         self._calls.pop(made, None)
 
     def _ended(self, gateway: Gateway, address: str, made: ref[Any]) -> None:
-        """Let the next call look for the leader again, if this one failed because the server was unavailable."""
+        """If the call failed because the server was unavailable, make the next call look for the leader again."""
         self._forget(made)
         call = made()
         if call is None or call.code() is not grpc.StatusCode.UNAVAILABLE:
@@ -149,7 +150,8 @@ class LeaderChannel(grpc.Channel):
             gateway.not_leader(address, "")
 
     def _leader(self, deadline: float | None, patient: bool) -> tuple[Gateway, str]:
-        """Return the leader. Blocks for at most a second; with `patient` until there is one, or until the deadline."""
+        """Return the leader's address. Blocks for at most a second, or with `patient` until there is a leader or the
+        deadline passes."""
         while True:
             if self._closed:
                 raise FailedCall(grpc.StatusCode.CANCELLED, "the channel was closed")
@@ -234,7 +236,7 @@ class _Method:
         self._parts = name, serializer, deserializer
 
     def uploads(self, request: Any) -> bool:
-        """Whether the call may send so much that pings wait behind it on a slow link."""
+        """Whether the call may upload so much data that pings would be delayed behind it on a slow link."""
         if self.kind.startswith("stream"):
             return self.kind == "stream_unary"
         size_bytes = len(request) if isinstance(request, bytes) else getattr(request, "ByteSize", int)()
@@ -285,7 +287,7 @@ class _StreamAnswerCallable(grpc.UnaryStreamMultiCallable, grpc.StreamStreamMult
 
 
 class _CallOnGrpcHub:
-    """gRPC's call object for greenlets of other hubs: runs all its methods on gRPC's hub."""
+    """A proxy of gRPC's call object for greenlets of other hubs. It runs all methods of the call on gRPC's hub."""
 
     def __init__(self, call: Any, mode: GrpcMode, host: HubCallbacks | None) -> None:
         self._call = call
@@ -330,7 +332,7 @@ class _CallOnGrpcHub:
 
 
 class _RequestsFromUserHub:
-    """The requests of a stream, for gRPC's hub: each is created in the hub of the user's greenlets."""
+    """An iterator over a stream's requests for use on gRPC's hub. It produces each request in the user hub."""
 
     def __init__(self, requests: Iterable[Any], host: HubCallbacks) -> None:
         self._requests = iter(requests)

@@ -34,9 +34,10 @@ from geraft.transport.protocol.lazy_grpc import grpc
 
 
 def _close_dropped(gateway: Gateway) -> None:
-    """Close the connections of a client that was garbage-collected, as its hub would keep their sockets open.
+    """Close the connections of a client that was garbage-collected, as its hub would otherwise keep the sockets open.
 
-    Runs in its own thread, as garbage collection may start anywhere, also while a lock is held that this needs.
+    This runs in its own thread: garbage collection may start anywhere, even in code that holds a lock which closing
+    needs.
     """
     if not gateway.closed and not gateway.forked:
         with suppress(NodeStopped):  # no thread can be started: the process ends
@@ -50,24 +51,24 @@ class Client(ClusterMethods, RightsCalls):
             client.apply(b"deposit 10")
 
     seeds: addresses "host:port" of some servers, as a list or in one string with commas; the client learns the others.
-    Or a function that returns them, which is called again whenever no leader is known: for addresses that change. The
+    For addresses that change, pass a function that returns them; it is called again whenever no leader is known. The
     constructor sends nothing.
 
-    A client stays with the first cluster that it reaches, also after a restore or a recovery of it. It sends no call to
-    a server of another cluster, and raises WrongCluster if only such servers answer.
+    A client stays with the first cluster that it reaches, even after that cluster was restored or recovered. It sends
+    no call to a server of another cluster, and raises WrongCluster if only such servers answer.
 
     A client is safe in any number of threads and greenlets, which share one stream. In a forked child it works too,
     with its own connections and its own session.
 
-    Each call blocks only its caller, for at most timeout_seconds (default: that of the client). Within that time, reads
-    are retried, and writes that certainly did not happen. A write that may have happened is not retried, and raises
-    OutcomeUnknown.
+    Each call blocks only its caller, for at most timeout_seconds (default: that of the client). Within that time the
+    client retries reads, and writes that certainly did not happen. A write that may have happened is not retried, and
+    raises OutcomeUnknown.
 
-    exactly_once: also retry writes that may have happened, and apply them once nevertheless. The client opens a session
+    exactly_once: also retry writes that may have happened, but apply each of them only once. The client opens a session
     in the replicated state at its first write, and numbers its writes (Raft dissertation 6.3). Off by default, as the
     number of sessions is limited, and many writes are idempotent: see docs/client.md.
 
-    group: the group to use, where the server processes host several. Servers without this group are skipped; if no
+    group: the group to use, if the server processes host several groups. Servers without this group are skipped; if no
     server has it, calls raise UnknownGroup at their time limit.
 
     read_from: the server that reads are sent to: "leader", or "any" for all members in turn. A server that does not
@@ -78,6 +79,15 @@ class Client(ClusterMethods, RightsCalls):
 
     tls: the client's certificate and the authorities of the cluster, as a Tls or the directory of the files. A call
     that the client's role does not allow raises AccessDenied.
+
+    Retries: attempts are repeated after pauses of 20 to 250 ms. A call that is safe to repeat goes to another server if
+    there is no answer within 2 s, then 4 s, and so on. If the client can't reach the leader for 3 s, its calls go
+    through another member. The client never drops a seed, so it finds the cluster even after all members have moved.
+
+    Choice of the cluster: if the seeds of a new client belong to several clusters, the first answer decides. A server
+    whose directory is still empty does not count. The client moves permanently to a restored or recovered copy of its
+    cluster once the copy has a leader and no member of the former cluster answers. After a second restore of the same
+    backup to the same addresses, create a new client.
     """
 
     is_node = False
@@ -108,7 +118,7 @@ class Client(ClusterMethods, RightsCalls):
         self._exactly_once = exactly_once
         self._closed = False
         self._acts_for: tuple[Client, str, str] | None = None
-        """The client whose connections are used, and the arguments of its acting_for."""
+        """The client whose connections this one shares, and the arguments that were passed to its acting_for."""
         self._binding = self._make_binding()
         self._slot()
 
@@ -193,11 +203,13 @@ class Client(ClusterMethods, RightsCalls):
         self._closed = True
 
     def acting_for(self, who: str, client: str = "") -> Self:
-        """Return this client for calls on behalf of another one, for servers that forward requests.
+        """Return a client that makes calls on behalf of another client. For servers that forward requests.
 
-        who: a description for the log of administrative operations. client: the name of the other client in access
-        rules, which then limit writes, reads and feeds. The result shares all connections, so it need not be closed. It
-        has no session: writes that may have happened are not repeated.
+        The result shares the connections of this client, so it need not be closed. It has no session, so it does not
+        repeat writes that may have happened.
+
+        who: a description of the other client, for the audit log.
+        client: the name of the other client in the access rules, which then restrict writes, reads and feeds.
         """
         other = copy(self)
         other._slots = ProcessLocal()
@@ -231,6 +243,16 @@ class Client(ClusterMethods, RightsCalls):
         calls with CANCELLED.
 
         Safe in any thread and greenlet, also in patched processes. See docs/services.md.
+
+        After a change of the leader, calls may go to the old leader for up to a second. Streams stay on the server
+        where they began. If your method needs the leader and its node does not lead, return UNAVAILABLE: the next call
+        then looks for the leader again. A call to a silent server ends after 2 s; requests over 32 KiB, and request
+        streams with one answer, wait 40 s. Closing the channel does not close the client.
+
+        A call with one answer blocks only its greenlet. In a patched process so does a stream, and request iterators
+        and callbacks run in your hub. In an unpatched process, waiting for a stream blocks the thread.
+        grpc.intercept_channel works. grpc.channel_ready_future does not, as the channel has several connections: use
+        wait_for_ready=True.
         """
         from geraft.client.channel import LeaderChannel  # imported here, as it loads gRPC
 
@@ -239,7 +261,7 @@ class Client(ClusterMethods, RightsCalls):
     # Feeds
 
     def _feed_source(self) -> FeedSource:
-        """Return a source that stays with one member as long as it answers."""
+        """Return a feed source that keeps using one member as long as that member answers."""
         address = ""
 
         def ask(ask: FeedRequest) -> FeedPage:
@@ -259,7 +281,8 @@ class Client(ClusterMethods, RightsCalls):
         return FeedSource(ask, self._has_ended)
 
     def ask_signals(self, after: int, wait_seconds: float, address: str) -> pb.ReadSignalsRep:
-        """Return the signals of the node at the address after this number; for geraft.node.signal_listener."""
+        """Return the signals with a number above `after` from the node at the address. Used by
+        geraft.node.signal_listener."""
         deadline = monotonic() + wait_seconds + FEED_GRACE_SECONDS
         request = pb.ReadSignalsReq(after=after, timeout_ms=timeout_in_ms(wait_seconds))
         answer: pb.ReadSignalsRep = self._gateway.ask(address, "ReadSignals", request, pb.ReadSignalsRep, deadline)
@@ -268,19 +291,21 @@ class Client(ClusterMethods, RightsCalls):
     # Status and administration
 
     def unreached(self, address: str, timeout_seconds: float | None = None) -> dict[str, str]:
-        """Return the members that the server at the address can't reach, with the reasons, by id. It tries each of them
-        now.
+        """Let the server at the address connect to every other member, and return the reason for each failure by member
+        id.
 
-        Raises Unreachable, and Rejected if the server's release does not support this.
+        Raises Unreachable, and Rejected if the server's release does not support this check.
         """
         deadline = self._deadline(timeout_seconds)
         record = self._gateway.ask(checked_address(address), "Reach", pb.ReachReq(), pb.ReachRep, deadline)
         return dict(record.silent)
 
     def take_snapshot(self, address: str = "", timeout_seconds: float = 60.0) -> int:
-        """Make a snapshot on the server at the address, by default the leader, as RaftNode.take_snapshot.
+        """Make a snapshot on the server at the address, by default on the leader. See RaftNode.take_snapshot.
 
-        Raises SnapshotFailed, Unreachable, and OutcomeUnknown if it may still be made.
+        Raises SnapshotFailed, Unreachable, and OutcomeUnknown if the snapshot may still be made.
+
+        Pass the arguments by name: the address comes first here, but the timeout comes first in RaftNode.take_snapshot.
         """
         return self._take_snapshot(address, timeout_seconds)
 
@@ -312,7 +337,8 @@ class Client(ClusterMethods, RightsCalls):
     def tune_config(
         self, changes: Mapping[str, float], address: str, timeout_seconds: float | None = None
     ) -> tuple[Setting, ...]:
-        """Change settings of the server at the address, all or none; return all its settings after the change.
+        """Change settings of the server at the address, and return all its settings afterwards. Either all changes are
+        made or none.
 
         Raises ConfigError, Unreachable, and OutcomeUnknown if the change may have been made; repeating it is safe.
         """

@@ -42,12 +42,12 @@ class ClusterMethods(MembershipMethods, ProcessBound):
 
     Every method may be called from any thread and any greenlet, patched or not, and blocks only its caller.
 
-    timeout_seconds: a default of None stands for 5 s, or for the time limit that a Client was made with.
-    address: "host:port" of the server to ask. By default a node asks itself, and a Client the leader, or else any.
+    timeout_seconds: None stands for 5 s, or for the timeout that was passed to the Client. address: "host:port" of the
+    server to ask. By default a node answers itself, and a Client asks the leader, or any server if there is no leader.
     """
 
     is_node: ClassVar[bool]
-    """Whether the object stands for one node of the cluster, as RaftNode and OpenedNode do."""
+    """Whether the object represents one node of the cluster, as RaftNode and OpenedNode do."""
 
     def __init__(self, timeout_seconds: float = CALL_SECONDS) -> None:
         self._timeout_seconds = timeout_seconds
@@ -60,7 +60,7 @@ class ClusterMethods(MembershipMethods, ProcessBound):
 
     @abstractmethod
     def _remote(self) -> RemoteRoute:
-        """Return the route for calls that name their server."""
+        """Return the route for calls that specify the address of a server."""
 
     @abstractmethod
     def _has_ended(self) -> bool:
@@ -81,10 +81,10 @@ class ClusterMethods(MembershipMethods, ProcessBound):
     def apply(self, command: bytes, timeout_seconds: float | None = None, *, wait_for_leader: bool = True) -> bytes:
         """Write: append the command to the log of the cluster. Blocks until it is applied, and returns the app's reply.
 
-        A follower forwards the call once, to the leader that it knows. A caller in another process repeats a write
-        that certainly did not happen.
-        wait_for_leader: if there is no leader, or its app is stuck at an entry, wait within the timeout. False: raise
-        NoLeader, Unreachable or ProposalDropped at once, with the reason.
+        A follower forwards the call once, to the leader that it knows. A caller in another process repeats a write that
+        certainly did not happen. wait_for_leader: if there is no leader, or the leader's app is stuck at an entry, wait
+        until the timeout. If False, raise NoLeader, Unreachable or ProposalDropped at once, with the reason. An
+        exactly-once write that was already sent is still repeated.
 
         Raises NothingHappened errors (NoLeader, NotLeader, Unreachable, ProposalDropped, NodeStopped: retry freely),
         CommandTooLarge, Refused with the message of the app, AnswerLost if the write was applied but its answer is not
@@ -118,12 +118,12 @@ class ClusterMethods(MembershipMethods, ProcessBound):
             return slot.replacement(route, error).write(kind, command, timeout_seconds, wait_for_leader)
 
     def apply_many(self, commands: Iterable[bytes], timeout_seconds: float | None = None) -> list[bytes | GeraftError]:
-        """Write many commands at once. A thousand take little longer than one.
+        """Write many commands at once. A thousand commands take little longer than one.
 
         Returns for each command the app's reply, or the exception that apply would have raised. The commands are not a
-        transaction. They are applied in this order, unless the leader changes meanwhile, some have to be repeated, or
-        one exceeds 64 KiB. Blocks until all have an answer, at most for the timeout. Raises NodeStopped if the node
-        does not run, and CommandTooLarge and ConfigError before anything is written.
+        transaction. They are applied in this order, unless the leader changes meanwhile, some commands have to be
+        repeated, or a command exceeds 64 KiB. Blocks until all commands have an answer, at most for the timeout. Raises
+        NodeStopped if the node does not run, and CommandTooLarge and ConfigError before anything is written.
         """
         seconds, slot = self._seconds(timeout_seconds), self._slot()
         batches = split_into_batches(commands, slot.route.command_bytes_max)
@@ -149,16 +149,22 @@ class ClusterMethods(MembershipMethods, ProcessBound):
     ) -> bytes:
         """Read: run the app's process_read and return its answer.
 
-        consistency: "linearizable" (default) sees every write that was answered before the call; a quorum confirms the
-        leader (Raft dissertation 6.4). "lease" guarantees the same without a round trip, as long as clocks drift by
-        less than Config.clock_drift_max. "stale" reads what the asked node has applied. For the first two a follower
-        asks the leader.
-        min_index: makes it a stale read that waits until the asked node has applied that entry. With the index that
-        commit returned, on any node, the read sees that write.
-        max_age_seconds: makes it a stale read that sees every write answered at least so long ago. Costs one request to
-        the leader per max_age_seconds.
+        consistency: one of three levels. "linearizable" (default) sees every write that was answered before the call; a
+        quorum confirms the leader (Raft dissertation 6.4). "lease" guarantees the same without a round trip, as long as
+        clocks drift by less than Config.clock_drift_max. "stale" reads the state that the asked node has applied. For
+        the first two levels a follower asks the leader.
+
+        min_index: make a stale read that waits until the asked node has applied the entry with this index. Pass the
+        index that commit returned, and the read sees that write on any node.
+
+        max_age_seconds: make a stale read that sees every write that was answered at least this long ago. This costs
+        one request to the leader per max_age_seconds.
+
         address: the server for a stale read. read_from: "leader", or "any" for all members in turn, as in Client.
         wait_for_leader: as in apply.
+
+        In the process that runs the node, process_read may run in the calling thread, where the timeout does not
+        interrupt it (see RaftApp.reads_in_callers).
 
         Raises ReadTimeout, ReadFailed with the exception of process_read, and the NothingHappened errors of apply.
         """
@@ -206,8 +212,8 @@ class ClusterMethods(MembershipMethods, ProcessBound):
     def read_index(self, timeout_seconds: float | None = None) -> int:
         """Return an index that covers every write answered before this call (ReadIndex, Raft dissertation 6.4).
 
-        With it as min_index, a read on any node sees all those writes. Has the cost and the errors of a linearizable
-        read.
+        A read with this index as min_index sees all those writes, on any node. Has the cost and the errors of a
+        linearizable read.
         """
         seconds = self._seconds(timeout_seconds)
         return self._slot().call(lambda route: route.ask_index(Consistency.LINEARIZABLE, 0, seconds))
@@ -238,22 +244,29 @@ class ClusterMethods(MembershipMethods, ProcessBound):
         timeout_seconds: float | None = None,
         acts: bool = False,
     ) -> Feed:
-        """Iterate over all committed and applied commands in order, without end: for item in node.feed("search").
+        """Iterate endlessly over all committed and applied commands, in order: for item in node.feed("search").
 
-        name: under which the cluster stores the position of the consumer, so that the next one continues there. Without
-        a name the feed begins with the next command and stores nothing, as for a cache in memory.
-        shared: one position for the whole cluster, for a consumer that may run anywhere. By default each node has its
-        own, for example for a search index beside it. The feeds of a Client are always shared.
-        new_after: a new feed begins after this entry, by default at the first.
+        name: the name under which the cluster stores the consumer's position, so that the next consumer continues
+        there. Without a name the feed begins with the next command and stores no position, which suits a cache in
+        memory.
+
+        shared: store one position for the whole cluster, for a consumer that may run anywhere. By default each node has
+        its own position, for example for a search index on the node's machine. The feeds of a Client are always shared.
+
+        new_after: a new feed begins after the entry with this index; by default it begins at the first entry.
+
         after: begin after this entry and ignore the stored position, for a consumer that stores its position itself.
-        timeout_seconds: end after this time without an item; None: never.
-        acts: include actions of admins, each as an AdminAct.
+
+        timeout_seconds: end the iteration after this time without an item; None: never.
+
+        acts: also yield the actions of admins, each as an AdminAct.
 
         The feed continues when another process takes the node over, and when a Client has to ask another server. A
-        Client needs the role write. It asks the leader, or with read_from="any" another member while that answers.
+        Client needs the role write. It asks the leader; with read_from="any" it asks another member as long as that
+        member answers.
 
         The log is kept for lagging consumers up to Config.feed_log_bytes_max. A consumer that lags by more gets a
-        Compacted. See Feed and docs/feeds.md.
+        Compacted item. See Feed and docs/feeds.md.
         """
         return Feed(
             self._feed_source(),
@@ -271,10 +284,13 @@ class ClusterMethods(MembershipMethods, ProcessBound):
     def drop_feed(
         self, name: str, *, shared: bool = False, store_id: str = "", timeout_seconds: float | None = None
     ) -> None:
-        """Delete the stored position of an unused feed, for which the log is kept. No error if there is none.
+        """Delete the stored position of an unused feed, so that the log is no longer kept for it.
 
-        shared: as in feed. store_id: that of the node whose feed it is, as shown by status; for the feed of another
-        node. A remaining consumer gets FeedTaken. Raises NothingHappened errors, and OutcomeUnknown.
+        A feed that does not exist is no error. A consumer that still reads the feed gets FeedTaken. Raises
+        NothingHappened errors, and OutcomeUnknown.
+
+        shared: as in feed.
+        store_id: to drop the feed of another node, that node's store id as shown by status.
         """
         if shared and store_id:
             raise ConfigError("a shared feed belongs to no node: pass shared or store_id, not both")
@@ -293,8 +309,8 @@ class ClusterMethods(MembershipMethods, ProcessBound):
     def status(self, address: str = "", timeout_seconds: float | None = None) -> NodeStatus:
         """Return the status of the asked node, and its view of the peers.
 
-        A node in this process sends no messages for its own. The server at an address that is given to a Client may
-        belong to another cluster; the status shows which.
+        A node in this process returns its own status without sending messages. If a Client is given an address, the
+        server there may belong to another cluster; the status shows its cluster.
         """
         seconds = self._seconds(timeout_seconds)
         if address:
@@ -302,9 +318,10 @@ class ClusterMethods(MembershipMethods, ProcessBound):
         return self._slot().call(lambda route: route.status(seconds))
 
     def measurements(self, address: str = "", timeout_seconds: float | None = None) -> Measurements:
-        """Return the asked node's latencies of commits, applies, log writes and reads, lengths of queues, and counters.
+        """Return the asked node's queue lengths, counters, and latencies of commits, applies, log writes and reads.
 
-        Latencies are measured from the first call on, and cost nothing before. Raises NodeStopped and Unreachable.
+        The node starts to measure latencies at the first call, so they cost nothing until then. Raises NodeStopped and
+        Unreachable.
         """
         seconds = self._seconds(timeout_seconds)
         if address:
@@ -355,7 +372,7 @@ class ClusterMethods(MembershipMethods, ProcessBound):
 
 
 def check_read_from(wanted: str) -> None:
-    """Raise ConfigError unless this is a value of read_from."""
+    """Raise ConfigError unless the value is valid for read_from."""
     if wanted not in ("leader", "any"):
         raise ConfigError(f'read_from must be "leader" or "any", not {wanted!r}')
 
@@ -370,6 +387,16 @@ class Session:
     the write with the same number until its outcome is known or the timeout is over, also if another process takes the
     node over meanwhile. Any number of threads and greenlets can share one session, for the life of the process. A
     forked child opens one of its own. Each session counts towards Config.sessions_max.
+
+    With each write the session confirms the answers that it has received, and the nodes delete them. All other
+    deletions depend on the log and never on a clock; they follow the settings that the leader had when the session was
+    opened.
+
+    Beyond sessions_max the least recently used session expires. Sessions without a write expire first, then sessions
+    with one write if they hold more than a quarter of the places. So a client that opens sessions in a loop expires its
+    own sessions. Beyond session_table_bytes_max the largest sessions lose their oldest answers, and then sessions with
+    thousands of unconfirmed writes expire. If a session has expired, a write that was never sent is repeated in a new
+    session.
     """
 
     def __init__(self, node: ClusterMethods) -> None:
@@ -444,7 +471,7 @@ class Session:
 
 
 class _SlotSession(WriteSession):
-    """A session that is tied to the slot of one process. In a forked child its attempts raise NodeForked."""
+    """A session that belongs to the RouteSlot of one process. In a forked child its writes raise NodeForked."""
 
     def __init__(self, slot: RouteSlot) -> None:
         super().__init__(slot.attempt, slot.may_retry)

@@ -1,13 +1,18 @@
 """Gateway: finds the leader of a cluster, and keeps the connections to its servers.
 
-All calls of the process to a server share one stream, and so do the requests for the leader. The gateway learns the
-leader from the answers of servers ("not me, but n2"), by asking it every second while there are calls, and, if no
-leader is known, by asking all seeds and known members at the same time. Seeds are never dropped, and a list of members
-is never replaced by an empty one.
+All calls of the process to a server share one stream, and so do the requests for the leader. The gateway finds the
+leader in three ways. It follows the hints in NotLeader errors. It polls the leader every second while there are calls.
+If no leader is known, it probes all seeds and known members at the same time. Seeds are never dropped, and a list of
+members is never replaced by an empty one.
 
-Every answer to a request for the leader passes the client's binding, and a server of another cluster counts as
-unreachable. A stream asks over its own connection before it sends calls. A unary request names the store of the server
-that was checked, and any other server rejects it.
+The client's binding checks every answer to a request for the leader, and a server of another cluster counts as
+unreachable. A stream makes this request over its own connection before it sends calls. A unary request names the store
+of the server that was checked, and any other server rejects it.
+
+The gateway gives up a leader that does not answer a poll within POLL_PATIENCE_SECONDS. Status and admin requests go to
+another server after that time, or after half of their timeout. A TLS handshake has its own time limit, and the
+handshakes with each server are limited separately for requests for the leader and for calls (see dialer.py). For calls
+of Client.channel, the server is checked only when the gateway looks for the leader.
 """
 
 from __future__ import annotations
@@ -64,21 +69,23 @@ T = TypeVar("T")
 PROBE_SECONDS = 1.0
 """How long a probe of all servers waits for answers. This and the following limits do not include a TLS handshake."""
 LOST_SECONDS = 3 * PROBE_SECONDS
-"""A probe or question that is still open after this time was lost, as when a signal handler interrupted its sender."""
+"""A probe or request for the leader that is still open after this time counts as lost. This happens when a signal
+handler interrupts the sending thread."""
 DETOUR_SECONDS = 3.0
-"""When the leader has been unreachable from here for this time, which exceeds an election, calls go through another
-member.
-"""
+"""If this client can't reach the leader for this long, its calls go through another member. The time is longer than an
+election takes."""
 FULL_SECONDS = 3.0
-"""How long a server is not asked after it has reached its limit of clients; other members forward calls to it."""
+"""How long a server is avoided after it has reached its limit of clients. Meanwhile other members forward the calls to
+it."""
 POLL_SECONDS = 1.0
-"""How often the leader is asked for the leader and the members, while there are calls."""
+"""Interval at which the leader is polled for the cluster information, while there are calls."""
 POLL_PATIENCE_SECONDS = 2.0
 """A server that takes longer to answer counts as unreachable."""
 POLL_IDLE_SECONDS = 5.0
 """Polling stops after this time without a call."""
 GRPC_SECONDS = 60.0
-"""How long gRPC is used for a server that does not support frames. After that, it may run another release."""
+"""How long gRPC is used for a server that does not support frames. Then frames are tried again, as the server may have
+been upgraded."""
 POLL_LOST_MAX = 3
 """How many unreachable servers are asked at each poll."""
 CHECKED_SECONDS = 2 * POLL_SECONDS
@@ -101,18 +108,20 @@ def parse_seeds(seeds: Seeds) -> tuple[str, ...]:
 
 
 def patience_until(deadline: float) -> float:
-    """Return until when to wait for one server, so that time is left to ask the others."""
+    """Return the deadline for one server's answer, which leaves time to ask the other servers."""
     now: float = monotonic()
     return now + min((deadline - now) / 2, POLL_PATIENCE_SECONDS)
 
 
 class Connection:
-    """The connections to one server: a stream for calls that it must answer itself, and one for calls that it may
-    forward.
+    """The connections to one server.
 
-    The streams use geraft's own frames; for servers that do not support them, and for requests of admins and tools,
-    gRPC is used. hub: runs the connections. group: the server's group that all calls are for. check_server: as in
-    CallStream.
+    There is one stream for calls that the server must answer itself, and one for calls that it may forward. The streams
+    use geraft's own frames. gRPC is used for servers that do not support frames, and for requests of admins and tools.
+
+    hub: runs the connections.
+    group: the group on the server that all calls are for.
+    check_server: as in CallStream.
     """
 
     def __init__(
@@ -134,8 +143,9 @@ class Connection:
         self._closed = False
 
     def submit(self, calls: list[Call], *, forwarded: bool) -> None:
-        """Send the calls. forwarded: a server that does not lead answers NotLeader, and does not forward them. Never
-        blocks.
+        """Send the calls. Never blocks.
+
+        forwarded: a server that is not the leader answers NotLeader instead of forwarding the calls.
         """
         stream = self._streams.get(forwarded)
         if stream is None or stream.broken or self._closed:
@@ -174,7 +184,8 @@ class Connection:
                 fail([call], closed)
 
     def wait_for_large_answer(self, call: Call, until: float) -> bool:
-        """Return whether the call is answered after its deadline; blocks while a large message is being transferred."""
+        """Wait beyond the call's deadline while a large message is being transferred. Returns whether the call was
+        answered."""
         while monotonic() < until and any(stream.is_narrow for stream in list(self._streams.values())):
             call.deadline = min(until, monotonic() + RECEIVING_SECONDS)
             if call.wait(call.deadline - monotonic()):
@@ -222,7 +233,7 @@ class Connection:
 
     @property
     def is_connecting(self) -> bool:
-        """Whether a stream in frames is being opened. It has time limits of its own."""
+        """Whether a stream in frames is being opened. Opening has its own time limits."""
         streams = list(self._streams.values())
         return any(isinstance(one, FramedCallStream) and not (one.is_up or one.broken) for one in streams)
 
@@ -242,7 +253,8 @@ class LeaderProbe:
     """One request for the leader to many servers at the same time, shared by all callers that need it."""
 
     def __init__(self, asked: Sequence[str], silent: Iterable[str]) -> None:
-        """silent: servers that did not answer lately; the probe waits for them only if it asks no others."""
+        """silent: servers that have not answered recently. The probe waits for them only if it asks no other
+        servers."""
         self.asked = asked
         self.began_at = monotonic()
         self._awaited = (set(asked) - set(silent)) or set(asked)
@@ -252,7 +264,10 @@ class LeaderProbe:
 
     @property
     def complete(self) -> bool:
-        """Whether all awaited servers are heard. If only other clusters have answered, the silent ones are awaited."""
+        """Whether all awaited servers have answered or failed.
+
+        If only servers of other clusters have answered, the probe also waits for the silent servers.
+        """
         awaited = self.asked if self._met_other_cluster and not self.answers else self._awaited
         return all(address in self.answers or address in self.errors for address in awaited)
 
@@ -261,7 +276,7 @@ class LeaderProbe:
         return any(isinstance(error, WrongCluster) for error in list(self.errors.values()))
 
     def describe(self) -> str:
-        """Return a description of the result, for people."""
+        """Return a human-readable description of the result."""
         count = len(self.answers)
         answering = f"{count} of {len(self.asked)} servers {'answers' if count == 1 else 'answer'}"
         silent = [address for address in self.asked if address not in self.answers]
@@ -289,7 +304,10 @@ class LeaderProbe:
 
 
 class OpenQuestion:
-    """A request for the leader that one server has not answered yet. probe: the newest one that needs the answer."""
+    """A request for the leader that one server has not answered yet.
+
+    probe: the newest probe that needs the answer.
+    """
 
     def __init__(self, probe: LeaderProbe) -> None:
         self.probe = probe
@@ -297,7 +315,10 @@ class OpenQuestion:
 
 
 class CheckedServer(NamedTuple):
-    """A server that belonged to the client's cluster at a time. metadata: names its store in unary requests."""
+    """The result of a check that found a server in the client's cluster, with the time of the check.
+
+    metadata: names the server's store in unary requests.
+    """
 
     at: float
     metadata: Metadata
@@ -362,7 +383,7 @@ class Gateway:
 
     @property
     def takes_first_cluster(self) -> bool:
-        """Whether the gateway stays with the first cluster that it reaches, and not with that of a store."""
+        """Whether the gateway binds to the first cluster that it reaches, instead of to the cluster of a store."""
         return isinstance(self._binding, FirstCluster)
 
     @property
@@ -385,8 +406,9 @@ class Gateway:
 
     @property
     def forked(self) -> bool:
-        """Whether this process is a forked child of the one that created the gateway. Its locks may be held forever
-        then.
+        """Whether this process is a forked child of the process that created the gateway.
+
+        In such a child the gateway's locks may be held forever.
         """
         return self._generation != fork_generation()
 
@@ -399,7 +421,7 @@ class Gateway:
             raise NodeStopped("the interpreter is ending, when gRPC does not work in a patched process: call earlier")
 
     def _is_open(self, began_at: float) -> bool:
-        """Whether a question from this time may still get its answer."""
+        """Return whether a request that was sent at this time may still be answered."""
         tls_seconds = TURN_SECONDS + self.dialer.handshake_seconds if self.dialer.encrypts else 0.0
         return bool(monotonic() - began_at < LOST_SECONDS + tls_seconds)
 
@@ -414,10 +436,10 @@ class Gateway:
             self._checked[address] = CheckedServer(monotonic(), store)
 
     def _follow_restored(self, probe: LeaderProbe) -> None:
-        """Go over to a restored or recovered copy of the cluster, if no server of the probe belongs to the cluster
-        itself. The caller holds the lock.
+        """Switch to a restored or recovered copy of the cluster, if the probe found no server of the cluster itself.
 
-        The copy must have a leader: a lone member of an earlier cluster may answer while the client's own restarts.
+        The caller holds the lock. The copy must have a leader, because a lone member of an earlier incarnation may
+        answer while the client's own cluster restarts.
         """
         copies = {at: error.answer for at, error in probe.errors.items() if isinstance(error, OtherIncarnation)}
         if not copies or len(probe.errors) < len(probe.asked):
@@ -433,9 +455,10 @@ class Gateway:
             self._learn(address, answer)
 
     def ask_checked(self, address: str, deadline: float, ask: Callable[[Metadata], T]) -> T:
-        """Call `ask` with the metadata for a request to the server, once it is known to belong to the client's cluster.
+        """Check that the server belongs to the client's cluster, then call `ask` with the metadata for a request to it.
 
-        May block for a request for the leader. Raises WrongCluster, and the errors of `who_leads` and of `ask`.
+        The check may block for a request for the leader. Raises WrongCluster, and the errors of `who_leads` and of
+        `ask`.
         """
         try:
             return ask(self._metadata_for(address, deadline))
@@ -455,7 +478,10 @@ class Gateway:
     # Polling, while there are calls
 
     def use(self) -> None:
-        """Start polling the leader in the background, as a call is made. Never blocks. Raises the errors of check."""
+        """Note that a call is being made, and start polling the leader in the background.
+
+        Never blocks. Raises the errors of `check`.
+        """
         self.check()
         self._used_at = monotonic()
         if self._poller is None:
@@ -485,8 +511,10 @@ class Gateway:
                 self._mode.enter(self._poll_one, address, name="geraft poll")
 
     def _to_poll(self) -> list[str]:
-        """Return the leader, or else a server that answered lately; and some unreachable ones, to notice when they are
-        back.
+        """Return the servers to poll: the leader, or else a server that answered recently.
+
+        Some unreachable servers are included, to detect when they are back, and so are servers with calls that wait
+        over gRPC.
         """
         with self._lock:
             lost = list(self._unreachable_since)
@@ -501,7 +529,8 @@ class Gateway:
         return [address for address, each in list(self._connections.items()) if each.waits_over_grpc]
 
     def _poll_one(self, address: str) -> None:
-        """Ask the server, unless a question or a connection is under way, so that handshakes don't pile up."""
+        """Poll the server, unless a request or a connection attempt is under way. This keeps handshakes from piling
+        up."""
         with self._lock:
             connection, probed = self._connections.get(address), self._open_questions.get(address)
             if address in self._polled_at and self._is_open(self._polled_at[address]):
@@ -528,11 +557,10 @@ class Gateway:
     # The leader
 
     def route(self, deadline: float) -> tuple[Connection, bool]:
-        """Return the server for a call, and whether it is the leader itself; else it is a member that forwards the
-        call.
+        """Return the server for a call, and whether it is the leader. Any other server will forward the call.
 
-        Probes the servers if no leader is known, and blocks for that until the deadline at most. Raises NoLeader, the
-        errors of LeaderProbe.no_answer_error, and NodeFull if every reachable server has reached its limit of clients.
+        Probes the servers if no leader is known, which blocks until the deadline at most. Raises NoLeader, the errors
+        of LeaderProbe.no_answer_error, and NodeFull if every reachable server has reached its limit of clients.
         """
         leader = self._leader
         if leader:
@@ -554,8 +582,8 @@ class Gateway:
     def find_leader(self, deadline: float | None, *, surely: bool = False) -> str:
         """Return the address of the leader, for requests that only it can process; probes the servers if necessary.
 
-        surely: verify that it is alive. Blocks for one or two seconds at most, and for TLS handshakes. Raises NoLeader,
-        Unreachable, and the errors of LeaderProbe.no_answer_error.
+        surely: verify that the leader is alive. Blocks for one or two seconds at most, plus the time of TLS handshakes.
+        Raises NoLeader, Unreachable, and the errors of LeaderProbe.no_answer_error.
         """
         question_seconds = PROBE_SECONDS + self.dialer.handshake_seconds
         until = monotonic() + 2 * question_seconds if deadline is None else deadline
@@ -608,7 +636,8 @@ class Gateway:
     def answering_leader(self, deadline: float) -> str:
         """Return the presumed leader, for a unary request that can't be repeated elsewhere; "" if there is none.
 
-        A leader that was not checked lately has to answer within a part of the time, unless no other server does.
+        If the leader was not checked recently, it must first answer a check within a part of the remaining time. A
+        leader that misses this limit is still returned if no other server answers.
         """
         leader = self._leader
         if not leader:
@@ -623,7 +652,8 @@ class Gateway:
         return leader
 
     def spread(self, deadline: float) -> Connection:
-        """Return the members in turn, without unreachable ones. Raises the errors of LeaderProbe.no_answer_error."""
+        """Return the next member in rotation, skipping unreachable ones. Raises the errors of
+        LeaderProbe.no_answer_error."""
         if not self._members:
             probe = self.probe(deadline)
             if not probe.answers:
@@ -653,10 +683,10 @@ class Gateway:
                 self._leader_term = 0
 
     def probe(self, deadline: float) -> LeaderProbe:
-        """Ask all servers for the leader at the same time. Callers that come meanwhile share the probe.
+        """Ask all servers for the leader at the same time. Concurrent callers share one probe.
 
-        Ends when a server names a reachable leader, or all have answered, or after a second. If none has answered by
-        then, further probes follow while TLS handshakes may be under way.
+        The probe ends when a server names a reachable leader, when all servers have answered, or after a second. If no
+        server has answered by then, further probes follow while TLS handshakes may be under way.
         """
         until = min(deadline, monotonic() + PROBE_SECONDS + self.dialer.handshake_seconds)
         while True:
@@ -700,10 +730,11 @@ class Gateway:
             finish(waiters, [None] * len(waiters))
 
     def _ask_for_leader(self, probe: LeaderProbe, address: str) -> None:
-        """Ask the server, unless a question of an earlier probe is open: its answer then counts for this probe.
+        """Ask the server for the leader. If a request of an earlier probe is still open, use its answer for this probe
+        instead.
 
-        A probe may end at once, and callers repeat it many times a second. With TLS, a new connection each time would
-        fill the server's queue of handshakes, in which all questions would then time out.
+        A probe may end at once, and callers repeat it many times a second. With TLS, a new connection for each probe
+        would fill the server's queue of handshakes, and all requests would time out there.
         """
         with self._lock:
             earlier = self._open_questions.get(address)
@@ -761,9 +792,10 @@ class Gateway:
         return answer
 
     def _ask_who_leads(self, address: str, timeout_seconds: float, answered: OnClusterInfo) -> None:
-        """Ask over frames, or over gRPC if the server does not support them. Call it where gRPC may be used.
+        """Ask the server for the leader in frames, or over gRPC if it does not support frames.
 
-        Calls answered(...) once, in any thread; with WrongCluster for a server of another cluster.
+        Call this only where gRPC may be used. `answered` is called once, in any thread. Its error is WrongCluster for a
+        server of another cluster.
         """
 
         def checked(answer: pb.ClusterInfoRep | None, error: GeraftError | None) -> None:

@@ -31,18 +31,22 @@ if TYPE_CHECKING:
 
 RETRY_SECONDS = 0.02
 RETRY_SECONDS_MAX = 0.1
-"""Shortest and longest pause between repetitions; it doubles. The first repetition follows at once."""
+"""Longest pause between repetitions of a request. The first repetition follows at once, and then the pause doubles each
+time."""
 PENDING_SECONDS = 0.2
-"""Pause while a change is pending that may be the caller's own."""
+"""Pause before a request is repeated while a change is pending, as that change may be the caller's own."""
 ANSWER_SECONDS = 0.1
-"""How much longer than the request's time limit the client waits for the server's answer, which has the reason."""
+"""The client waits this much longer than the request's timeout, because the server's answer contains the reason for a
+timeout."""
 
 
 class AdminSender:
     """Sends an admin request to any server, which forwards it to the leader once.
 
-    A request without an answer is repeated, as a change that is already done is confirmed. The exception is a
-    leadership transfer without a target. metadata: names the client on whose behalf the request is made, if any.
+    A request without an answer is repeated. This is safe because the leader just confirms a change that is already
+    done. Only a leadership transfer without a target is not repeated.
+
+    metadata: names the client on whose behalf the request is made, if any.
     """
 
     def __init__(self, gateway: Gateway, metadata: Metadata, cluster_info: Callable[[], ClusterInfo]) -> None:
@@ -103,7 +107,8 @@ class AdminSender:
         self._gateway.check()  # raises NodeStopped if the client was closed meanwhile
 
     def _choose_server(self, attempt: int, deadline: float) -> str:
-        """Return the leader if it is known, else another server at each attempt, as removed servers answer too."""
+        """Return the leader if it is known. Otherwise return a different server at each attempt, as a server that
+        answers may have been removed from the cluster."""
         gateway = self._gateway
         if leader := gateway.answering_leader(deadline):
             return leader
@@ -120,12 +125,12 @@ class AdminSender:
 
 
 def _final(error: GeraftError, uncertain: bool) -> GeraftError:
-    """Return the error for the caller. uncertain: an attempt was not answered."""
+    """Return the final error for the caller. uncertain: at least one attempt was not answered."""
     if not uncertain or isinstance(error, OutcomeUnknown):
         return error
     return OutcomeUnknown(f"an answer was lost, so it may still be done: look at the members; at last: {error}")
 
 
 def _pause(attempt: int) -> float:
-    """Return the pause before attempt + 1, counted from 0."""
+    """Return the pause after the attempt with this number, counted from 0."""
     return exponential_pause(RETRY_SECONDS, attempt - 1, RETRY_SECONDS_MAX) if attempt else 0.0

@@ -57,19 +57,22 @@ from geraft.transport.serving.limits import SLOWEST_BYTES
 T = TypeVar("T")
 
 FEED_GRACE_SECONDS = 2.0
-"""How much longer than its wait time a node may take to answer a feed request."""
+"""Time that a node has to answer a feed request, in addition to the wait time in the request."""
 ROUTE_SECONDS = 0.1
-"""How long a caller that waits for topics looks for the leader, before it polls instead."""
+"""How long a caller that waits for topics looks for the leader. After that it falls back to polling."""
 QUESTION_SECONDS = 0.5
-"""Shortest time limit of a repeated question, so that the last one ends with the reason and not with a timeout."""
+"""Minimum timeout of each attempt of a repeated request, so that the last attempt fails with the real reason instead of
+a timeout."""
 
 
 class RemoteRoute(Route):
     """Sends each call to the server that the gateway chooses, and reports the result to the gateway.
 
-    timeout_seconds: for requests that have no time limit of their own. spreads_reads: reads go to all members in turn.
-    exactly_once: all writes belong to a session. caller, metadata: name the client on whose behalf the calls are made.
-    explain: called with each Unreachable of a read or write; may raise an error with a better reason.
+    timeout_seconds: the timeout of requests that do not have their own.
+    spreads_reads: send reads to all members in turn.
+    exactly_once: send all writes in a session.
+    caller, metadata: name the client on whose behalf the calls are made.
+    explain: called with each Unreachable error of a read or write; it may raise an error with a better reason.
     """
 
     def __init__(
@@ -188,7 +191,8 @@ class RemoteRoute(Route):
     ) -> Any:
         """Send a write or read once, and report the result to the gateway.
 
-        address, spreads: as in `ask`. until: limit for a read whose large answer is arriving.
+        address, spreads: as in `ask`.
+        until: a later deadline, which applies to a read while its large answer is arriving.
         """
         gateway = self.gateway
         gateway.use()
@@ -229,7 +233,8 @@ class RemoteRoute(Route):
         return value
 
     def _learn(self, asked: str, error: GeraftError | None) -> None:
-        """Report to the gateway what an answer says about its server. Raises NodeStopped if the client was closed."""
+        """Update the gateway's view of a server from the result of a call. Raises NodeStopped if the client was
+        closed."""
         gateway = self.gateway
         match error:
             case NotLeader():
@@ -289,7 +294,8 @@ class RemoteRoute(Route):
     ) -> Any:
         """Repeat a call that changes nothing until it is answered.
 
-        address: the server to ask. Without one, spreads: ask the members in turn, and not the leader.
+        address: the server to ask.
+        spreads: if there is no address, ask the members in turn instead of the leader.
         """
         deadline = monotonic() + timeout_seconds
         time = AttemptTime(deadline)
@@ -347,7 +353,7 @@ class RemoteRoute(Route):
         return self.ask_feed_at("", ask)
 
     def ask_feed_at(self, address: str, ask: FeedRequest) -> FeedPage:
-        """Send the request of a Feed. address: "" for the leader, or else any server."""
+        """Send the request of a Feed to the address. "" means the leader, or any server if no leader is known."""
         if self._caller is not None:
             ask = ask._replace(client=self._caller.client)
         gateway = self.gateway
@@ -372,9 +378,10 @@ class RemoteRoute(Route):
         return self.gateway.answering_leader(deadline) or self.gateway.any_server(deadline).address
 
     def ask_any(self, deadline: float, ask: Callable[[str, float], T]) -> T:
-        """Return ask(address, deadline) of the leader, or of another server if the leader is unreachable or silent.
+        """Return ask(address, deadline) for the leader, or for another server if the leader is unreachable or silent.
 
-        For requests that change nothing. A silent leader gets only a part of the time.
+        Use this only for requests that change nothing. The leader gets only a part of the time, so that time remains
+        for another server.
         """
         gateway = self.gateway
         first = gateway.any_server(deadline).address
@@ -395,7 +402,8 @@ class RemoteRoute(Route):
     def status_at(self, address: str, deadline: float, *, is_named: bool = False) -> NodeStatus:
         """Return the status of one server.
 
-        is_named: the caller has named the server, which may belong to another cluster unless a store decides.
+        is_named: the user has specified the server. Then it may belong to another cluster, unless the client is bound
+        to a store.
         """
         of_any_cluster = is_named and self.gateway.takes_first_cluster
         try:

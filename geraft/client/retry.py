@@ -23,15 +23,14 @@ from geraft.threads.waiters import sleep
 
 RETRY_SECONDS = 0.02
 RETRY_SECONDS_MAX = 0.25
-"""Shortest and longest pause between attempts; it doubles each time."""
+"""Longest pause between attempts. The pause starts at the minimum and doubles each time."""
 LEADER_PAUSE_FRACTION = 1 / 8
-"""While there is no leader, the pause is this part of the time waited so far. So the delay after an election is bounded
-by the same part.
-"""
+"""While there is no leader, the pause is this fraction of the time waited so far. So an election is noticed with a
+delay of at most this fraction of its duration."""
 ATTEMPT_SECONDS = 2.0
 """Time limit of the first attempt of a call that is safe to repeat; it doubles with each attempt."""
 NOT_APPLIED_ERRORS = (NothingHappened, AccessDenied, CommandTooLarge)
-"""Errors that say that this attempt changed nothing; earlier attempts may have."""
+"""Errors which mean that this attempt changed nothing. Earlier attempts may still have taken effect."""
 
 T = TypeVar("T")
 
@@ -39,8 +38,8 @@ T = TypeVar("T")
 def retry_until(deadline: float, attempt: Callable[[], T], may_retry: Callable[[BaseException], bool]) -> T:
     """Call attempt() until it succeeds, or raises an error that may_retry rejects; stop near the deadline.
 
-    Raises the last error. But if any attempt ended with OutcomeUnknown, a later one can't prove that nothing happened:
-    then it raises OutcomeUnknown.
+    Raises the error of the last attempt. If any attempt ended with OutcomeUnknown, raises OutcomeUnknown instead,
+    because a later attempt can't prove that nothing happened.
     """
     try:
         return attempt()
@@ -89,7 +88,7 @@ def _names_next_server(error: BaseException | None) -> bool:
 
 
 def exponential_pause(seconds: float, times: int, seconds_max: float) -> float:
-    """Return the pause after this many doublings, also for very many."""
+    """Return the pause after this many doublings. A very large number causes no overflow."""
     return min(math.ldexp(seconds, min(times, 64)), seconds_max)
 
 
@@ -101,7 +100,8 @@ class AttemptTime:
         self._seconds = ATTEMPT_SECONDS
 
     def next(self) -> float:
-        """Return the deadline of the next attempt. If little time would remain after it, it gets the rest."""
+        """Return the deadline of the next attempt. If little time would remain afterwards, this attempt gets all
+        remaining time."""
         deadline: float = monotonic() + self._seconds
         self._seconds *= 2
         return deadline if self._deadline - deadline > RETRY_SECONDS_MAX else self._deadline

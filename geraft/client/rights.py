@@ -40,11 +40,18 @@ class RightsCalls(ABC):
         write: Iterable[str] = (),
         timeout_seconds: float | None = None,
     ) -> None:
-        """Restrict a client to these keys. client: the name in its certificate or of its token.
+        """Restrict a client to the given keys. The rule replaces an earlier one, and is in force when this call
+        returns.
 
-        read: prefixes of the keys that it may read; write: of those that it may read and write. "" means all keys. The
-        client "*" stands for all clients without a rule of their own. Replaces an earlier rule, and is in force when
-        this returns.
+        client: the name in the client's certificate, or the name of its token. "*" stands for all clients without their
+            own rule.
+        read: prefixes of the keys that the client may read. "" means all keys.
+        write: prefixes of the keys that the client may read and write.
+
+        A list or watch needs the right to read its whole prefix. A named feed needs the right to write its name,
+        because reading moves the stored position; a feed without a name needs no key. A feed omits commands for keys
+        that the client may not read. Rules are replicated, and survive a recovery and a restored backup. Calls that a
+        rule forbids are logged once a minute for each client, without the key.
 
         Raises ConfigError, NothingHappened errors, OutcomeUnknown, and Rejected if the servers do not authenticate
         clients.

@@ -1,4 +1,22 @@
-"""Route: the way from a caller to its cluster; RouteSlot: the route that is in use in one process."""
+"""Route carries calls from a caller to its cluster. RouteSlot holds the route that one process currently uses.
+
+RaftNode, OpenedNode and Client inherit their calls from ClusterMethods, which checks the arguments and passes them to
+the route of the process. There are four routes:
+
+LocalRoute: used by the process that runs the node. It puts calls into the node's inbox; some reads run in the caller's
+    thread.
+RemoteRoute: used by a Client, and by any call that specifies its server. It sends calls to the server that the gateway
+    chooses, with retries.
+DirectoryRoute: used by a process that is attached to a directory. It is a RemoteRoute whose stale reads, feeds and
+    status requests go to the directory's node.
+ParentRoute: used by a forked child of a RaftNode. It does the same with the parent's node. Calls that control the node
+    raise NodeForked.
+
+Each process creates its own slot at its first call, so a forked child uses nothing of its parent. A takeover or a
+hand-over puts another route into the slot. A call that gets NodeStopped from the replaced route has changed nothing,
+and starts again on the new route. A Session belongs to the slot, so it repeats a write on the new route with the same
+session and number.
+"""
 
 from __future__ import annotations
 
@@ -20,8 +38,8 @@ T = TypeVar("T")
 class Route(ABC):
     """Carries calls to a node in this process (LocalRoute) or to servers in other processes (RemoteRoute).
 
-    The methods of ClusterMethods document the calls and their errors, and have checked the types and ranges of the
-    arguments. Any thread and greenlet. A route belongs to the process that made it.
+    The methods of ClusterMethods document the calls and their errors, and check the types and ranges of the arguments
+    before they use the route. Safe in any thread and greenlet. A route belongs to the process that made it.
     """
 
     @property
@@ -35,7 +53,7 @@ class Route(ABC):
 
     @abstractmethod
     def check_message(self, message: bytes) -> None:
-        """Raise CommandTooLarge or Rejected for a message that must not be sent, however often a session tries."""
+        """Raise CommandTooLarge or Rejected if the message can never be sent, so that a session does not retry it."""
 
     # Writes
 
@@ -45,11 +63,11 @@ class Route(ABC):
 
     @abstractmethod
     def write_many(self, batches: list[list[bytes]], timeout_seconds: float) -> list[Any]:
-        """Return the reply or the error of each command. Raises only before anything is written."""
+        """Return the reply or the error of each command. An exception is raised only if nothing was written."""
 
     @abstractmethod
     def attempt(self, kind: CallKind, command: bytes, session: SessionWrite | None, deadline: float) -> Any:
-        """Send a write once, and return its answer. For a WriteSession, which repeats it."""
+        """Send a write once, and return its answer. Used by WriteSession, which does the retries."""
 
     @abstractmethod
     def attempt_all(self, calls: list[Call]) -> list[Any]:
@@ -57,7 +75,7 @@ class Route(ABC):
 
     @abstractmethod
     def may_retry(self, error: BaseException) -> bool:
-        """Return whether nothing happened, and another attempt by this route may succeed."""
+        """Return whether the error means that nothing happened, and that another attempt on this route may succeed."""
 
     # Reads
 
@@ -70,14 +88,17 @@ class Route(ABC):
         timeout_seconds: float,
         wait_for_leader: bool = True,
     ) -> bytes:
-        """Return the app's answer. consistency: from checked_consistency, so REACHED if there is a min_index."""
+        """Return the app's answer.
+
+        consistency: the result of checked_consistency, which is REACHED if there is a min_index.
+        """
 
     @abstractmethod
     def read_everywhere(self, request: bytes, timeout_seconds: float) -> dict[str, bytes | GeraftError]: ...
 
     @abstractmethod
     def ask_index(self, consistency: Consistency, min_index: int, timeout_seconds: float) -> int:
-        """Return the last applied index, as soon as it suffices for a read of this consistency."""
+        """Return the last applied index, as soon as it is high enough for a read of this consistency."""
 
     @abstractmethod
     def ask_feed(self, ask: FeedRequest) -> FeedPage: ...
@@ -105,16 +126,17 @@ class Route(ABC):
 
 
 class RouteSlot:
-    """The route of a RaftNode, OpenedNode or Client in one process. A forked child makes a slot of its own.
+    """Holds the current route of a RaftNode, OpenedNode or Client in one process. A forked child creates its own slot.
 
-    A takeover or a hand-over assigns another route, while calls may be under way on the old one.
+    A takeover or a hand-over assigns another route, while calls may still be under way on the old route.
     """
 
     def __init__(self, route: Route) -> None:
         self.route = route
 
     def call(self, method: Callable[[Route], T]) -> T:
-        """Return method(route). See `replacement`."""
+        """Return method(route). If the route is replaced during the call, the call may be repeated: see
+        `replacement`."""
         route = self.route
         try:
             return method(route)
@@ -122,9 +144,10 @@ class RouteSlot:
             return method(self.replacement(route, error))
 
     def replacement(self, route: Route, error: NodeStopped) -> Route:
-        """Return the route on which a call starts again that got this error, which says that nothing has happened.
+        """Return the new route on which to repeat a call that failed with this error, which must mean that nothing
+        happened.
 
-        Raises the error if the route that raised it is still in use.
+        Raises the error if the route has not been replaced.
         """
         if self.route is not route:
             return self.route

@@ -19,7 +19,7 @@ Attempt = Callable[[CallKind, bytes, SessionWrite, float], Any]
 AttemptAll = Callable[[list[Call]], list[Any]]
 
 BATCH_WRITES_MAX = 200
-"""Maximum number of writes that one caller sends at a time, as the limit of the session is shared."""
+"""Maximum number of writes that one caller sends at a time, as all callers share the session's limit of open writes."""
 CLOSE_SECONDS = 1.0
 GONE_SECONDS = 5.0
 """A call counts as ended this long after its deadline, even if an exception keeps its stack frame alive."""
@@ -28,9 +28,9 @@ LOOK_SECONDS = 0.25
 
 
 class _RunningCall:
-    """An object that exists while a call runs; other callers have weak references to it.
+    """A marker object that lives as long as a call runs. Other callers watch it through weak references.
 
-    A signal handler may raise anywhere, also in the lines that clean up. This object is released even then, with the
+    A signal handler may raise anywhere, even in cleanup code. This object is still released then, together with the
     stack frame of the call.
     """
 
@@ -49,15 +49,16 @@ def _is_running(holder: RunningCallRef) -> bool:
 
 
 class _Opening(NamedTuple):
-    """The opening of a session. waiting: other callers that need it."""
+    """A session that is being opened. waiting: the other callers that wait for the session."""
 
     holder: RunningCallRef
     waiting: list[Waiter]
 
 
 class _NumberedWrite(NamedTuple):
-    """The identity of a write in its session. outstanding: that of its session, so that a later session is not
-    affected.
+    """The identity of a write in its session.
+
+    outstanding: the running writes of that session. Keeping them here ensures that a later session is not affected.
     """
 
     session: int
@@ -87,7 +88,7 @@ class WriteSession:
 
     @property
     def id(self) -> int:
-        """The index of the entry that opened the session, for people; 0 if none is open."""
+        """The index of the entry that opened the session, for display; 0 if no session is open."""
         return self._index if self._name else 0
 
     @property
@@ -121,7 +122,9 @@ class WriteSession:
         return _Write(self, kind, command, deadline, held, name, failed).go_on()
 
     def write_all(self, kind: CallKind, commands: list[bytes], deadline: float, attempt: AttemptAll) -> list[Any]:
-        """Write all commands like write, with the first attempts in one batch. Returns errors in the places of answers.
+        """Write all commands like `write`, but send their first attempts in one batch.
+
+        The result has an error in place of the answer of each command that failed.
 
         attempt: sends calls once, and returns their answers.
         """
@@ -238,7 +241,7 @@ class WriteSession:
                 fail(opening.waiting, failure)
 
     def named(self, name: _NumberedWrite) -> SessionWrite:
-        """Return the session data to send with the write, including the answers received since."""
+        """Return the session data to send with the write, including an up-to-date answered_below."""
         with self._lock:
             self._advance_answered_below()
             answered_below = self._answered_below if name.outstanding is self._outstanding else 0
@@ -257,9 +260,10 @@ class WriteSession:
 
 
 class _Write:
-    """A write and its attempts. unknown: the error of an attempt that may have been applied.
+    """A write and its attempts.
 
-    name, failed: those of a first attempt that was already made.
+    unknown: the error of an attempt that may have been applied.
+    name, failed: the identity and the error of a first attempt that was already made.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""Splitting and awaiting of many commands that one caller writes together."""
+"""Splits the commands of apply_many into batches, and waits for their answers."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from geraft.threads.native import monotonic
 
 BATCH_COMMANDS_MAX = 1000
 BATCH_BYTES_MAX = 4 * 1024 * 1024
-"""Limits for the commands of one caller that are sent at a time."""
+"""Size limit for the commands of one caller that are sent at a time."""
 
 
 def check_command(command: bytes) -> None:
-    """Raises ConfigError for anything that is not a command."""
+    """Raise ConfigError if the value is not a valid command."""
     if not isinstance(command, bytes):
         raise ConfigError(f"a command must be bytes, not {type(command).__name__}")
     if isinstance(command, ReadOnlyRequest):
@@ -24,7 +24,7 @@ def check_command(command: bytes) -> None:
 
 
 def split_into_batches(commands: Iterable[bytes], bytes_max: int) -> list[list[bytes]]:
-    """Split the commands into batches. Raises ConfigError and CommandTooLarge for any of them."""
+    """Split the commands into batches. Raises ConfigError or CommandTooLarge if any command is invalid."""
     portions: list[list[bytes]] = []
     size_bytes = BATCH_BYTES_MAX
     for command in commands:

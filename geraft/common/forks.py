@@ -1,9 +1,9 @@
-"""What a forked child keeps of its parent: sockets, and the use of gRPC.
+"""Handling of forks: a child closes its parent's sockets, and loads its own copy of gRPC.
 
-A fork copies one thread. Locks that gRPC's other threads held stay locked in the child, and calls abort or hang. gRPC's
-own fork handlers (GRPC_ENABLE_FORK_SUPPORT=1) give up when the process is busy, delay its heartbeats for seconds, and
-hang children that do not use gRPC at all. So a child that needs gRPC loads the library a second time, from a copy of
-its file. The copy has its own state, and the parent's is never used again.
+A fork copies only the calling thread. Locks that gRPC's other threads held stay locked in the child, and calls abort or
+hang. gRPC's own fork handlers (GRPC_ENABLE_FORK_SUPPORT=1) give up when the process is busy, delay its heartbeats for
+seconds, and hang children that do not use gRPC at all. So a child that needs gRPC loads the library a second time, from
+a copy of its file. The copy has its own state, and the parent's is never used again.
 
 Frames, which carry reads and writes, need no gRPC. A forked child needs it for the admin calls and backups of a Client,
 for Client.channel, for gRPC services of the user, for members of older releases, and for each hub of a
@@ -38,7 +38,11 @@ GRPC_ENVIRONMENT = {
     # geraft logs lost connections itself. At INFO gRPC also writes them to stderr.
     "GRPC_VERBOSITY": "ERROR",
 }
-"""Environment variables for gRPC, where the user has not set them. gRPC reads them at its first channel or server."""
+"""Environment variables for gRPC, where the user has not set them. gRPC reads them at its first channel or server.
+
+GRPC_ENABLE_FORK_SUPPORT is 0 because gRPC's own fork handlers stop a busy process for seconds, and make some children
+hang.
+"""
 
 _new_lock = monkey.get_original("_thread", "allocate_lock")
 _native_socket = monkey.get_original("socket", "socket")
@@ -46,7 +50,8 @@ _lock = _new_lock()
 _import_lock: Any = monkey.get_original("_thread", "RLock")()
 """Held while gRPC is imported, and during a fork."""
 _used_by = 0
-"""Id of the process that has used gRPC; in a forked child that of the parent, until the child loads gRPC anew."""
+"""Id of the process that has used gRPC. In a forked child it is the parent's id, until the child loads its own copy of
+gRPC."""
 _inherited: list[ModuleType] = []
 """Libraries of parent processes. Never freed: their destructors would wait for threads that do not run here."""
 
@@ -56,7 +61,7 @@ _grpc_objects: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 def keep_after_fork(made: Made) -> Made:
-    """Return the channel or server. A forked child never frees it."""
+    """Register a channel or server so that a forked child never frees it, and return it."""
     _grpc_objects.add(made)
     return made
 
@@ -78,7 +83,8 @@ def _keep_grpc_objects() -> None:
 
 
 _listeners: weakref.WeakKeyDictionary[Any, tuple[frozenset[str], int]] = weakref.WeakKeyDictionary()
-"""gRPC servers of this process -> IP addresses and port, or the path of a Unix socket and 0."""
+"""The listening addresses of each gRPC server of this process: its IP addresses and port, or the path of a Unix socket
+and 0."""
 
 
 def register_listener(server: object, addresses: Iterable[str], port: int) -> None:
@@ -133,7 +139,8 @@ def _close_connections_of_parent() -> None:
 
 
 def _is_own_listener(address: str, port: int) -> bool:
-    """Whether a server of geraft listens there; the user's program may use the same port on another address."""
+    """Return whether a server of geraft listens at this address. The user's program may use the same port on another
+    address."""
     address = address.removeprefix("::ffff:")  # gRPC accepts IPv4 connections on IPv6 sockets
     return any(
         port == own and (address in addresses or not addresses.isdisjoint(("0.0.0.0", "::")))
@@ -152,9 +159,10 @@ def _after_fork() -> None:
 
 
 def _skip_exit_handlers_of_grpc() -> None:
-    """End this process before gRPC's exit handlers of the parent run, which wait for threads that do not exist.
+    """Make this process exit before the gRPC exit handlers that it inherited can run.
 
-    Exit handlers that C code registered after the fork run as usual, and C's files are flushed.
+    Those handlers wait for threads that do not exist in a forked child. Exit handlers that C code registered after the
+    fork run as usual, and the C library's files are flushed.
     """
     libc: Any = ctypes.CDLL(None)
     try:
@@ -179,7 +187,10 @@ def import_grpc() -> ModuleType:
 
 
 def set_grpc_environment() -> None:
-    """Set GRPC_ENVIRONMENT. prepare_grpc does so too; call this alone for a server that the user's program makes."""
+    """Set the variables of GRPC_ENVIRONMENT.
+
+    prepare_grpc does this too. Call this function directly for a server that the user's program creates.
+    """
     for name, value in GRPC_ENVIRONMENT.items():
         os.environ.setdefault(name, value)
 
@@ -197,9 +208,9 @@ def prepare_grpc() -> None:
 
 
 def reload_grpc_after_fork() -> None:
-    """In a child of a process that has used gRPC: load the library anew, once. Otherwise do nothing. Any thread.
+    """Load a new copy of gRPC, once, if this process is a forked child of a process that has used gRPC. Any thread.
 
-    Raises NodeForked if the system does not allow it.
+    Raises NodeForked if the system does not allow it, as Linux with vm.memfd_noexec=2.
     """
     global _used_by
     pid = os.getpid()

@@ -10,8 +10,8 @@ if TYPE_CHECKING:
 class DelayedInterrupt:
     """Delays Ctrl-C until the end of the with block.
 
-    For imports: an interrupted one leaves a half-loaded module for good, and a notebook could not go on after that.
-    Only the default handler of SIGINT is delayed, and no other signals.
+    Used around imports: an interrupted import leaves a module half loaded permanently, and a notebook could not
+    continue after that. Only the default handler of SIGINT is delayed, and no other signals.
     """
 
     def __enter__(self) -> None:
@@ -40,11 +40,13 @@ class DelayedInterrupt:
 def lazy_exports(
     package: dict[str, object], names: Mapping[str, Sequence[str]]
 ) -> tuple[Callable[[str], object], Callable[[], list[str]]]:
-    """Return `__getattr__` and `__dir__` for a package: they import its modules, and the given names, at first use.
+    """Return `__getattr__` and `__dir__` for a package, which import its modules and the given names at first use.
 
-    package: its globals(). names: for each module, those of its names that the package offers. Call it under `if not
-    TYPE_CHECKING`, and import the same names for type checkers beside it: with a `__getattr__` they would accept
-    misspelt names.
+    Call this under `if not TYPE_CHECKING`, and import the same names in the other branch for type checkers. If type
+    checkers saw a `__getattr__`, they would accept misspelt names.
+
+    package: the package's globals().
+    names: for each module, the names that the package exports from it.
     """
     module_of = {name: module for module, its_names in names.items() for name in its_names}
     prefix = f"{package['__name__']}."

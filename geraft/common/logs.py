@@ -20,12 +20,12 @@ from geraft.names import printable
 
 LINES_MAX = 30
 LINES_SECONDS = 10.0
-"""Time in which one line of code writes at most LINES_MAX warnings and errors, because clients can cause some of
-them."""
+"""One line of code logs at most LINES_MAX warnings and errors within this time. The rate is limited because clients can
+cause some of these records."""
 
 
 class LogLine(NamedTuple):
-    """One log record. at: Unix time. name: of the logger."""
+    """One log record. at: Unix time. name: the name of the logger."""
 
     at: float
     level: int
@@ -45,14 +45,18 @@ _lines: dict[tuple[str, int], tuple[float, int]] = {}  # (file, line) -> start o
 
 RECORD_BYTES = 500
 ERROR_BYTES = 20_000
-"""Estimated memory of a record without its text, and of an exception with its frames."""
+"""Estimated memory of an exception with its frames. RECORD_BYTES is the estimate for a record without its text."""
 _KEPT_TYPES = (str, bytes, int, float, type(None), BaseException)
 """Values whose text does not change while their record waits."""
 
 
 @dataclass(slots=True)
 class PendingRecord:
-    """A call of a logger, which any thread can pass to the handlers later. at: Unix time. thread: ident and name."""
+    """A logged record that any thread can pass to the handlers later.
+
+    at: Unix time of the logging call.
+    thread: ident and name of the logging thread.
+    """
 
     logger: logging.Logger
     level: int
@@ -65,9 +69,9 @@ class PendingRecord:
     thread: tuple[int, str] | None = None
 
     def detach(self, thread_name: str) -> int:
-        """Keep the calling thread and the present text of the values. Returns the record's estimated size in bytes.
+        """Capture the calling thread and the current text of the values, so that the record can be written later.
 
-        thread_name: "" for a thread of the user.
+        Returns the record's estimated size in bytes. thread_name: "" for a thread of the user's program.
         """
         self.thread = threading.get_ident(), thread_name or threading.current_thread().name
         size_bytes = RECORD_BYTES + ERROR_BYTES * sum(
@@ -180,7 +184,10 @@ def _shown(value: object) -> object:
 
 
 def _count_line(place: tuple[str, int]) -> int:
-    """Count a record of that place; return how many it wrote in the current period. Threads may miscount a little."""
+    """Count a record from this line of code, and return the line's count in the current period.
+
+    The count may be slightly inexact, as it has no lock.
+    """
     now = time.monotonic()
     since, count = _lines.get(place, (now, 0))
     if now - since > LINES_SECONDS:
@@ -190,4 +197,4 @@ def _count_line(place: tuple[str, int]) -> int:
 
 
 audit = Logger("geraft.audit")
-"""Logs admin actions and refused ones, with the name of the client."""
+"""Logs admin actions, including refused ones, with the name of the client."""

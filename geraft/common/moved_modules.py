@@ -40,7 +40,7 @@ MOVED = {
     ),
     "geraft.structures.queueing": "queue_state queues workers",
 }
-"""For each sub-package, those of its modules that a release had in the package above it."""
+"""For each sub-package, the modules that a release had in the parent package."""
 
 PRESENT_PATHS = {
     f"{package.rpartition('.')[0]}.{name}": f"{package}.{name}"

@@ -1,7 +1,12 @@
-"""What differs between Linux and macOS: this module alone uses names that only one of them has.
+"""Differences between Linux and macOS. Only this module uses system interfaces that exist on just one of them.
 
-Each choice is made once, at import, by the names that this Python has. docs/macos.md lists what replaces each call of
-Linux on macOS, with its source, and what it guarantees.
+Each choice is made once, at import, by checking which names this Python provides. docs/macos.md lists the guarantees
+that are weaker on macOS.
+
+Source for F_FULLFSYNC and the struct of F_OFD_SETLK:
+https://github.com/apple-oss-distributions/xnu/blob/main/bsd/sys/fcntl.h
+Source for the TCP options, which set the same limit in seconds as on Linux (geraft's own timeouts come first):
+https://github.com/apple-oss-distributions/xnu/blob/main/bsd/netinet/tcp.h
 """
 
 from __future__ import annotations
@@ -22,29 +27,30 @@ from typing import Any
 from geraft.errors import ConfigError
 
 FULL_SYNC: int | None = getattr(fcntl, "F_FULLFSYNC", None)
-"""Command of fcntl that writes through the cache of the drive, as fsync does on Linux; None on Linux."""
+"""The fcntl command of macOS that writes through the drive's cache, as fsync does on Linux; None on Linux."""
 _ON_MACOS = FULL_SYNC is not None
 _names: Any = _socket  # for names that type checkers know on macOS only
 _fcntl_names: Any = fcntl
 _HAS_PROC = os.path.isdir("/proc/self/fd")
-"""Whether there are paths to the files and threads of this process. Some containers of Linux lack them, too."""
+"""Whether /proc offers paths to the open files and threads of this process. macOS and some Linux containers lack it."""
 
 # Clock ---------------------------------------------------------------------------------------------------------------
 
 _CLOCK: int = time.CLOCK_MONOTONIC_RAW if _ON_MACOS else getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-"""The CLOCK_MONOTONIC of macOS runs while the machine sleeps too, but it can go back by some microseconds.
-Source: clock_gettime(3) of macOS; https://github.com/erlang/otp/pull/5825
-"""
+"""The system clock behind `monotonic`. CLOCK_MONOTONIC of macOS also runs while the machine sleeps, but it can go back
+by some microseconds. Source: clock_gettime(3) of macOS; https://github.com/erlang/otp/pull/5825"""
 
 monotonic: Callable[[], float] = partial(time.clock_gettime, _CLOCK)
-"""The clock of deadlines, elections and leases. It counts the time for which the machine is suspended, because the
-other machines' clocks run on. time.monotonic stops there: a leader that wakes up would trust a lease that has expired.
+"""The clock of deadlines, elections and leases.
+
+It keeps running while the machine is suspended, as the clocks of the other machines do. time.monotonic stops during
+that time, so a leader that wakes up would trust a lease that has expired.
 """
 
 # Files ---------------------------------------------------------------------------------------------------------------
 
 FSYNC_REACHES_DISK = not _ON_MACOS
-"""Whether fsync writes through the cache of the drive. Without that, what a C library has synced is durable only after
+"""Whether fsync writes through the drive's cache. If not, data that a C library has synced becomes durable only after
 sync_file of any file on the same drive."""
 NO_FULL_SYNC = frozenset({errno.ENOTSUP, errno.ENOTTY, errno.EINVAL})
 
@@ -64,7 +70,7 @@ def sync_file(descriptor: int) -> None:
 
 
 def sync_content(descriptor: int) -> None:
-    """Make the content of a file durable, and what is needed to read it. Raises OSError."""
+    """Make the content of a file durable, together with the metadata that is needed to read it. Raises OSError."""
     if _HAS_FDATASYNC:
         os.fdatasync(descriptor)
     else:
@@ -143,7 +149,7 @@ def _short_directory() -> Iterator[str]:
 def make_short_directory() -> str:
     """Create a directory for temporary files, accessible to this user only, and return its path.
 
-    Where the system has no paths by descriptor, the path leaves room for the name of a socket. Raises ConfigError.
+    On a system without /proc paths for descriptors, the path is short enough to hold a Unix socket. Raises ConfigError.
     """
     import tempfile
 
@@ -169,7 +175,7 @@ MSG_NOSIGNAL: int = getattr(_socket, "MSG_NOSIGNAL", 0)
 SOCKET_PATH_BYTES_MAX = 103
 """Longest path of a Unix socket on all systems: macOS has room for 104 bytes, and Linux for 108."""
 SOCKET_NAME_BYTES = 40
-"""Room that make_short_directory leaves for a name."""
+"""Bytes that the path from make_short_directory leaves free for the name of a socket."""
 _TCP_USER_TIMEOUT = 18
 """Linux's number; not every Python release names it."""
 _PERSIST_TIMEOUT, _TCP_RXT_CONNDROPTIME = 0x40, 0x80
@@ -177,9 +183,10 @@ _PERSIST_TIMEOUT, _TCP_RXT_CONNDROPTIME = 0x40, 0x80
 
 
 def close_when_silent(sock: _socket.socket, probe_seconds: int, silent_seconds: int) -> None:
-    """Have the system close a TCP connection whose other end is silent or takes no data. Raises OSError.
+    """Let the system close a TCP connection whose other end is silent or accepts no data. Raises OSError.
 
-    probe_seconds: after this long without data the other end is probed, again and again. silent_seconds: limit.
+    probe_seconds: after this long without data the system probes the other end repeatedly.
+    silent_seconds: the connection is closed after this long.
     """
     sock.setsockopt(_socket.SOL_SOCKET, _socket.SO_KEEPALIVE, 1)
     sock.setsockopt(_socket.IPPROTO_TCP, _socket.TCP_KEEPINTVL, probe_seconds)
@@ -195,9 +202,9 @@ def close_when_silent(sock: _socket.socket, probe_seconds: int, silent_seconds: 
 
 @contextmanager
 def short_path(path: str, directory: int) -> Iterator[str]:
-    """Yield another path to the same socket, valid within the context: the whole one may exceed the system's limit.
+    """Yield a short path to the same socket, valid within the context. The full path may exceed the system's limit.
 
-    directory: descriptor of the directory of the path.
+    directory: a descriptor of the directory that contains the socket.
     """
     name = os.path.basename(path)
     if _HAS_PROC:
@@ -217,8 +224,9 @@ def short_path(path: str, directory: int) -> Iterator[str]:
 class PrivateSocket:
     """A Unix socket that other users can't reach. On Linux it has no name, so only this process can connect to it.
 
-    listen: called with a path to listen on, in a directory for this user alone. Raises what `listen` raises, and
-    ConfigError if there is no place for the directory.
+    Raises the errors of `listen`, and ConfigError if no temporary directory can be created.
+
+    listen: called with a path to listen on, in a directory that only this user can access.
     """
 
     def __init__(self, listen: Callable[[str], object]) -> None:
@@ -243,7 +251,10 @@ class PrivateSocket:
             os.rmdir(self._directory)
 
     def connect(self, caller: str) -> _socket.socket:
-        """Connect to the server for a caller, which gRPC then knows by the last word of this name. Raises OSError."""
+        """Connect to the server on behalf of a caller. gRPC identifies the caller by the last word of this name.
+
+        Raises OSError.
+        """
         made = _socket.socket(_socket.AF_UNIX, _socket.SOCK_STREAM)
         made.setblocking(False)
         try:
@@ -285,12 +296,12 @@ class WakeUp:
                 os.set_blocking(each, False)
 
     def set(self) -> None:
-        """Make it readable. Never blocks."""
+        """Make the descriptor readable. Never blocks."""
         with suppress(BlockingIOError):  # it is readable already
             os.write(self._writes_to, ONE)
 
     def clear(self) -> None:
-        """Make it unreadable until the next set()."""
+        """Make the descriptor unreadable until the next set()."""
         with suppress(BlockingIOError):
             while len(os.read(self.descriptor, 4096)) == 4096:
                 pass
@@ -306,7 +317,7 @@ ONE = (1).to_bytes(8, sys.byteorder)
 # Threads and processes -----------------------------------------------------------------------------------------------
 
 LISTS_THREADS = _HAS_PROC
-"""Whether thread_exists can tell."""
+"""Whether the system lists the threads of a process, which thread_exists requires."""
 
 
 def thread_exists(id: int) -> bool:
@@ -315,7 +326,7 @@ def thread_exists(id: int) -> bool:
 
 
 def context_switches() -> int:
-    """Return how often the calling thread has begun to wait; 0 where the system does not count it."""
+    """Return the number of voluntary context switches of the calling thread; 0 if the system does not count them."""
     if not hasattr(resource, "RUSAGE_THREAD"):
         return 0
     return resource.getrusage(resource.RUSAGE_THREAD).ru_nvcsw

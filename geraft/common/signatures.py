@@ -1,4 +1,4 @@
-"""Signatures of users' functions, whose annotations may name what is not defined."""
+"""Signatures of users' functions, whose annotations may contain undefined names."""
 
 from __future__ import annotations
 

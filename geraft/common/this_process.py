@@ -1,4 +1,4 @@
-"""The description of this process in errors that other processes and machines get."""
+"""Describes this process in errors that are sent to other processes and machines."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ CHARACTERS_MAX = 100
 
 
 def describe_this_process() -> str:
-    """Return its id, machine and command, as "process 4711 on web1 (manage.py shell)".
+    """Return the id, machine and command of this process, as in "process 4711 on web1 (manage.py shell)".
 
-    The command ends before the first argument that is no plain word, as options and URLs may contain passwords.
+    The command is cut before the first argument that is not a plain word, as options and URLs may contain passwords.
     """
     program, *arguments = sys.argv or [""]
     if os.path.basename(program) == "__main__.py":

@@ -10,14 +10,16 @@ from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
 __version__ = "0.3.0"
-"""The only place of the version; `make release VERSION=...` writes it."""
+"""The version is defined only here; `make release VERSION=...` writes it."""
 
 
 class FeatureLevel(NamedTuple):
     """One row of FEATURE_LEVELS.
 
-    release: the first that supports the level. enables: what changes from this level on. wire_version, log_version:
-    what members of this level show in their status, for tools of release 0.1.0.
+    release: the first release that supports the level.
+    enables: a description of the changes from this level on.
+    wire_version, log_version: the versions that members of this level report in their status, for tools of release
+        0.1.0.
     """
 
     number: int
@@ -70,7 +72,7 @@ FEATURE_LEVELS = (
         3,
     ),
 )
-"""Any change of how entries are applied needs a new row. Released rows never change."""
+"""All feature levels. Any change in how entries are applied needs a new row. Released rows never change."""
 FEATURE_LEVEL = FEATURE_LEVELS[-1].number
 """The highest level that this release supports."""
 IDENTITY_LEVEL = 3
@@ -102,9 +104,9 @@ class MemberLevels(NamedTuple):
 
 
 def describe_cluster_level(statuses: Iterable[Mapping[str, Any]]) -> str:
-    """Describe the feature level of a cluster in a sentence; "" if no member answered.
+    """Describe the feature level of a cluster as text; "" if no member answered.
 
-    statuses: the fields of each member's NodeStatus, or its address and an error.
+    statuses: for each member the fields of its NodeStatus, or its address and an error.
     """
     members: dict[str, MemberLevels | None] = {}
     level = 0
@@ -125,7 +127,10 @@ def describe_cluster_level(statuses: Iterable[Mapping[str, Any]]) -> str:
 
 
 def describe_level(level: int, members: Mapping[str, MemberLevels | None]) -> str:
-    """Describe the cluster's level, and which members prevent a higher one. members: None for silent ones."""
+    """Describe the cluster's level, and which members prevent a higher level.
+
+    members: the levels of each member; None for a member that did not answer.
+    """
     newest = max((member.supported for member in members.values() if member is not None), default=level)
     if newest <= level:
         return f"feature level {level}"
@@ -140,7 +145,7 @@ def describe_level(level: int, members: Mapping[str, MemberLevels | None]) -> st
 
 
 def _why_level_is_blocked(member: MemberLevels, level: int) -> str:
-    """Return why this member prevents the level, as the end of a sentence; "" if it does not."""
+    """Return a phrase that explains why this member prevents the level; "" if it does not."""
     if member.supported < level:
         return f"which runs {member.release or 'a release before 0.1.0'}"
     return f"whose feature_level_max is {member.allowed}" if member.allowed < level else ""

@@ -1,4 +1,5 @@
-"""Routes of a process whose node runs in another process of the machine: in its parent, or in the directory's owner."""
+"""Routes of a process whose node runs in another process of the same machine: in its parent, or in the process that
+owns the directory."""
 
 from __future__ import annotations
 
@@ -28,9 +29,10 @@ HOME_READ_SECONDS = 1.0
 
 
 class AttachedRoute(RemoteRoute):
-    """A remote route with a home node, which answers stale reads, feeds and requests for its status.
+    """A remote route that prefers one node, its home node, for stale reads, feeds and status requests.
 
-    client: its connections are used, and closed when it is closed or garbage-collected.
+    client: the client whose connections the route uses. They are closed when that client is closed or
+    garbage-collected.
     """
 
     def __init__(self, client: Client) -> None:
@@ -66,7 +68,7 @@ class AttachedRoute(RemoteRoute):
     def _ask_home(
         self, kind: CallKind, request: bytes, consistency: Consistency, min_index: int, timeout_seconds: float
     ) -> Any:
-        """As `ask`, with the home node. Its address is looked up again only after a failure."""
+        """Ask the home node, like `ask`. Its address is looked up again only after a failure."""
         deadline = monotonic() + timeout_seconds
         time = AttemptTime(deadline)
 
@@ -117,7 +119,8 @@ class ParentRoute(AttachedRoute):
 
 
 class DirectoryRoute(AttachedRoute):
-    """The route of a process that is attached to the node of a directory. Calls wait while a process takes it over."""
+    """The route of a process that is attached to the node of a directory. Calls wait while a process takes the node
+    over."""
 
     def __init__(self, client: Client, storage: DiskStorage, id: str) -> None:
         super().__init__(client)
@@ -140,7 +143,8 @@ class DirectoryRoute(AttachedRoute):
         timeout_seconds: float,
         wait_for_leader: bool = True,
     ) -> bytes:
-        """Try the direct connection first. Any other member answers a stale read while the home node does not."""
+        """Read, over the direct connection if possible. If the home node does not answer a stale read, another member
+        answers it."""
         began_at = monotonic()
         direct = self.direct_reads.read(request, consistency, min_index, timeout_seconds)
         if isinstance(direct, bytes):
@@ -191,5 +195,5 @@ class DirectoryRoute(AttachedRoute):
 
 
 def _seconds_until(deadline: float) -> float:
-    """Return the time that is left, or that for one more attempt."""
+    """Return the time left until the deadline, but at least enough for one more attempt."""
     return max(deadline - monotonic(), RETRY_SECONDS)

@@ -1,10 +1,11 @@
-"""The processes that could run the node of a directory, and which of them is the fittest.
+"""The processes that could run the node of a directory, and the choice of the fittest one.
 
-Each such process keeps a record in a directory beside the lock file, and holds a lock on it: a record without a lock is
-that of a process that has ended. All processes rank the records by the same rule, so they agree on the fittest one.
+Each such process keeps a record in a directory beside the lock file, and holds a lock on the record. So a record
+without a lock belongs to a process that has ended. All processes rank the records by the same rule, so they agree on
+the fittest one.
 
-The records only say which process should run the node. The lock of the store alone ensures that at most one does, so a
-record that can't be written or read is ignored.
+The records only determine which process should run the node. The lock of the store alone ensures that at most one
+process runs it, so a record that can't be written or read is ignored.
 """
 
 from __future__ import annotations
@@ -29,21 +30,27 @@ from geraft.threads.waiters import sleep
 
 TOKEN = re.compile(r"\d+-[0-9a-f]{8}")
 REQUEST = "request"
-"""Name of the empty file that asks the process which runs the node to look for a fitter one."""
+"""Name of an empty file that a process creates to request a hand-over. The process that runs the node then looks for a
+fitter process."""
 POLL_SECONDS = 0.02
 DEFER_SECONDS = 2.0
-"""How long a process leaves the free lock to a fitter one, which may be suspended."""
+"""How long a process leaves the free lock of the store to a fitter process. The time is limited, as that process may be
+suspended."""
 AGAIN_SECONDS = 30.0
-"""Pause before a process repeats a hand-over, or its request for one. Each attempt interrupts the node."""
+"""Pause before a process repeats a hand-over, or a request for a hand-over. Each attempt interrupts the node."""
 
 
 class Candidate(NamedTuple):
     """The record of a process.
 
-    token: name of its file. process: description for people. opened_at, changed_at, ran_at: Unix times, the last one of
-    its latest start of the node. owns_store: whether its user owns the store. abilities: see objects/abilities.py;
-    empty for other apps. is_stuck: whether its class could not apply the log when it last ran the node. failure: why it
-    last failed to take the node over.
+    token: the name of the record's file.
+    process: a human-readable description of the process.
+    opened_at, changed_at: Unix times at which the process opened the directory and last changed the record.
+    ran_at: Unix time at which the process last started the node.
+    owns_store: whether the user of the process owns the store.
+    abilities: see objects/abilities.py; empty for other apps.
+    is_stuck: whether the process's class could not apply the log when it last ran the node.
+    failure: why the process last failed to take the node over.
     """
 
     token: str
@@ -58,17 +65,23 @@ class Candidate(NamedTuple):
     failure: str = ""
 
     def methods(self) -> tuple[set[str], set[str]]:
-        """Return its commands and its queries. Tuples compare by the first of these sets that differs."""
+        """Return the set of the process's commands and the set of its queries.
+
+        When two results are compared, the first set that differs decides.
+        """
         commands, queries = ({one for one in self.abilities if one.startswith(noun)} for noun in ("command ", "query "))
         return commands, queries
 
 
 def fittest(candidates: Sequence[Candidate]) -> list[Candidate]:
-    """Return the processes that should run the node, which have equal methods; none if all are known to be unfit.
+    """Return the processes that should run the node; an empty list if all are known to be unfit.
 
-    Callers keep writing a command once the node has had it, and a class without that command would be stuck. So the
-    commands of the process that ran the node last are required, and of unrelated classes the older one comes first.
-    Registered types only help to replace a stuck process, as they depend on what a process happens to import.
+    All returned processes have the same commands and queries.
+
+    Once the node has offered a command, callers keep writing it, and a class without that command would be stuck. So a
+    process must have all commands of the process that ran the node last. If neither of two classes includes the other,
+    the older process is preferred. Registered types count only when a stuck process is replaced, as they depend on the
+    modules that a process happens to import.
     """
     stuck = [one.abilities for one in candidates if one.is_stuck]
     fit = [one for one in candidates if not one.failure and not any(one.abilities <= other for other in stuck)]
@@ -82,7 +95,7 @@ def fittest(candidates: Sequence[Candidate]) -> list[Candidate]:
 
 
 def why_none_runs(storage: DiskStorage) -> str:
-    """Return why no process runs the node, if one has failed to take it over; else ""."""
+    """Return why no process runs the node, if a process has failed to take it over; else ""."""
     candidates = _read_all(storage)
     failed = [one for one in candidates if one.failure]
     if not failed or any(one.is_running and not one.failure for one in candidates):
@@ -92,9 +105,11 @@ def why_none_runs(storage: DiskStorage) -> str:
 
 
 class Candidacy:
-    """The record of this process, and its decisions about the others. Safe in any thread.
+    """Maintains the record of this process, and decides when another process should run the node. Safe in any thread.
 
-    abilities: returns those of this process. Nothing is written before the first update.
+    The record is not written before the first call of `update`.
+
+    abilities: returns the abilities of this process.
     """
 
     def __init__(self, storage: DiskStorage, abilities: Callable[[], Iterable[str]]) -> None:
@@ -105,9 +120,10 @@ class Candidacy:
         self._lock: FileLock | None = None
         self._is_withdrawn = False
         self._asked: dict[str, float] = {}
-        """By token of a process that was asked to give the node up: until when callers wait for that."""
+        """For each process that was asked to hand the node over, by token: the time until which callers wait for the
+        hand-over."""
         self._given_at: dict[str, float] = {}
-        """By token: when this process last gave the node up to that one."""
+        """For each process, by token: the time at which this process last handed the node over to it."""
         self._deferred: tuple[Candidate, float] | None = None
 
     def update(self, **changes: Any) -> None:
@@ -129,13 +145,14 @@ class Candidacy:
                 self._lock.release()
 
     def all(self) -> list[Candidate]:
-        """Return the records of all running processes, and delete the others."""
+        """Return the records of all running processes, and delete the records of processes that have ended."""
         return _read_all(self._storage)
 
     # While attached
 
     def should_defer(self) -> bool:
-        """Whether to leave the lock of the store, which this process has just got, to a fitter process."""
+        """Return whether this process, which has just acquired the lock of the store, should release it for a fitter
+        process."""
         fitter = self._fitter_among([one for one in self.all() if not one.is_running])
         if fitter is not None:
             if self._deferred is None or self._deferred[0] != fitter:
@@ -146,7 +163,10 @@ class Candidacy:
         return False
 
     def ask_for(self, is_enough: Callable[[Candidate], bool], timeout_seconds: float) -> None:
-        """Have the node handed over if its process is not enough and the fittest one is. Blocks until then."""
+        """Request a hand-over if the process that runs the node fails `is_enough` and the fittest process passes it.
+
+        Blocks until the node is handed over, at most for timeout_seconds.
+        """
         deadline, waits = monotonic() + timeout_seconds, False
         while monotonic() < deadline:
             candidates = self.all()
@@ -171,10 +191,11 @@ class Candidacy:
     # While running the node
 
     def choose_successor(self, *, needs_newer_class: bool) -> Candidate | None:
-        """Return a fitter process to give the node to now, if there is a reason to.
+        """Return a fitter process to which the node should be handed over now; None if there is no reason or no such
+        process.
 
-        A request is always followed. Other reasons last, so a process that has not taken the node gets it again only
-        after a pause.
+        A request for a hand-over is always followed. The other reasons persist, so a process that did not take the node
+        is chosen for them again only after AGAIN_SECONDS.
         """
         is_asked = _remove(self._storage, REQUEST)
         if not is_asked and not needs_newer_class and self.own.owns_store:
@@ -199,7 +220,10 @@ def _is_due(last_time: float | None) -> bool:
 
 @contextmanager
 def _directory_of(storage: DiskStorage, *, create: bool = False) -> Iterator[int]:
-    """Open the directory of the records. Raises OSError, also for a symbolic link, which may lead to files of root."""
+    """Open the directory of the records.
+
+    Raises OSError, also if it is a symbolic link, as a link could lead to files of root.
+    """
     path = f"{storage.lock_path.removesuffix('.lock')}.processes"
     if create:
         with suppress(FileExistsError):
@@ -255,7 +279,7 @@ def _read_all(storage: DiskStorage) -> list[Candidate]:
 
 
 def _read_if_locked(directory: int, name: str) -> bytes:
-    """Return the content of a record. Deletes one without a lock. Raises OSError."""
+    """Return the content of a record, or delete the record if no process holds its lock. Raises OSError."""
     while True:
         descriptor = os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=directory)
         try:

@@ -18,7 +18,8 @@ from geraft.storage.disk import DiskStorage
 from geraft.storage.store_lock import holder_of
 
 NO_ADDRESS = "127.0.0.1:0"
-"""The seed while the node starts and no address is known. Nothing listens at port 0, so calls wait and look again."""
+"""The seed while the node starts and no address is known. Nothing listens at port 0, so calls wait and then look up the
+address again."""
 
 
 def directory_client(
@@ -31,8 +32,11 @@ def directory_client(
     timeout_seconds: float = 5.0,
     id: str = "",
 ) -> Client:
-    """Return a client that follows the node of the store from process to process. addresses: of known members.
-    id: of the node, if it is known."""
+    """Return a client that follows the node of the store from process to process.
+
+    addresses: addresses of known members.
+    id: the node's id, if it is known.
+    """
     last = seeds_of(storage, addresses) or (NO_ADDRESS,)
 
     def seeds() -> tuple[str, ...]:
@@ -49,8 +53,11 @@ def directory_client(
 
 
 def node_client(id: str, storage: RaftStorage, identity: Identity | None, address: str, **options: Any) -> Client:
-    """Return a client of the node at the address. identity: of its store, if this process or its parent has started the
-    node. options: those of Client."""
+    """Return a client of the node at the address.
+
+    identity: the identity of the node's store, if this process or its parent has started the node.
+    options: passed to Client.
+    """
     if identity is None and not isinstance(storage, DiskStorage):
         return Client(address, **options)  # nothing tells which store the node will have
     return _StoreClient(StoreBinding(storage, id, identity), None, None, address, **options)

@@ -47,7 +47,9 @@ CALLED_BY_APP = (
 
 
 class LocalRoute(Route):
-    """Puts each call into the inbox of the node, and waits for its answer. The node waits for a leader, and forwards.
+    """Puts each call into the inbox of the node, and waits for the answer.
+
+    The node itself waits for a leader and forwards the call if necessary.
 
     make_client: returns a client of the node's cluster.
     """

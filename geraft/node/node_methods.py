@@ -1,4 +1,4 @@
-"""NodeMethods: what RaftNode and OpenedNode have in common beyond the calls of ClusterMethods."""
+"""NodeMethods: the methods that RaftNode and OpenedNode share in addition to those of ClusterMethods."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ from geraft.threads.per_process import ProcessLocal
 
 
 class NodeMethods(ClusterMethods):
-    """Methods that do the same on a RaftNode and on an OpenedNode."""
+    """Methods that behave the same on a RaftNode and on an OpenedNode."""
 
     is_node = True
 
     def __init__(self) -> None:
         super().__init__()
         self._other_servers: ProcessLocal[Client] = ProcessLocal()
-        """For calls that go to another server than the node, made at the first of them."""
+        """The client for calls to other servers than this node. It is created at the first such call."""
 
     @abstractmethod
     def stop(self, timeout_seconds: float | None = None) -> None:
-        """Stop the node, or the use of it."""
+        """Stop the node, or detach from it if it runs in another process."""
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
@@ -33,11 +33,11 @@ class NodeMethods(ClusterMethods):
     def take_snapshot(self, timeout_seconds: float = 60.0, *, address: str = "") -> int:
         """Make a snapshot of the app's state on this node, or on the server at the address, and return its index.
 
-        The app copies its state (copy_snapshot), or builds the snapshot from the log (fold_snapshot). If its state
-        differs from that of the majority, the node gets a snapshot from the leader instead.
+        The app copies its state (copy_snapshot), or builds the snapshot from the log (fold_snapshot). If the app's
+        state differs from the state of the majority, the node gets a snapshot from the leader instead.
 
         Blocks until the snapshot is stored durably. If nothing was applied since the newest snapshot, returns the index
-        of that one; 0 if nothing was ever applied. Raises SnapshotFailed if the app could not make one, and
+        of that snapshot; 0 if nothing was ever applied. Raises SnapshotFailed if the app could not make one, and
         OutcomeUnknown after the timeout.
         """
         return self._take_snapshot(address, timeout_seconds)

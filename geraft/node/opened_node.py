@@ -37,22 +37,22 @@ from geraft.threads.waiters import check_timeout, sleep
 log = Logger(__name__)
 
 OpenedSession = Session
-"""The name under which releases export the class."""
+"""Alias of Session, under which earlier releases exported the class."""
 
 ROLES = ("", "own", "attach")
 POLL_SECONDS = 0.02
-"""Interval at which an attaching process checks whether the node, which is starting, can be reached."""
+"""Interval at which an attaching process checks whether the starting node can be reached."""
 WATCH_SECONDS = 0.25
-"""Interval at which the process that runs the node checks whether another one has asked for it."""
+"""Interval at which the process that runs the node checks whether another process has requested a hand-over."""
 GRACE_SECONDS = 0.1
-"""Time in which calls that are under way can end before a process stops the node that it gives up."""
+"""Time that calls in progress have to finish before a process stops the node for a hand-over."""
 HAND_OVER_SECONDS = 5.0
-"""How long geraft.open waits for a process of another user to give the node up."""
+"""How long geraft.open waits for a process of another user to hand the node over."""
 
 
 class AppUsed(ConfigError):
-    """The app object was already used by a node, in this process or its parent, and there is no class to create
-    another."""
+    """A node in this process or its parent has already used the app object, and there is no class from which to create
+    a new one."""
 
 
 class OpenedNode(NodeMethods):
@@ -61,12 +61,36 @@ class OpenedNode(NodeMethods):
     One process runs the node. The others are attached: their calls go to that process, or to other members while no
     process runs the node. When the process ends or is killed, another one takes the node over. All processes have the
     same calls and errors. Calls during a takeover wait within their timeout, and a write in progress raises
-    OutcomeUnknown if it may have happened. A process of another user than the directory's owner, or with an older
-    class, gives the node up to a fitter one and stays attached.
+    OutcomeUnknown if it may have happened. If the process that runs the node has an older class, or its user does not
+    own the directory, it hands the node over to a fitter process and stays attached.
 
     Every method may be called from any thread and any greenlet, and blocks only its caller. A forked child opens the
     directory again at its first call. If the parent ran the node at the fork, the child is attached and never takes the
     node over.
+
+    Hand-over: the process that runs the node hands it to a fitter process in three cases. Another process calls a
+    command, version, parameter or query that the running class lacks. The running class is stuck at an entry, and
+    another process has a method or registered type that it lacks. A process of the store's owner opens the directory
+    while another user runs the node. A caller of the same directory waits for the hand-over; a caller elsewhere gets
+    Refused or ReadFailed until then. A missed hand-over is repeated at the next call that needs it, but for the same
+    process after 30 s at the earliest. A node that was started with role="own" or by `geraft serve` is never handed
+    over.
+
+    Processes are ranked by these rules, in this order. Processes whose takeover failed or whose class was stuck come
+    last. Processes of the store's owner come before others, such as root's. A class comes first if it has all commands
+    of another class and more; with equal commands the same holds for queries. Then the process that ran the node last
+    comes first, and finally the process that opened the directory first. At a takeover the other processes leave the
+    node to the fittest one for up to two seconds.
+
+    A process that opened a directory, its forked children and make_client() call only the cluster of that directory.
+    They raise WrongCluster even for a restored or recovered copy of the cluster, unless the directory itself was
+    restored or recovered into that copy. They raise it at once if another cluster has all the addresses and a node with
+    the same id. The directory identifies its store in the file *.identity beside the log, which the node writes at each
+    start.
+
+    Signals in an attached process have the OpenedNode as their sender, and one thread calls all receivers. The first
+    signals describe the present role, leader and members. An exception of the app arrives as a GeraftError with its
+    text.
     """
 
     def __init__(
@@ -84,9 +108,14 @@ class OpenedNode(NodeMethods):
         app: str = "",
         abilities: Callable[[], Iterable[str]] = tuple,
     ) -> None:
-        """make_moved_node: returns a node for another address if the first is in use; None if the node can't move.
-        addresses: of members known in advance. app: required value of NodeStatus.app, "" for any. abilities: returns
-        what the class of this process can run. The other arguments are those of geraft.open."""
+        """make_moved_node: returns a node with another address if the first address is in use; None if the node can't
+            move.
+        addresses: addresses of members that are known in advance.
+        app: required value of NodeStatus.app; "" for any.
+        abilities: returns the abilities of this process's class (see objects/abilities.py).
+
+        The other arguments are those of geraft.open.
+        """
         if role not in ROLES:
             raise ConfigError(f'role must be "own", "attach", or "" for either, not {role!r}')
         check_timeout(timeout_seconds)
@@ -147,7 +176,8 @@ class OpenedNode(NodeMethods):
 
     @property
     def raft_node(self) -> RaftNode | None:
-        """The RaftNode if it runs in this process, else None. For its settings, and as the sender of signals."""
+        """The RaftNode if it runs in this process, else None. Use it for the node's settings, and as the sender of
+        signals."""
         access = self._made_access()
         return access.running_node if access is not None else None
 
@@ -165,7 +195,7 @@ class OpenedNode(NodeMethods):
 
     @property
     def attached_at(self) -> float | None:
-        """Unix time since which this process is attached to another one; None if the node runs here."""
+        """Unix time at which this process attached to the process that runs the node; None if the node runs here."""
         access = self._made_access()
         return access.attached_at if access is not None else None
 
@@ -183,9 +213,10 @@ class OpenedNode(NodeMethods):
     # Owning and attaching
 
     def require_ability(self, ability: str, timeout_seconds: float) -> bool:
-        """Have the node handed over if the class of its process lacks the ability, and that of a fitter one has it.
+        """Request a hand-over if the class of the node's process lacks the ability, and a fitter process has it.
 
-        Blocks until then. Returns whether some process of the directory lacks it. For internal use.
+        Blocks until the node is handed over. Returns whether some process of the directory lacks the ability. For
+        internal use.
         """
         access = self._made_access() or self._access()
         if access.running_node is not None:
@@ -259,7 +290,8 @@ class OpenedNode(NodeMethods):
         return _NodeAccess(self, node).attach(client, threads)
 
     def _check_id(self, client: Client) -> None:
-        """Raise StorageForeign if the process with the directory runs another node there, or another object class.
+        """Raise StorageForeign if the process that owns the directory runs a node with another id or another object
+        class.
 
         Otherwise this process could take the node over later, and would skip all commands of the other class.
         """
@@ -282,14 +314,14 @@ class OpenedNode(NodeMethods):
             )
 
     def seeds(self) -> tuple[str, ...]:
-        """Return the addresses to try: that of the process which runs the node, or ran it last, and those of members
-        known in advance."""
+        """Return the addresses to try: the address of the process that runs the node or ran it last, and the addresses
+        of members that are known in advance."""
         return seeds_of(self._storage, self._addresses)
 
     def make_client(self, *, exactly_once: bool = False) -> Client:
         """Return a client that follows the node from process to process.
 
-        Its callbacks hold no reference to the OpenedNode, which can so be garbage-collected.
+        Its callbacks hold no reference to the OpenedNode, so the OpenedNode can be garbage-collected.
         """
         return directory_client(
             self._storage,
@@ -311,7 +343,8 @@ class OpenedNode(NodeMethods):
 
 
 class _NodeAccess(RouteSlot):
-    """Access of one process to the node. `own` and `attach` set its route: to the RaftNode itself, or to its owner."""
+    """One process's access to the node. `own` routes its calls to a RaftNode in this process, and `attach` to the owner
+    process."""
 
     threads: ThreadBackend
     """Kind of threads on which the node is started at a takeover."""
@@ -324,13 +357,13 @@ class _NodeAccess(RouteSlot):
         self._unstarted_node = node
         self._node: RaftNode | None = None
         self.running_node: RaftNode | None = None
-        """The node, while the route leads to it."""
+        """The RaftNode, as long as this process routes its calls to it."""
         self.client: Client | None = None
         self._attached_route: DirectoryRoute | None = None
         self._stopped = False
         self._is_candidate = False
         self._watching = native_lock()
-        """Locked until the stop, which wakes the thread that waits for it."""
+        """Locked until the node stops. Releasing it wakes the watching thread."""
         self._watching.acquire()
         self.attached_at: float | None = None
         self.candidacy = Candidacy(opened._storage, opened._abilities)
@@ -371,7 +404,8 @@ class _NodeAccess(RouteSlot):
         return self
 
     def _watch(self, node: RaftNode) -> None:
-        """Give the node up once a fitter process has asked for it, or can apply the entry at which the app is stuck."""
+        """Hand the node over once a fitter process has requested it, or can apply the entry at which this app is
+        stuck."""
         candidacy = self.candidacy
         parts = node._runtime.parts
         app: Any = getattr(parts.app, "app", None)
@@ -391,7 +425,7 @@ class _NodeAccess(RouteSlot):
                 return
 
     def _give_up(self, node: RaftNode) -> None:
-        """Attach, and stop the node."""
+        """Attach to the node's next owner, and stop the node in this process."""
         client = self.client or self._opened.make_client()
         self.attach(client, self.threads)
         sleep(GRACE_SECONDS)
@@ -413,7 +447,10 @@ class _NodeAccess(RouteSlot):
         wait_to_take_over(self._opened.lock_path, self)
 
     def attach(self, client: Client, threads: ThreadBackend | None) -> Self:
-        """Use the node through the client, and wait to take it over. threads: for signals and for the takeover."""
+        """Route calls through the client, and wait for a chance to take the node over.
+
+        threads: the backend on which signals are delivered and the takeover runs.
+        """
         route = self._attached_route = DirectoryRoute(client, self._opened._storage, self._opened.id)
         self.client, self.route, self.running_node = client, route, None
         self.attached_at = time.time()

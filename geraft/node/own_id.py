@@ -1,4 +1,4 @@
-"""The id of a node whose settings are the same on every machine."""
+"""Finds the id of a node when all machines have the same settings."""
 
 from __future__ import annotations
 

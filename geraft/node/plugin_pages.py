@@ -22,7 +22,11 @@ HOME = "web"
 
 
 class Pages:
-    """WSGI application that routes /NAME to the page of the plugin NAME. Pages are created at their first request."""
+    """WSGI application that routes /NAME to the page of the plugin NAME.
+
+    The application of a page is created at its first request, once per node. Its method `close`, if it has one, is
+    called when the node stops. The page named "web" also gets all paths that belong to no other page.
+    """
 
     def __init__(self, node: Any) -> None:
         self._node = node
@@ -85,7 +89,7 @@ def mounted_environ(environ: dict[str, Any], prefix: str) -> dict[str, Any]:
 def respond_with_links(
     start_response: Callable[..., Any], message: str, links: Mapping[str, str], status: str = "404 Not Found"
 ) -> Iterable[bytes]:
-    """Answer with an HTML page of a sentence and links. links: names by path."""
+    """Respond with an HTML page that shows a message and links. links: the text of each link, by path."""
     items = "".join(f'<li><a href="{escape(path)}">{escape(name)}</a></li>' for path, name in links.items())
     page = f"<!doctype html>\n<title>geraft</title>\n<p>{escape(message)}</p>\n<ul>{items}</ul>\n".encode()
     start_response(status, [("Content-Type", "text/html; charset=utf-8"), ("Content-Length", str(len(page)))])

@@ -45,25 +45,34 @@ class RaftHost(ProcessBound):
             for tenant in tenants:
                 host.node(tenant, App(tenant), SqliteStorage(f"{tenant}.db"), id="n1", bootstrap=members).start()
 
-    All nodes share one port, one connection to each other process, one hub thread and two pools of native threads. An
-    idle group quiesces: its heartbeats stop, and one keep-alive between each two processes replaces those of all idle
-    groups. So a process can run a thousand groups of which some are busy. All members of a group must run in a
-    RaftHost.
+    All nodes share one port, one hub thread and two pools of native threads. They also share two connections to each
+    other process: one for appends and forwarded calls, and one for heartbeats and votes. An idle group quiesces: its
+    heartbeats stop, and one keep-alive between each pair of processes replaces the heartbeats of all idle groups. So a
+    process can run a thousand groups of which some are busy. All members of a group must run in a RaftHost.
 
-    listen: "host:port" to bind. Port 0 takes a free port.
-    advertise: "host:port" under which other processes reach the host, if it differs.
-    dial, secret, tls, insecure: as in RaftNode. With tls all nodes have the id in the certificate.
-    id: the id of all nodes of the host. Required with a secret.
-    server: your own gRPC server, which serves the nodes beside your services at the address `listen`; see
-    make_raft_service.
-    config: of the host, and of every node without a config of its own. Its heartbeat interval is that of keep-alives.
-    quiesce_after_seconds: idle time after which a group quiesces; 0 for never.
-    rest_after_seconds: older name of quiesce_after_seconds.
-    storage_threads_max, app_threads_max: sizes of the pools of native threads for log stores and for apps. An app that
-    blocks occupies one thread.
+    listen: "host:port" to bind. Port 0 takes a free port. advertise: "host:port" under which other processes reach the
+    host, if it differs. dial, secret, tls, insecure: as in RaftNode. With tls all nodes have the id in the certificate.
+    id: the id of all nodes of the host. Required with a secret. server: your own gRPC server, which serves the nodes
+    beside your services at the address `listen`; see make_raft_service. config: the config of the host, and of every
+    node that has no config of its own. Its heartbeat interval is also the interval of the keep-alives.
+    quiesce_after_seconds: idle time after which a group quiesces; 0 for never. rest_after_seconds: older name of
+    quiesce_after_seconds. storage_threads_max, app_threads_max: sizes of the pools of native threads for log stores and
+    for apps. An app that blocks occupies one thread.
 
     Every method may be called from any thread and any greenlet, and blocks only its caller. A host can be started once.
     In a forked child it raises NodeForked: create another host there.
+
+    The host ticks every half heartbeat interval of its config; shorter times in the config of a node are rounded up. In
+    a patched process the app threads are greenlets. The work of a group keeps its order, and never runs on two threads
+    at a time. Health is served for the host, and for each group as the service geraft.Raft/NAME.
+
+    A call, a message, or a change of members or settings wakes a quiescent group. Its first lease read then needs a
+    round of heartbeats. If a process sends no keep-alive for three quarters of an election timeout, all groups with a
+    member in that process wake up. A group also quiesces while a member's process is gone, and brings that member up to
+    date when it is back.
+
+    Over gRPC, the metadata geraft-group names the group, and a call in a Call stream can name another group. A node
+    without groups rejects calls that name a group.
     """
 
     def __init__(

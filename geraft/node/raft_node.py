@@ -50,7 +50,7 @@ if TYPE_CHECKING:
 log = Logger(__name__)
 
 NodeSession = Session
-"""The name under which releases export the class."""
+"""Alias of Session, under which earlier releases exported the class."""
 
 
 class RaftNode(NodeMethods):
@@ -60,35 +60,34 @@ class RaftNode(NodeMethods):
         with node:
             node.apply(b"deposit 10")
 
-    app: your state machine.
-    storage: the store of its log. Each node needs its own.
-    id: name of the node, which never changes.
-    listen: "host:port" to bind. By default the address of this node in the bootstrap list or, later, in the log. Port 0
-    takes a free port.
-    bootstrap: the first voters of a new cluster, as addresses by id, equal on each of them. It founds a cluster only if
-    the store is empty. If the store holds state, the list changes no members: it may be the first list or the present
-    members, and its addresses are also used to find them. The start fails if the list is of another cluster.
-    cluster_name: distinguishes clusters founded by equal lists.
-    join: addresses of members of a cluster to join. With an empty store the node asks to be added, and start() returns
-    when it is a learner that the leader reaches. It becomes a voter when it has caught up, or stays a learner (a read
-    replica) if `learner` is set. If the store already holds state of that cluster, join has no effect.
-    advertise: "host:port" under which the other members reach this node, if it differs from `listen`. A node that
-    restarts with a new address registers it with the cluster.
-    dial: addresses to connect to in place of those of members, for a tunnel or a proxy, by the address of the member.
-    secret: the secret of the cluster, from `geraft secret`. Connections are encrypted, and only callers with the secret
-    are accepted (docs/security.md). By default the variable GERAFT_SECRET, unless tls is given; "" for none.
-    tls: instead of a secret, the certificate of this node and the authorities that it trusts, as a Tls or the directory
-    of its files. With neither, the node refuses to listen on addresses that other machines can reach, unless `insecure`
-    permits them everything.
+    app: your state machine. storage: the store of its log. Each node needs its own. id: name of the node, which never
+    changes. listen: "host:port" to bind. By default the address of this node in the bootstrap list or, later, in the
+    log. Port 0 takes a free port. bootstrap: the first voters of a new cluster, as addresses by id. The list must be
+    the same on each of these voters. It founds a cluster only if the store is empty. If the store holds state, the list
+    does not change the membership. It may then name the original or the present members, and its addresses are also
+    used to find them. The start fails if the list belongs to another cluster. cluster_name: distinguishes clusters
+    founded by equal lists. join: addresses of members of a cluster to join. With an empty store the node asks to be
+    added, and start() returns when it is a learner that the leader reaches. It becomes a voter when it has caught up,
+    or stays a learner (a read replica) if `learner` is set. If the store already holds state of that cluster, join has
+    no effect. advertise: "host:port" under which the other members reach this node, if it differs from `listen`. A node
+    that restarts with a new address registers it with the cluster. dial: maps a member's address to the address to
+    connect to instead, for a tunnel or a proxy. secret: the secret of the cluster, from `geraft secret`. Connections
+    are encrypted, and only callers with the secret are accepted (docs/security.md). By default the variable
+    GERAFT_SECRET, unless tls is given; "" for none. tls: instead of a secret, the certificate of this node and the
+    authorities that it trusts, as a Tls or the directory of its files. With neither, the node refuses to listen on
+    addresses that other machines can reach, unless `insecure` is set, which allows those machines every call.
 
     server: your own gRPC server, which serves the node beside your services at the address `listen`; see
-    make_raft_service.
+        make_raft_service.
     shared, group: set by RaftHost.node only.
 
     Every method may be called from any thread and any greenlet, patched or not, and blocks only its caller.
 
     A node can be started once, and runs in the process that started it. In a forked child apply, commit, read,
     sessions, feeds, status and cluster_info reach it through a Client. Everything else raises NodeForked.
+
+    An id has 1 to 255 printable ASCII characters, without spaces, commas and equal signs. An address is "host:port" or
+    "[::1]:7001"; the host 0.0.0.0 is valid only for `listen`.
     """
 
     def __init__(
@@ -142,7 +141,7 @@ class RaftNode(NodeMethods):
         self._tls = tls
         self.id = id
         self.group = group
-        """Its group in a RaftHost; "" for a node with its own server."""
+        """The node's group in a RaftHost; "" for a node with its own server."""
         self.pages = Pages(self)
         """WSGI application with the pages of plugins, served on the port of the node."""
         spec = NodeSpec(
@@ -189,6 +188,9 @@ class RaftNode(NodeMethods):
 
         If the node already runs in the parent process, as under a development server with a reloader, this object
         reaches it through a Client, as a forked child does.
+
+        In a patched process, the hub in which the node was started does not exit for lack of other work while the node
+        runs.
         """
         check_timeout(timeout_seconds)
         load_plugins_once()
@@ -267,14 +269,21 @@ class RaftNode(NodeMethods):
     def lease_seconds(self) -> float:
         """Return for how long from now no other server can lead the cluster; 0.0 if this node may not be the leader.
 
-        For work that only the leader may do. The signals leader_confirmed and leader_lost say when to begin and end it;
-        this value is also correct if the process was suspended in between. Sends no messages, and reads a clock that
-        continues while the machine sleeps. Depends on Config.clock_drift_max.
+        For work that only the leader may do. The signals leader_confirmed and leader_lost mark when to begin and end
+        such work. Unlike the signals, this value is correct even if the process was suspended in between. Sends no
+        messages, and reads a clock that continues while the machine sleeps. Depends on Config.clock_drift_max.
 
-        It is also 0.0 until the followers have granted an exclusive lease: to vote for no other server during that
-        time. The leader requests it once this method is called or one of the two signals has a receiver, and has it a
-        few heartbeats later. A returned time stays valid: after leadership is transferred or lost the method returns
-        0.0 at once, but no other server leads before that time has passed.
+        It is also 0.0 until the followers have granted an exclusive lease, which obliges them to vote for no other
+        server during that time. The leader requests it once this method is called or one of the two signals has a
+        receiver, and has it a few heartbeats later. A returned time stays valid: after leadership is transferred or
+        lost the method returns 0.0 at once, but no other server leads before that time has passed.
+
+        A transfer of leadership waits until the returned time has passed: at most 0.9 s by default, and in stop() at
+        most half of its timeout. Writes continue meanwhile. A leader that receives a later term steps down, but neither
+        votes nor campaigns until that time has passed. Followers grant exclusive leases only while they are used, and
+        for 10 s longer.
+
+        After geraft.open, call this method as `obj.node.raft_node.lease_seconds()`.
         """
         if not self._runtime.life.runs_here:
             return 0.0
@@ -285,7 +294,8 @@ class RaftNode(NodeMethods):
         return seconds if is_exclusive else 0.0
 
     def leader_elsewhere(self) -> Client | None:
-        """Return None: callers that wait are woken by the state in this process. For internal use."""
+        """Return None: waiting callers need no client for the leader, as the state in this process wakes them. For
+        internal use."""
         return None
 
     # The route
@@ -300,7 +310,7 @@ class RaftNode(NodeMethods):
         return self._local_route
 
     def _replace_route(self) -> None:
-        """Choose again, after this process has begun or ceased to use the node of its parent."""
+        """Choose the route again, after this process has begun or ceased to use the node of its parent."""
         slot = self._slots.made()
         if slot is not None:
             slot.route = self._choose_route()

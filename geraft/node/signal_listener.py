@@ -35,14 +35,15 @@ WITH_EXCEPTIONS = frozenset({signals.apply_failed, signals.snapshot_failed})
 
 
 class SignalListener:
-    """Requests signals from the process that runs the node, while this process has receivers and attached() is true.
+    """Requests signals from the process that runs the node, and passes them to the receivers in this process.
 
-    Also ends, after the current request, when the listener is garbage-collected. A receiver that connects later first
-    gets the last signal of each kind in STATE_SIGNALS, as the first receiver did.
+    It listens while this process has receivers and attached() is true. If the listener is garbage-collected, it stops
+    after the current request. A receiver that connects later first gets the last signal of each kind in STATE_SIGNALS,
+    as the first receiver did.
 
-    node: sender passed to the receivers.
-    ask: returns the signals after a sequence number, and waits a number of seconds if there are none.
-    threads: kind of threads on which the receivers are called, one at a time.
+    node: the sender that is passed to the receivers.
+    ask: returns the signals after a sequence number. If there are none, it waits for the given number of seconds.
+    threads: the backend on whose threads the receivers are called, one at a time.
     """
 
     def __init__(
@@ -96,7 +97,11 @@ class SignalListener:
                 self._is_listening = False
 
     def _is_wanted(self) -> bool:
-        """Receivers that ignore nodes of other processes do not count: the node encodes each commit for a listener."""
+        """Return whether any receiver needs the signals.
+
+        Receivers that ignore nodes of other processes do not count, because listening makes the node encode each
+        commit.
+        """
         return self._attached() and any(
             not getattr(receiver, "_geraft_ignores_attached", False)
             for signal in SHARED_SIGNALS.values()

@@ -1,4 +1,4 @@
-"""StoreBinding: keeps the clients of a node and of an opened directory with the cluster of the store."""
+"""StoreBinding: restricts the clients of a node or an opened directory to the cluster that the store belongs to."""
 
 from __future__ import annotations
 
@@ -12,13 +12,14 @@ from geraft.storage.store_lock import holder_of, is_held
 
 
 class StoreBinding(Binding):
-    """Accepts the servers of the incarnation of which a store is a member.
+    """Accepts only servers of the cluster incarnation that a store is a member of.
 
-    A server belongs to it if it has the store's cluster id, and if its configuration names the store or the store of a
+    A server is accepted if it has the store's cluster id, and if its configuration names this store or the store of a
     server that was accepted before.
 
-    id: of the store's node, if its address is fixed: another server with this id then ends the retries. started: the
-    identity of the store, if this process or its parent has started the node.
+    id: id of the store's node, if its address is fixed. If another server answers with this id, the client stops
+        retrying.
+    started: the identity of the store, if this process or its parent has started the node.
     """
 
     def __init__(self, storage: RaftStorage, id: str, started: Identity | None = None) -> None:
@@ -60,7 +61,8 @@ class StoreBinding(Binding):
             self._identity = identity
 
     def _runs_in_copy(self, answer: pb.ClusterInfoRep) -> bool:
-        """Whether the server has the id of this store, but another process has locked it: the directory was copied."""
+        """Return whether the server runs on a copy of this directory: it has this store's id, but a different process
+        holds the store's lock."""
         if self._disk is None or self._identity is None or answer.store_id != self._identity.store_id:
             return False
         return holder_of(self._disk.lock_path)[0] not in (0, answer.process_id)

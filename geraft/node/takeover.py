@@ -24,16 +24,17 @@ from geraft.threads.waiters import sleep
 log = Logger(__name__)
 
 BEGIN_SECONDS = 1.0
-"""If the hub of this process starts no greenlet within this time, it gives the lock up to another process."""
+"""If the hub of this process does not start the takeover greenlet within this time, the lock is released for another
+process."""
 RETRY_SECONDS = 0.1
 RETRY_SECONDS_MAX = 30.0
-"""First and longest pause after a failed start. The pause doubles."""
+"""Longest pause after a failed start of the node. The pause doubles after each failure."""
 DEFER_PAUSE_SECONDS = 0.05
 """Pause in which a fitter process can get the lock."""
 
 
 class Outcome(Enum):
-    """Result of an offer of the lock. The successor is called again later unless it is DONE."""
+    """Result of offering the lock to a successor. Unless the result is DONE, the successor gets another offer later."""
 
     DONE = auto()
     FAILED = auto()
@@ -41,7 +42,7 @@ class Outcome(Enum):
 
 
 class Successor(Protocol):
-    """Object that can start the node of a store. threads: kind of threads on which to start it."""
+    """An object that can start the node of a store. threads: the backend on which the node is started."""
 
     threads: ThreadBackend
 
@@ -132,7 +133,7 @@ def _wait(lock_path: str) -> None:
 
 
 def _offer(lock: FileLock, successor: Successor) -> Outcome:
-    """Call take_over on a thread of the successor's kind, and return its result. Blocks until it has ended."""
+    """Call take_over on a thread of the successor's backend, and return its result. Blocks until the call has ended."""
     offered = [lock]
     begun, ended = native_lock(), native_lock()
     begun.acquire()

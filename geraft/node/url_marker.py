@@ -1,6 +1,7 @@
-"""The empty file which says that a database URL may run the node of a directory (db/url_nodes.py).
+"""The marker file that allows a database URL to run the node of a directory (db/url_nodes.py).
 
-A directory has it while its node is alone and has the class Structures, as a URL has founded it.
+The file is empty. It exists as long as the node is as a URL founded it: the only member of its cluster, with the class
+Structures.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from geraft.threads.waiters import sleep
 
 URL_MARKER = "founded-by-url"
 OWNER_SECONDS = 5.0
-"""How long an attached process waits for the one that has just started the node to delete the file."""
+"""How long an attached process waits for the process that has just started the node to delete the marker."""
 
 
 def create_url_marker(directory: str) -> None:
@@ -30,7 +31,8 @@ def create_url_marker(directory: str) -> None:
 def remove_url_marker(node: OpenedNode, directory: str, *, is_joining: bool) -> None:
     """Keep database URLs from running a node that now has other members or another class.
 
-    Stops the node and raises ConfigError if it would stay alone, and so take writes that are meant for a cluster.
+    If the node would remain the only member, it would accept writes that are meant for a larger cluster. In that case,
+    stop the node and raise ConfigError.
     """
     marker = os.path.join(directory, URL_MARKER)
     try:
@@ -46,7 +48,10 @@ def remove_url_marker(node: OpenedNode, directory: str, *, is_joining: bool) -> 
 
 
 def _wait_for_owner(node: OpenedNode, marker: str) -> None:
-    """Raise ConfigError if a URL runs the node: the other members would found a second cluster."""
+    """Wait until the node's owner has deleted the marker.
+
+    Raises ConfigError if a database URL runs the node, because the other members would found a second cluster.
+    """
     deadline = monotonic() + OWNER_SECONDS
     while node.raft_node is None and os.path.exists(marker):
         if monotonic() > deadline:
@@ -58,7 +63,10 @@ def _wait_for_owner(node: OpenedNode, marker: str) -> None:
 
 
 def _check_joined(node: OpenedNode, directory: str) -> None:
-    """Raise ConfigError if the node is alone. Its start has not checked that if no seed answered, or if it attached."""
+    """Raise ConfigError if the node is the only member of its cluster.
+
+    The start of the node skips this check if no seed answered, or if this process only attached.
+    """
     cluster = node.cluster_info()
     if [member.id for member in (*cluster.members, *cluster.learners)] == [node.id]:
         raise ConfigError(

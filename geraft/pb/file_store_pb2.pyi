@@ -50,7 +50,7 @@ class Step(_message.Message):
     def identity(self) -> Global___Identity: ...
     @_builtins.property
     def batches(self) -> _containers.RepeatedCompositeFieldContainer[Global___StoredBatch]:
-        """Consecutive. They replace everything that the log held at or after the first index of the first one. Their bytes
+        """Consecutive batches. They replace all entries of the log from the first index of the first batch on. Their bytes
         follow the step.
         """
 
@@ -352,7 +352,7 @@ class Segment(_message.Message):
     first_index: _builtins.int
     last_index: _builtins.int
     end: _builtins.int
-    """End of its steps, and checksum of the last one's head."""
+    """The end of the segment's steps, and the checksum of the last step's head."""
     checksum: _builtins.int
     def __init__(
         self,

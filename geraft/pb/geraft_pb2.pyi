@@ -51,7 +51,7 @@ class _EntryKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_EntryKind.V
     ENTRY_KIND_LEVEL: _EntryKind.ValueType  # 5
     """Raises the cluster's feature level: its command is a serialized LevelCommand."""
     ENTRY_KIND_VERDICT: _EntryKind.ValueType  # 6
-    """Tells whether a costly entry is applied: its command is a serialized VerdictCommand."""
+    """Decides whether a costly entry is applied: its command is a serialized VerdictCommand."""
 
 class EntryKind(_EntryKind, metaclass=_EntryKindEnumTypeWrapper): ...
 
@@ -67,7 +67,7 @@ ENTRY_KIND_SESSION: EntryKind.ValueType  # 4
 ENTRY_KIND_LEVEL: EntryKind.ValueType  # 5
 """Raises the cluster's feature level: its command is a serialized LevelCommand."""
 ENTRY_KIND_VERDICT: EntryKind.ValueType  # 6
-"""Tells whether a costly entry is applied: its command is a serialized VerdictCommand."""
+"""Decides whether a costly entry is applied: its command is a serialized VerdictCommand."""
 Global___EntryKind: _TypeAlias = EntryKind  # noqa: Y015
 
 class _ItemKind:
@@ -103,9 +103,9 @@ class _ItemKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ItemKind.Val
     ITEM_KIND_CALL_REQ: _ItemKind.ValueType  # 16
     ITEM_KIND_CALL_REP: _ItemKind.ValueType  # 17
     ITEM_KIND_CLUSTER_INFO_REQ: _ItemKind.ValueType  # 18
-    """Only in frames: asks for the leader. A connection for this question alone begins with a serialized CallerHelloReq.
-    On a connection for calls the request has no bytes, and is permitted if the HelloRep says so. The answer is a
-    serialized ClusterInfoRep.
+    """Only in frames: asks for the leader. A connection that is opened only for this request begins with a serialized
+    CallerHelloReq. On a connection for calls the request has no bytes, and is permitted if HelloRep.tells_cluster is
+    set. The answer is a serialized ClusterInfoRep.
     """
     ITEM_KIND_CLUSTER_INFO_REP: _ItemKind.ValueType  # 19
     ITEM_KIND_TIMEOUT_NOW_REQ: _ItemKind.ValueType  # 20
@@ -153,9 +153,9 @@ a stream of rpc Call.
 ITEM_KIND_CALL_REQ: ItemKind.ValueType  # 16
 ITEM_KIND_CALL_REP: ItemKind.ValueType  # 17
 ITEM_KIND_CLUSTER_INFO_REQ: ItemKind.ValueType  # 18
-"""Only in frames: asks for the leader. A connection for this question alone begins with a serialized CallerHelloReq.
-On a connection for calls the request has no bytes, and is permitted if the HelloRep says so. The answer is a
-serialized ClusterInfoRep.
+"""Only in frames: asks for the leader. A connection that is opened only for this request begins with a serialized
+CallerHelloReq. On a connection for calls the request has no bytes, and is permitted if HelloRep.tells_cluster is
+set. The answer is a serialized ClusterInfoRep.
 """
 ITEM_KIND_CLUSTER_INFO_REP: ItemKind.ValueType  # 19
 ITEM_KIND_TIMEOUT_NOW_REQ: ItemKind.ValueType  # 20
@@ -188,7 +188,7 @@ class _ConsistencyEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Consisten
     CONSISTENCY_STALE: _Consistency.ValueType  # 2
     """The present state of the node that is asked."""
     CONSISTENCY_REACHED: _Consistency.ValueType  # 3
-    """The same, but only after that node has applied min_index."""
+    """Like CONSISTENCY_STALE, but the node answers only after it has applied min_index."""
 
 class Consistency(_Consistency, metaclass=_ConsistencyEnumTypeWrapper): ...
 
@@ -199,7 +199,7 @@ CONSISTENCY_LEASE: Consistency.ValueType  # 1
 CONSISTENCY_STALE: Consistency.ValueType  # 2
 """The present state of the node that is asked."""
 CONSISTENCY_REACHED: Consistency.ValueType  # 3
-"""The same, but only after that node has applied min_index."""
+"""Like CONSISTENCY_STALE, but the node answers only after it has applied min_index."""
 Global___Consistency: _TypeAlias = Consistency  # noqa: Y015
 
 class _CallKind:
@@ -228,8 +228,9 @@ class _CallKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_CallKind.Val
     CALL_KIND_RECORD_ACT: _CallKind.ValueType  # 9
     """Records an admin action. The message is an AdminAct. Only from members."""
     CALL_KIND_WAIT: _CallKind.ValueType  # 10
-    """Returns the leader's commit index once an entry after min_index has notified one of the topics in the message, at
-    the time limit, or earlier. For callers that wait for a structure; geraft/watches/topics.py has the encoding.
+    """Returns the leader's commit index once an entry after min_index has notified one of the topics in the message. It
+    also returns at the time limit, and may return earlier. Used by callers that wait for a structure;
+    geraft/watches/topics.py has the encoding.
     """
 
 class CallKind(_CallKind, metaclass=_CallKindEnumTypeWrapper): ...
@@ -254,8 +255,9 @@ CALL_KIND_MARK_FEED: CallKind.ValueType  # 8
 CALL_KIND_RECORD_ACT: CallKind.ValueType  # 9
 """Records an admin action. The message is an AdminAct. Only from members."""
 CALL_KIND_WAIT: CallKind.ValueType  # 10
-"""Returns the leader's commit index once an entry after min_index has notified one of the topics in the message, at
-the time limit, or earlier. For callers that wait for a structure; geraft/watches/topics.py has the encoding.
+"""Returns the leader's commit index once an entry after min_index has notified one of the topics in the message. It
+also returns at the time limit, and may return earlier. Used by callers that wait for a structure;
+geraft/watches/topics.py has the encoding.
 """
 Global___CallKind: _TypeAlias = CallKind  # noqa: Y015
 
@@ -283,7 +285,7 @@ class Header(_message.Message):
     sender_store: _builtins.str
     """Identity of the store that holds the sender's log and vote."""
     term: _builtins.int
-    """Current term of the sender; in a pre-vote request and a granting reply to it, the term to campaign in."""
+    """Current term of the sender. In a pre-vote request, and in a reply that grants it: the term of the planned campaign."""
     group: _builtins.str
     """The group, if the processes run several; else empty."""
     forgot: _builtins.bool
@@ -365,8 +367,9 @@ Global___LevelCommand: _TypeAlias = LevelCommand  # noqa: Y015
 
 @_typing.final
 class VerdictCommand(_message.Message):
-    """Tells whether all members apply an earlier entry whose command may exhaust them (geraft/replicated/costly_commands.py).
-    Of several verdicts about an entry, the first one in the log counts.
+    """Decides whether the members apply an earlier entry whose command may exhaust their resources
+    (geraft/replicated/costly_commands.py). If there are several verdicts about an entry, the first one in the log
+    counts.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -410,9 +413,9 @@ class EntryBatch(_message.Message):
     """Index of the first entry; the others follow without gaps."""
     kind: Global___EntryKind.ValueType
     elapsed_us: _builtins.int
-    """The leader's log time at the append: the time for which the cluster has had a leader, and Unix time, both in
-    microseconds. Both are 0 in entries of releases without log time; the time of the previous batch then stays in
-    force.
+    """The leader's log time at the append, in microseconds. elapsed_us is the time for which the cluster has had a
+    leader, and wall_us is Unix time. Both are 0 in entries of releases without log time; the time of the previous
+    batch then stays in force.
     """
     wall_us: _builtins.int
     trace: _builtins.bytes
@@ -462,7 +465,7 @@ class StateCheck(_message.Message):
     """Compute the hash from the whole state, because incrementally updated hashes have differed."""
     @_builtins.property
     def agreed(self) -> Global___StateHash:
-        """The hash of a majority at an earlier check; absent if unknown."""
+        """The hash that a majority had at an earlier check; absent if unknown."""
 
     def __init__(
         self,
@@ -509,8 +512,8 @@ Global___StateHash: _TypeAlias = StateHash  # noqa: Y015
 
 @_typing.final
 class SessionCommand(_message.Message):
-    """Opens a session, writes in it, or closes it (Raft dissertation 6.3). The numbers have a fixed width, so that those of
-    a write can be read and written without a parser.
+    """Opens a session, writes in it, or closes it (Raft dissertation 6.3). The numeric fields have a fixed width, so that
+    they can be read and written without a parser.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -581,9 +584,9 @@ class AdminAct(_message.Message):
     DID_FIELD_NUMBER: _builtins.int
     ACCESS_FIELD_NUMBER: _builtins.int
     who: _builtins.str
-    """The client in words, such as "client ann with the role admin"."""
+    """A description of the client, such as "client ann with the role admin"."""
     did: _builtins.str
-    """The action in words, such as "removed n3"."""
+    """A description of the action, such as "removed n3"."""
     @_builtins.property
     def access(self) -> Global___AccessRule:
         """If the action set an access rule: the rule, in force from this entry on."""
@@ -694,13 +697,13 @@ class SessionLimits(_message.Message):
     ANSWER_BYTES_MAX_FIELD_NUMBER: _builtins.int
     TABLE_BYTES_MAX_FIELD_NUMBER: _builtins.int
     sessions_max: _builtins.int
-    """Number of open sessions. Beyond it one expires."""
+    """Maximum number of open sessions. If another session is opened, one expires."""
     writes_max: _builtins.int
-    """Number of writes from the first unacknowledged one on. Further ones are rejected."""
+    """Maximum number of writes in a session, counted from its first unacknowledged write. Further writes are rejected."""
     answer_bytes_max: _builtins.int
-    """Size of the answers kept for the session. An answer that does not fit is not kept."""
+    """Maximum total size of the answers that are kept for the session. An answer that does not fit is not kept."""
     table_bytes_max: _builtins.int
-    """Size of all sessions together, from this entry on."""
+    """Maximum total size of all sessions, in force from this entry on."""
     def __init__(
         self,
         *,
@@ -759,7 +762,7 @@ class SessionTable(_message.Message):
 
     @_builtins.property
     def state_hashes(self) -> _containers.RepeatedCompositeFieldContainer[Global___StateHash]:
-        """Hashes of the state at the last checks, made by this node or by the one that made the snapshot."""
+        """Hashes of the state at the last checks, computed by this node or by the node that made the snapshot."""
 
     @_builtins.property
     def refused(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
@@ -831,7 +834,7 @@ class AppliedTime(_message.Message):
     generation: _builtins.int
     """Rises when a cluster is recovered or restored, because indexes are then used again."""
     begins: _builtins.bool
-    """The next entry with a time begins a new generation."""
+    """The next entry that has a log time begins a new generation."""
     def __init__(
         self,
         *,
@@ -1038,7 +1041,7 @@ class RequestVoteRep(_message.Message):
     pre_vote: _builtins.bool
     """Copied from the request."""
     removed_at: _builtins.int
-    """Index of the sender's committed configuration if it does not contain the candidate; else 0."""
+    """Index of the sender's committed configuration if that configuration does not contain the candidate; else 0."""
     wall_us: _builtins.int
     """The sender's wall clock as Unix time in microseconds; 0 if it is not sent."""
     campaign: _builtins.int
@@ -1096,7 +1099,7 @@ class AppendEntryReq(_message.Message):
 
     @_builtins.property
     def told(self) -> Global___Told:
-        """In a probe, and beside a snapshot: as in HeartbeatReq."""
+        """Set in a probe and in a snapshot offer; see HeartbeatReq."""
 
     def __init__(
         self,
@@ -1127,7 +1130,7 @@ class AppendEntryRep(_message.Message):
     HINT_FIELD_NUMBER: _builtins.int
     ATTEMPT_FIELD_NUMBER: _builtins.int
     match_index: _builtins.int
-    """Last entry that the request verified and that is durable at the follower; 0 after a rejection."""
+    """Index of the last entry that matches the leader's log and is durable at the follower; 0 after a rejection."""
     attempt: _builtins.int
     """With rejected: copied from the request."""
     @_builtins.property
@@ -1174,14 +1177,14 @@ class HeartbeatReq(_message.Message):
     elapsed_us: _builtins.int
     """Time for which the cluster has had a leader, in microseconds; 0 if it is not sent."""
     promise_seconds: _builtins.float
-    """Longest time for which the leader asks the receiver not to help another server to lead; 0 if the leader needs none.
-    Absent in releases that always ask for it.
+    """Longest time for which the leader asks the receiver not to vote for another server or campaign; 0 if the leader
+    needs no such guarantee. Absent in releases that always ask for it.
     """
     @_builtins.property
     def header(self) -> Global___Header: ...
     @_builtins.property
     def told(self) -> Global___Told:
-        """What the receiver has acknowledged to the leader in its term; absent if nothing."""
+        """The state that the receiver has acknowledged to the leader in this term; absent if it has acknowledged nothing."""
 
     def __init__(
         self,
@@ -1205,7 +1208,7 @@ Global___HeartbeatReq: _TypeAlias = HeartbeatReq  # noqa: Y015
 
 @_typing.final
 class Told(_message.Message):
-    """What a follower has acknowledged. If it now holds less, its store has lost data."""
+    """The state that a follower has acknowledged. If the follower now holds less, its store has lost data."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1257,11 +1260,13 @@ class HeartbeatRep(_message.Message):
     last_applied: _builtins.int
     """The last entry that the sender has applied."""
     silent_seconds: _builtins.float
-    """Time after the receipt of the request for which the sender helps no other server to lead. Leases depend on it."""
+    """Time after the receipt of the request during which the sender neither votes for another server nor campaigns.
+    Leases depend on it.
+    """
     priority: _builtins.int
     """The sender's setting leader_priority."""
     lacks: _builtins.bool
-    """The sender does not hold what the request says it has acknowledged."""
+    """The sender no longer holds the acknowledged state that the request lists."""
     elapsed_us: _builtins.int
     """Time for which the cluster has had a leader by the sender's own clock: elapsed_us of the first heartbeat in this
     term, plus the time since then.
@@ -1271,9 +1276,9 @@ class HeartbeatRep(_message.Message):
     starved: _builtins.bool
     """The sender's process stalls repeatedly, or its state is wrong, so it should not lead."""
     state_wanted_from: _builtins.int
-    """The sender's state is wrong, and it needs a snapshot of this entry or a later one. Else 0."""
+    """If the sender's state is wrong: it needs a snapshot at this index or later. Else 0."""
     cannot_call: _builtins.bool
-    """The sender can't connect to the receiver to forward calls, but to a quorum without the receiver."""
+    """The sender can't connect to the receiver to forward calls, but it can connect to a quorum of the other members."""
     @_builtins.property
     def header(self) -> Global___Header: ...
     @_builtins.property
@@ -1470,7 +1475,7 @@ class CallerHelloReq(_message.Message):
     TAKES_PIECES_FIELD_NUMBER: _builtins.int
     STORE_FIELD_NUMBER: _builtins.int
     group: _builtins.str
-    """The group for calls that name none; empty for the only or the first one."""
+    """The group for calls that do not specify one; empty for the only or the first group."""
     message_bytes_max: _builtins.int
     """Largest frame that the sender of this message accepts."""
     token: _builtins.str
@@ -1539,7 +1544,7 @@ Global___HelloRep: _TypeAlias = HelloRep  # noqa: Y015
 
 @_typing.final
 class ReadIndexReq(_message.Message):
-    """A follower asks its leader what is committed. The sender is the member in the HelloReq of the connection."""
+    """A follower asks its leader for the commit index. The sender is the member in the HelloReq of the connection."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1548,7 +1553,7 @@ class ReadIndexReq(_message.Message):
     number: _builtins.int
     """Repeated in the answer."""
     term: _builtins.int
-    """The sender's term, after the reads that wait for the answer have arrived."""
+    """The sender's term, read after the arrival of the reads that wait for this answer."""
     def __init__(
         self,
         *,
@@ -1573,9 +1578,11 @@ class ReadIndexRep(_message.Message):
     HEADER_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     commit_index: _builtins.int
-    """0 unless the receiver of the request leads its term."""
+    """0 unless the receiver of the request is the leader in the request's term."""
     read_index: _builtins.int
-    """The entry that those reads must wait for. 0 unless the request confirms the leader: the two are a quorum."""
+    """The index that the reads must wait for. 0 unless the request itself confirms the leader, because follower and
+    leader together are a quorum.
+    """
     @_builtins.property
     def header(self) -> Global___Header:
         """Checked as in any other reply: another store may answer at the leader's address, also in the same term."""
@@ -1642,8 +1649,8 @@ Global___Item: _TypeAlias = Item  # noqa: Y015
 
 @_typing.final
 class QuiesceReq(_message.Message):
-    """A leader without work offers its followers to become quiescent. From then on the keep-alives between their processes
-    replace its heartbeats and the replies.
+    """An idle leader asks its followers to become quiescent. From then on the keep-alives between their processes replace
+    the heartbeats and their replies.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -1980,9 +1987,9 @@ class OpenSessionRep(_message.Message):
     SESSION_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
     session: _builtins.int
-    """The session's name, for its writes."""
+    """The session's unique id, which its writes carry."""
     index: _builtins.int
-    """Index of the entry that opened it, for people."""
+    """Index of the entry that opened the session, for display."""
     def __init__(
         self,
         *,
@@ -2097,9 +2104,11 @@ class ReadFeedRep(_message.Message):
     COMPACTED_INDEX_FIELD_NUMBER: _builtins.int
     GENERATION_FIELD_NUMBER: _builtins.int
     upto: _builtins.int
-    """No entry up to this one is missing."""
+    """The answer covers the log up to and including this index."""
     compacted_index: _builtins.int
-    """Set if the next entries were compacted: continue after this one, from the app's state at that entry."""
+    """Set if the next entries were compacted. The consumer must reload the app's state at this index and continue after
+    it.
+    """
     generation: _builtins.int
     """As in AppliedTime. If it rises, indexes are used again, and the consumer has to start over."""
     @_builtins.property
@@ -2161,7 +2170,7 @@ class ReadSignalsRep(_message.Message):
     """Number of the last signal."""
     @_builtins.property
     def signals(self) -> _containers.RepeatedCompositeFieldContainer[Global___Signal]:
-        """In order. If some are no longer available: signals that describe the present state."""
+        """The signals, in order. If some are no longer available, signals that describe the present state replace them."""
 
     def __init__(
         self,
@@ -2239,8 +2248,8 @@ class AppliedEntries(_message.Message):
 
     @_builtins.property
     def failed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Positions, from 0 on, of the commands that have a failure instead of a reply: the app refused them, or the reply is
-        not available.
+        """Positions, counted from 0, of the commands that have a failure instead of a reply, because the app refused them or
+        the reply is not available.
         """
 
     @_builtins.property
@@ -2276,7 +2285,7 @@ class CallReq(_message.Message):
     CALLS_FIELD_NUMBER: _builtins.int
     FORWARDED_FIELD_NUMBER: _builtins.int
     forwarded: _builtins.bool
-    """The calls come from a member that was asked first: they are not forwarded again."""
+    """A member has forwarded the calls, so they are not forwarded again."""
     @_builtins.property
     def calls(self) -> _containers.RepeatedCompositeFieldContainer[Global___CallItem]: ...
     def __init__(
@@ -2318,7 +2327,7 @@ class CallItem(_message.Message):
     timeout_ms: _builtins.int
     wait_for_leader: _builtins.bool
     session: _builtins.int
-    """As in ApplyReq; session also names the one to close."""
+    """As in ApplyReq. For CALL_KIND_CLOSE_SESSION, `session` is the session to close."""
     write_number: _builtins.int
     answered_below: _builtins.int
     group: _builtins.str
@@ -2328,8 +2337,8 @@ class CallItem(_message.Message):
     trace: _builtins.bytes
     """As in EntryBatch, for this call."""
     client: _builtins.str
-    """The client, if another party sends the call for it: its access rules apply. Accepted only from a sender without
-    restrictions of its own.
+    """Name of the client on whose behalf the call is sent; that client's access rules apply. Accepted only from a sender
+    that has no restrictions itself.
     """
     def __init__(
         self,
@@ -2426,12 +2435,12 @@ class Failure(_message.Message):
     error: _builtins.str
     """Class name in geraft.errors."""
     message: _builtins.str
-    """For people."""
+    """A human-readable description."""
     leader_id: _builtins.str
     """For NotLeader."""
     leader_address: _builtins.str
     taken: _builtins.int
-    """When it ends a stream of calls in frames: the number of calls that were received, if that is certain."""
+    """If the failure ends a stream of calls in frames: the number of calls that were received, if that is certain."""
     def __init__(
         self,
         *,
@@ -2507,8 +2516,8 @@ class RemoveServerReq(_message.Message):
     """As in AddServerReq."""
     forwarded: _builtins.bool
     replaced_by: _builtins.str
-    """Store id of an empty server that takes the place of the member. The member then stays if it has this store, and
-    the request is refused while the member answers.
+    """Store id of an empty server that replaces the member. If set, a member that already has this store is not removed,
+    and the request is refused as long as the member still answers.
     """
     cluster_id: _builtins.str
     """As in AddServerReq."""
@@ -2670,7 +2679,9 @@ class ClusterInfoRep(_message.Message):
     """The answering node and the identity of its store. Releases before 0.3.0 leave these and the following fields empty."""
     store_id: _builtins.str
     undecided: _builtins.bool
-    """The node has an empty log, and has neither founded nor joined a cluster yet. cluster_id then stands for its list."""
+    """The node has an empty log, and has neither founded nor joined a cluster yet. cluster_id is then derived from its
+    list of members.
+    """
     identity: _builtins.str
     """As in StatusRep."""
     process_id: _builtins.int
@@ -2779,7 +2790,7 @@ class StatusRep(_message.Message):
     snapshot_index: _builtins.int
     """0 if there is no snapshot."""
     explanation: _builtins.str
-    """The state of the node and its reason, in a sentence."""
+    """A human-readable description of the node's state and its reason."""
     address: _builtins.str
     apply_error: _builtins.str
     """The app's error while process_write keeps failing; else empty."""
@@ -2792,7 +2803,7 @@ class StatusRep(_message.Message):
     membership_change: _builtins.str
     """On a leader: the membership change in progress; else empty."""
     snapshot_size_bytes: _builtins.int
-    """Of the newest snapshot."""
+    """Size of the newest snapshot."""
     log_base_index: _builtins.int
     """The entry directly before the oldest one in the log."""
     fetching_from: _builtins.str
@@ -2815,19 +2826,19 @@ class StatusRep(_message.Message):
     wire_version: _builtins.int
     log_version: _builtins.int
     state_error: _builtins.str
-    """Why the node does not answer from its app's state, which differs from that of a majority; else empty."""
+    """If the app's state differs from that of a majority: why the node does not answer from it. Else empty."""
     feature_level: _builtins.int
     """The cluster's feature level at last_applied."""
     feature_level_supported: _builtins.int
     """The highest feature levels that the node supports, and that its settings permit. 0 before 0.2.0."""
     feature_level_allowed: _builtins.int
     clock_ahead_seconds: _builtins.float
-    """On a leader: the time by which its wall clock, and the date and time of the log, are ahead of the clocks of a
-    majority.
+    """On a leader: how far its wall clock is ahead of the clocks of a majority, and how far the date and time in the log
+    are ahead of them.
     """
     date_ahead_seconds: _builtins.float
     state_difference: _builtins.str
-    """On a leader: which members have different states, if none of them is in quarantine for it; else empty."""
+    """On a leader: a description of the members whose states differ, if none of them is in quarantine; else empty."""
     identity: _builtins.str
     """The cluster's random identity, which a restore or a recovery keeps. Empty below feature level 3, and until the node
     has applied the entry that sets it.
@@ -2838,7 +2849,7 @@ class StatusRep(_message.Message):
     """Whether the node of an idle group has suspended its heartbeats and timers. Always false before 0.3.0."""
     @_builtins.property
     def peers(self) -> _containers.RepeatedCompositeFieldContainer[Global___PeerStatus]:
-        """What a leader knows of the other members."""
+        """On a leader: the state of the other members."""
 
     @_builtins.property
     def receivers(self) -> _containers.RepeatedCompositeFieldContainer[Global___ReceiverStatus]:
@@ -2981,7 +2992,7 @@ Global___MeasureReq: _TypeAlias = MeasureReq  # noqa: Y015
 
 @_typing.final
 class MeasureRep(_message.Message):
-    """Counts are since the start of the receiver, latencies since the first Measure."""
+    """Counters run since the start of the receiver, and latencies are measured since the first Measure call."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -3116,8 +3127,8 @@ class Durations(_message.Message):
     sum_seconds: _builtins.float
     @_builtins.property
     def counts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Counts for the upper bounds 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 25, 50, 100, 250, 500, 1000, 2500, 5000 and 10000 ms,
-        each without the durations of the previous one; then the count of longer durations.
+        """Counts for the buckets with the upper bounds 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 25, 50, 100, 250, 500, 1000, 2500, 5000
+        and 10000 ms, and then the count of longer durations. The counts are not cumulative.
         """
 
     def __init__(
@@ -3222,9 +3233,9 @@ class DatabaseStatus(_message.Message):
     commits: _builtins.int
     """Write transactions that were committed since the database was created."""
     waiting_writers: _builtins.int
-    """Connections that wait for the write lease, without its holder."""
+    """Number of connections that wait for the write lease, not counting its holder."""
     holder: _builtins.str
-    """The process with the write lease, as "host:pid" in its own words; empty if there is none."""
+    """The process that holds the write lease, as the "host:pid" that it reported; empty if there is none."""
     def __init__(
         self,
         *,
@@ -3510,8 +3521,8 @@ class BackupReq(_message.Message):
     timeout_ms: _builtins.int
     """Time limit for the snapshot; 0 for the receiver's default."""
     of_leader: _builtins.bool
-    """The backup must contain all writes that were answered before. Only the leader can guarantee that; the failure names
-    it.
+    """The backup must contain all writes that were answered before. Only the leader can guarantee that, so another node
+    fails with an error that names the leader.
     """
     with_sessions: _builtins.bool
     """Also send the session table, as GetSnapshot does."""

@@ -214,7 +214,7 @@ class RaftServicer:
         raise NotImplementedError('Method not implemented!')
 
     def TimeoutNow(self, request, context):
-        """The leader tells the receiver to start an election at once.
+        """The leader asks the receiver to start an election at once.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -255,8 +255,8 @@ class RaftServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ReadSignals(self, request, context):
-        """Return the signals that the receiver sends in its own process, for other processes of its machine. Waits if there
-        are none.
+        """Return the signals that the receiving node has emitted, for other processes of its machine. Waits if there are
+        none.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -270,7 +270,7 @@ class RaftServicer:
         raise NotImplementedError('Method not implemented!')
 
     def RequestClusterInfo(self, request, context):
-        """Return the leader and the members, as far as the receiver knows them.
+        """Return the leader and the members in the receiver's current view.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -298,7 +298,7 @@ class RaftServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Measure(self, request, context):
-        """Return latencies and counts of the receiver. It measures latencies from the first call on.
+        """Return the receiver's latencies and counters. The receiver starts to measure latencies at the first call.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -319,7 +319,7 @@ class RaftServicer:
         raise NotImplementedError('Method not implemented!')
 
     def TuneConfig(self, request, context):
-        """Change settings of the receiver: all that are named or none. They are in force when the call is answered.
+        """Change settings of the receiver. Either all changes are made or none. They are in force when the call is answered.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -341,7 +341,7 @@ class RaftServicer:
 
     def AddServer(self, request, context):
         """Membership changes, answered once complete. Forwarded to the leader once if needed. AddServer adds a server, first
-        as a learner. A server that adds itself names its store; if it is a member already, only its address changes.
+        as a learner. A server that adds itself sends its store id; if it is already a member, only its address changes.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -58,7 +58,7 @@ class RaftStub:
     status is NOT_FOUND if the receiver does not hold the snapshot.
     """
     TimeoutNow: _grpc.UnaryUnaryMultiCallable[_geraft_pb2.TimeoutNowReq, _geraft_pb2.TimeoutNowRep]
-    """The leader tells the receiver to start an election at once."""
+    """The leader asks the receiver to start an election at once."""
     RequestApply: _grpc.UnaryUnaryMultiCallable[_geraft_pb2.ApplyReq, _geraft_pb2.ApplyRep]
     """A write (mutation), answered once it is applied, or a read. Forwarded to the leader once if needed."""
     RequestCommit: _grpc.UnaryUnaryMultiCallable[_geraft_pb2.CommitReq, _geraft_pb2.CommitRep]
@@ -69,13 +69,13 @@ class RaftStub:
     ReadFeed: _grpc.UnaryUnaryMultiCallable[_geraft_pb2.ReadFeedReq, _geraft_pb2.ReadFeedRep]
     """Return the next entries of a feed: applied commands with their replies. Waits if there are none."""
     ReadSignals: _grpc.UnaryUnaryMultiCallable[_geraft_pb2.ReadSignalsReq, _geraft_pb2.ReadSignalsRep]
-    """Return the signals that the receiver sends in its own process, for other processes of its machine. Waits if there
-    are none.
+    """Return the signals that the receiving node has emitted, for other processes of its machine. Waits if there are
+    none.
     """
     Call: _grpc.StreamStreamMultiCallable[_geraft_pb2.CallReq, _geraft_pb2.CallRep]
     """Many calls of one client on one stream. Answers carry the number of their call and come in any order."""
     RequestClusterInfo: _grpc.UnaryUnaryMultiCallable[_geraft_pb2.ClusterInfoReq, _geraft_pb2.ClusterInfoRep]
-    """Return the leader and the members, as far as the receiver knows them."""
+    """Return the leader and the members in the receiver's current view."""
     TakeSnapshot: _grpc.UnaryUnaryMultiCallable[_geraft_pb2.TakeSnapshotReq, _geraft_pb2.TakeSnapshotRep]
     """Make a snapshot of the receiver's app now."""
     Backup: _grpc.UnaryStreamMultiCallable[_geraft_pb2.BackupReq, _geraft_pb2.GetSnapshotRep]
@@ -83,20 +83,20 @@ class RaftStub:
     Status: _grpc.UnaryUnaryMultiCallable[_geraft_pb2.StatusReq, _geraft_pb2.StatusRep]
     """Return the state of the receiver."""
     Measure: _grpc.UnaryUnaryMultiCallable[_geraft_pb2.MeasureReq, _geraft_pb2.MeasureRep]
-    """Return latencies and counts of the receiver. It measures latencies from the first call on."""
+    """Return the receiver's latencies and counters. The receiver starts to measure latencies at the first call."""
     Reach: _grpc.UnaryUnaryMultiCallable[_geraft_pb2.ReachReq, _geraft_pb2.ReachRep]
     """Return the members that the receiver can't reach."""
     GetConfig: _grpc.UnaryUnaryMultiCallable[_geraft_pb2.GetConfigReq, _geraft_pb2.GetConfigRep]
     """Return the receiver's settings."""
     TuneConfig: _grpc.UnaryUnaryMultiCallable[_geraft_pb2.TuneConfigReq, _geraft_pb2.TuneConfigRep]
-    """Change settings of the receiver: all that are named or none. They are in force when the call is answered."""
+    """Change settings of the receiver. Either all changes are made or none. They are in force when the call is answered."""
     GetAccess: _grpc.UnaryUnaryMultiCallable[_geraft_pb2.GetAccessReq, _geraft_pb2.GetAccessRep]
     """Return the access rules of clients."""
     SetAccess: _grpc.UnaryUnaryMultiCallable[_geraft_pb2.SetAccessReq, _geraft_pb2.SetAccessRep]
     """Set, replace or delete the access rule of a client. In force when the call is answered."""
     AddServer: _grpc.UnaryUnaryMultiCallable[_geraft_pb2.AddServerReq, _geraft_pb2.MembershipRep]
     """Membership changes, answered once complete. Forwarded to the leader once if needed. AddServer adds a server, first
-    as a learner. A server that adds itself names its store; if it is a member already, only its address changes.
+    as a learner. A server that adds itself sends its store id; if it is already a member, only its address changes.
     """
     RemoveServer: _grpc.UnaryUnaryMultiCallable[_geraft_pb2.RemoveServerReq, _geraft_pb2.MembershipRep]
     ChangeMembership: _grpc.UnaryUnaryMultiCallable[_geraft_pb2.ChangeMembershipReq, _geraft_pb2.MembershipRep]
@@ -125,7 +125,7 @@ class RaftAsyncStub(RaftStub):
     status is NOT_FOUND if the receiver does not hold the snapshot.
     """
     TimeoutNow: _aio.UnaryUnaryMultiCallable[_geraft_pb2.TimeoutNowReq, _geraft_pb2.TimeoutNowRep]  # type: ignore[assignment]
-    """The leader tells the receiver to start an election at once."""
+    """The leader asks the receiver to start an election at once."""
     RequestApply: _aio.UnaryUnaryMultiCallable[_geraft_pb2.ApplyReq, _geraft_pb2.ApplyRep]  # type: ignore[assignment]
     """A write (mutation), answered once it is applied, or a read. Forwarded to the leader once if needed."""
     RequestCommit: _aio.UnaryUnaryMultiCallable[_geraft_pb2.CommitReq, _geraft_pb2.CommitRep]  # type: ignore[assignment]
@@ -136,13 +136,13 @@ class RaftAsyncStub(RaftStub):
     ReadFeed: _aio.UnaryUnaryMultiCallable[_geraft_pb2.ReadFeedReq, _geraft_pb2.ReadFeedRep]  # type: ignore[assignment]
     """Return the next entries of a feed: applied commands with their replies. Waits if there are none."""
     ReadSignals: _aio.UnaryUnaryMultiCallable[_geraft_pb2.ReadSignalsReq, _geraft_pb2.ReadSignalsRep]  # type: ignore[assignment]
-    """Return the signals that the receiver sends in its own process, for other processes of its machine. Waits if there
-    are none.
+    """Return the signals that the receiving node has emitted, for other processes of its machine. Waits if there are
+    none.
     """
     Call: _aio.StreamStreamMultiCallable[_geraft_pb2.CallReq, _geraft_pb2.CallRep]  # type: ignore[assignment]
     """Many calls of one client on one stream. Answers carry the number of their call and come in any order."""
     RequestClusterInfo: _aio.UnaryUnaryMultiCallable[_geraft_pb2.ClusterInfoReq, _geraft_pb2.ClusterInfoRep]  # type: ignore[assignment]
-    """Return the leader and the members, as far as the receiver knows them."""
+    """Return the leader and the members in the receiver's current view."""
     TakeSnapshot: _aio.UnaryUnaryMultiCallable[_geraft_pb2.TakeSnapshotReq, _geraft_pb2.TakeSnapshotRep]  # type: ignore[assignment]
     """Make a snapshot of the receiver's app now."""
     Backup: _aio.UnaryStreamMultiCallable[_geraft_pb2.BackupReq, _geraft_pb2.GetSnapshotRep]  # type: ignore[assignment]
@@ -150,20 +150,20 @@ class RaftAsyncStub(RaftStub):
     Status: _aio.UnaryUnaryMultiCallable[_geraft_pb2.StatusReq, _geraft_pb2.StatusRep]  # type: ignore[assignment]
     """Return the state of the receiver."""
     Measure: _aio.UnaryUnaryMultiCallable[_geraft_pb2.MeasureReq, _geraft_pb2.MeasureRep]  # type: ignore[assignment]
-    """Return latencies and counts of the receiver. It measures latencies from the first call on."""
+    """Return the receiver's latencies and counters. The receiver starts to measure latencies at the first call."""
     Reach: _aio.UnaryUnaryMultiCallable[_geraft_pb2.ReachReq, _geraft_pb2.ReachRep]  # type: ignore[assignment]
     """Return the members that the receiver can't reach."""
     GetConfig: _aio.UnaryUnaryMultiCallable[_geraft_pb2.GetConfigReq, _geraft_pb2.GetConfigRep]  # type: ignore[assignment]
     """Return the receiver's settings."""
     TuneConfig: _aio.UnaryUnaryMultiCallable[_geraft_pb2.TuneConfigReq, _geraft_pb2.TuneConfigRep]  # type: ignore[assignment]
-    """Change settings of the receiver: all that are named or none. They are in force when the call is answered."""
+    """Change settings of the receiver. Either all changes are made or none. They are in force when the call is answered."""
     GetAccess: _aio.UnaryUnaryMultiCallable[_geraft_pb2.GetAccessReq, _geraft_pb2.GetAccessRep]  # type: ignore[assignment]
     """Return the access rules of clients."""
     SetAccess: _aio.UnaryUnaryMultiCallable[_geraft_pb2.SetAccessReq, _geraft_pb2.SetAccessRep]  # type: ignore[assignment]
     """Set, replace or delete the access rule of a client. In force when the call is answered."""
     AddServer: _aio.UnaryUnaryMultiCallable[_geraft_pb2.AddServerReq, _geraft_pb2.MembershipRep]  # type: ignore[assignment]
     """Membership changes, answered once complete. Forwarded to the leader once if needed. AddServer adds a server, first
-    as a learner. A server that adds itself names its store; if it is a member already, only its address changes.
+    as a learner. A server that adds itself sends its store id; if it is already a member, only its address changes.
     """
     RemoveServer: _aio.UnaryUnaryMultiCallable[_geraft_pb2.RemoveServerReq, _geraft_pb2.MembershipRep]  # type: ignore[assignment]
     ChangeMembership: _aio.UnaryUnaryMultiCallable[_geraft_pb2.ChangeMembershipReq, _geraft_pb2.MembershipRep]  # type: ignore[assignment]
@@ -225,7 +225,7 @@ class RaftServicer(metaclass=_abc_1.ABCMeta):
         request: _geraft_pb2.TimeoutNowReq,
         context: _ServicerContext,
     ) -> _typing.Union[_geraft_pb2.TimeoutNowRep, _abc.Awaitable[_geraft_pb2.TimeoutNowRep]]:
-        """The leader tells the receiver to start an election at once."""
+        """The leader asks the receiver to start an election at once."""
 
     @_abc_1.abstractmethod
     def RequestApply(
@@ -272,8 +272,8 @@ class RaftServicer(metaclass=_abc_1.ABCMeta):
         request: _geraft_pb2.ReadSignalsReq,
         context: _ServicerContext,
     ) -> _typing.Union[_geraft_pb2.ReadSignalsRep, _abc.Awaitable[_geraft_pb2.ReadSignalsRep]]:
-        """Return the signals that the receiver sends in its own process, for other processes of its machine. Waits if there
-        are none.
+        """Return the signals that the receiving node has emitted, for other processes of its machine. Waits if there are
+        none.
         """
 
     @_abc_1.abstractmethod
@@ -290,7 +290,7 @@ class RaftServicer(metaclass=_abc_1.ABCMeta):
         request: _geraft_pb2.ClusterInfoReq,
         context: _ServicerContext,
     ) -> _typing.Union[_geraft_pb2.ClusterInfoRep, _abc.Awaitable[_geraft_pb2.ClusterInfoRep]]:
-        """Return the leader and the members, as far as the receiver knows them."""
+        """Return the leader and the members in the receiver's current view."""
 
     @_abc_1.abstractmethod
     def TakeSnapshot(
@@ -322,7 +322,7 @@ class RaftServicer(metaclass=_abc_1.ABCMeta):
         request: _geraft_pb2.MeasureReq,
         context: _ServicerContext,
     ) -> _typing.Union[_geraft_pb2.MeasureRep, _abc.Awaitable[_geraft_pb2.MeasureRep]]:
-        """Return latencies and counts of the receiver. It measures latencies from the first call on."""
+        """Return the receiver's latencies and counters. The receiver starts to measure latencies at the first call."""
 
     @_abc_1.abstractmethod
     def Reach(
@@ -346,7 +346,7 @@ class RaftServicer(metaclass=_abc_1.ABCMeta):
         request: _geraft_pb2.TuneConfigReq,
         context: _ServicerContext,
     ) -> _typing.Union[_geraft_pb2.TuneConfigRep, _abc.Awaitable[_geraft_pb2.TuneConfigRep]]:
-        """Change settings of the receiver: all that are named or none. They are in force when the call is answered."""
+        """Change settings of the receiver. Either all changes are made or none. They are in force when the call is answered."""
 
     @_abc_1.abstractmethod
     def GetAccess(
@@ -371,7 +371,7 @@ class RaftServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_geraft_pb2.MembershipRep, _abc.Awaitable[_geraft_pb2.MembershipRep]]:
         """Membership changes, answered once complete. Forwarded to the leader once if needed. AddServer adds a server, first
-        as a learner. A server that adds itself names its store; if it is a member already, only its address changes.
+        as a learner. A server that adds itself sends its store id; if it is already a member, only its address changes.
         """
 
     @_abc_1.abstractmethod

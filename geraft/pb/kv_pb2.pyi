@@ -210,9 +210,9 @@ class List(_message.Message):
     BYTES_MAX_FIELD_NUMBER: _builtins.int
     prefix: _builtins.str
     limit: _builtins.int
-    """At most this many; 0 for all."""
+    """Maximum number of keys; 0 for all."""
     after: _builtins.str
-    """Only keys after this one, which may be the empty key."""
+    """Return only keys after this key, which may be the empty key."""
     bytes_max: _builtins.int
     """End with the pair that reaches this size in bytes; 0 for no limit."""
     def __init__(
@@ -235,7 +235,7 @@ Global___List: _TypeAlias = List  # noqa: Y015
 
 @_typing.final
 class Changes(_message.Message):
-    """Request for the changes since a place, for a watch. Without a place, changes are recorded from now on."""
+    """Request for the changes after a watch's position. Without a position, changes are recorded from now on."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -295,7 +295,7 @@ class QueryReply(_message.Message):
     FORGOTTEN_FIELD_NUMBER: _builtins.int
     MORE_FIELD_NUMBER: _builtins.int
     forgotten: _builtins.bool
-    """For Changes: some of them may have been dropped, so none is returned."""
+    """For Changes: some changes may have been dropped, so no changes are returned."""
     more: _builtins.bool
     """For List with bytes_max: more keys follow."""
     @_builtins.property

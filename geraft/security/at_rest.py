@@ -38,11 +38,12 @@ class EncryptedRepository(SnapshotRepository):
         openssl rand -hex 32 > snapshots.key
         to_raft_app(app, EncryptedRepository(FsspecRepository("s3://bucket/n1"), "snapshots.key"))
 
-    keys: a file with one key of 64 hexadecimal digits per line, or a function that returns keys of 32 bytes. It is read
-    each time. The first key encrypts, and each key decrypts what it has encrypted. To change keys, add the new key at
-    the top, and remove the old one when no snapshot needs it any more. Without its key a snapshot is lost.
+    keys: a file with one key of 64 hexadecimal digits per line, or a function that returns keys of 32 bytes. The keys
+    are read again at each use. The first key encrypts new snapshots, and the other keys only decrypt older ones. To
+    change keys, add the new key at the top, and remove the old one when no snapshot needs it any more. Without its key
+    a snapshot is lost.
 
-    The log, and snapshots that other nodes fetch, are not encrypted by this. `geraft backup --key-file` encrypts
+    The log, and snapshots that other nodes fetch, are not encrypted by this class. `geraft backup --key-file` encrypts
     backups.
     """
 
@@ -68,7 +69,7 @@ class EncryptedRepository(SnapshotRepository):
 
 
 def seal(chunks: Iterable[bytes], keys: Keys, name: str) -> Iterator[bytes]:
-    """Encrypt with the first key. name: identifies the data; `unseal` needs the same one."""
+    """Encrypt the data with the first key. name: identifies the data; `unseal` needs the same name."""
     key, salt = _checked(keys)[0], os.urandom(SALT_BYTES)
     cipher = _cipher(key, salt, name)
     yield MAGIC + _name_of(key) + salt
@@ -130,7 +131,7 @@ def _name_of(key: bytes) -> bytes:
 
 
 def _cipher(key: bytes, salt: bytes, name: str) -> AESGCM:
-    """Cipher for one file. No two files share a key, so nonces may be numbers."""
+    """Return the cipher for one file. No two files share a key, so a counter is safe as the nonce."""
     return AESGCM(HKDF(SHA256(), KEY_BYTES, salt, f"geraft {name}".encode()).derive(key))
 
 
@@ -139,8 +140,10 @@ def _nonce(number: int, is_last: bool) -> bytes:
 
 
 def _pieces(chunks: Iterable[bytes], size_bytes: int) -> Iterator[tuple[bytes, bool]]:
-    """Split the data into pieces of this size, each with whether it is the last. The last one may be shorter, or
-    empty."""
+    """Split the data into pieces of this size, and yield each piece with a flag that marks the last one.
+
+    The last piece may be shorter, or empty.
+    """
     waiting = bytearray()
     for chunk in chunks:
         waiting += chunk

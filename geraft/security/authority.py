@@ -36,20 +36,23 @@ from geraft.security.tokens import ClientToken, digest_of, new_token, read_token
 
 AUTHORITY_KEY = "ca.key"
 RESERVED_NAMES = frozenset({AUTHORITY_KEY, AUTHORITIES, CLIENT_AUTHORITIES, TOKENS})
-"""Files beside an authority. No directory of credentials may have one of these names."""
+"""Names of the files in an authority's directory. A directory of credentials must not have one of these names."""
 AUTHORITY_DAYS = 3650
 DAYS = 365
 LAST = datetime(9999, 1, 1, tzinfo=UTC).timestamp()
 """About the latest date that can be displayed."""
 SLOW_CLOCKS = timedelta(hours=1)
-"""Certificates are valid from this long ago, as some clocks are slow."""
+"""The validity of a certificate begins this long before it is issued, as some clocks are slow."""
 ALWAYS = datetime(1970, 1, 1, tzinfo=UTC), datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC)
-"""Validity of a certificate that depends on no clock."""
+"""Validity period of a certificate that is always valid, whatever the clock shows."""
 
 
 class CertificateAuthority:
-    """A certificate authority of one cluster, with its key. others: certificates of authorities that are trusted as
-    well, while one replaces another. chain: certificates in PEM that follow each issued one."""
+    """A certificate authority of one cluster, with its key.
+
+    others: certificates of further authorities that are trusted while one authority replaces another.
+    chain: certificates in PEM that are appended to each issued certificate.
+    """
 
     def __init__(
         self, certificate: x509.Certificate, key: Any, others: Sequence[x509.Certificate] = (), chain: bytes = b""
@@ -110,8 +113,10 @@ class CertificateAuthority:
         return b"".join(each.public_bytes(serialization.Encoding.PEM) for each in (self._certificate, *self._others))
 
     def keep(self, directory: str) -> None:
-        """Write the authority to the directory. Raises ConfigError if one exists there, as its key may be kept
-        elsewhere."""
+        """Write the authority to the directory.
+
+        Raises ConfigError if the directory already has an authority, even one whose key is kept elsewhere.
+        """
         if any(os.path.exists(os.path.join(directory, name)) for name in (AUTHORITIES, AUTHORITY_KEY)):
             raise ConfigError(
                 f"{directory} already has an authority, and its certificates would become invalid:"
@@ -124,8 +129,10 @@ class CertificateAuthority:
     def issue(self, identity: TlsIdentity, days: float | None = DAYS) -> tuple[bytes, bytes]:
         """Issue a certificate, and return it with its key, in PEM. A client's certificate can't be used by a server.
 
-        It expires no later than the authority, without which it would be useless, so its owner is warned in time.
-        days: None for a certificate that is always valid. Raises ConfigError if the authority has expired.
+        The certificate is useless without its authority. So it expires no later than the authority, and its owner gets
+        the expiry warning in time. Raises ConfigError if the authority has expired.
+
+        days: the validity period; None for a certificate that is always valid.
         """
         last = self._certificate.not_valid_after_utc
         if last <= datetime.now(UTC):
@@ -168,8 +175,10 @@ def save_credentials(directory: str, identity: TlsIdentity, authority: Certifica
 def write_credentials(
     directory: str, certificate: bytes, key: bytes, authorities: bytes, client_authorities: bytes = b""
 ) -> None:
-    """Write the files that Tls reads, for their owner alone. A running process uses the new pair once it is
-    complete."""
+    """Write the files that Tls reads, readable only by their owner.
+
+    A running process switches to the new certificate and key once both are written.
+    """
     make_directory(directory)
     _write(directory, KEY, key)
     _write(directory, CERTIFICATE, certificate)
@@ -179,11 +188,12 @@ def write_credentials(
 
 
 def save_token(directory: str, name: str, role: SecurityRole | None, days: int) -> str:
-    """Create a client's token in a directory beside the authority, and return its path. role: None to withdraw the
-    token.
+    """Create a client's token in a directory beside the authority, and return its path.
 
-    The credentials of members there get the new list, from which running nodes read it. Raises ConfigError, also if
-    there is no token to withdraw.
+    The new list of tokens is also written to the members' credential directories there, from which running nodes read
+    it. Raises ConfigError, also if there is no token to withdraw.
+
+    role: the client's role; None to withdraw the token.
     """
     authority = CertificateAuthority.read(directory)
     path = os.path.join(directory, TOKENS)
@@ -231,7 +241,10 @@ def credentials_directory(identity: TlsIdentity, directory: str) -> str:
 
 
 class CertificateSummary(NamedTuple):
-    """Contents of a certificate. identity: None if it names no member or client, as that of an authority."""
+    """Contents of a certificate.
+
+    identity: None if the certificate names neither a member nor a client, as an authority's certificate does.
+    """
 
     identity: TlsIdentity | None
     cluster: str
@@ -258,7 +271,7 @@ def _certificates_in(path: str) -> list[x509.Certificate]:
 
 
 def described_tokens(path: str) -> list[CertificateSummary]:
-    """Contents of the tokens in a file, which do not name their cluster. Raises ConfigError."""
+    """Describe the tokens in a file. Tokens do not name their cluster. Raises ConfigError."""
     try:
         with open(path, "rb") as file:
             tokens = read_tokens(text_of(file.read()))
@@ -296,7 +309,10 @@ def _check_cluster(cluster: str) -> None:
 
 
 def _derived_key_and_name(cluster: str, secret: bytes) -> tuple[ec.EllipticCurvePrivateKey, x509.Name]:
-    """Key and subject of the authority of a secret. Each has its own subject, by which TLS looks for the issuer."""
+    """Return the key and the subject of the authority that is derived from a secret.
+
+    Each authority needs its own subject, because TLS looks up the issuer by its subject.
+    """
     curve = ec.SECP256R1()
     # Twice the bits of the key, so that the remainder is uniform.
     number = int.from_bytes(hmac.digest(b"geraft authority key", secret, "sha512"))
@@ -338,7 +354,10 @@ def _builder(
 
 
 def _subject(cluster: str, name: str) -> x509.Name:
-    """Subject, for people only: programs read the alternative names. X.509 allows 64 characters."""
+    """Return the subject of a certificate, within the 64 characters that X.509 allows.
+
+    The subject is only for display; programs read the alternative names.
+    """
     return x509.Name(
         [
             x509.NameAttribute(x509.NameOID.ORGANIZATION_NAME, cluster),

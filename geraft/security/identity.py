@@ -6,6 +6,9 @@
 These URIs are subject alternative names, with each part percent-encoded. A member's certificate also has DNS names, by
 which a gRPC client verifies it. They are derived from the member's id and never resolved, so addresses may change
 freely.
+
+The DNS names have only lower-case letters, digits and dashes. An id or cluster name with other characters is replaced
+there by `x--` and the first 40 digits of its SHA-256.
 """
 
 from __future__ import annotations
@@ -24,7 +27,7 @@ SERVER_NAME = "server.geraft"
 
 
 class SecurityRole(IntEnum):
-    """What an identity may do. Each role includes the ones before it."""
+    """The permissions of an identity. Each role includes the permissions of the roles listed before it."""
 
     READ = 1
     WRITE = 2
@@ -49,7 +52,7 @@ class InvalidIdentity(ValueError):
 
 
 class TlsIdentity(NamedTuple):
-    """A member or client of a cluster. name: for a member its id."""
+    """A member or client of a cluster. name: the client's name, or the member's id."""
 
     cluster: str
     role: SecurityRole
@@ -93,7 +96,7 @@ def identity_from_uris(uris: list[str]) -> TlsIdentity:
 
 
 def member_dns_name(cluster: str, id: str) -> str:
-    """DNS name of this member alone."""
+    """Return the DNS name that only this member's certificate has."""
     return f"{_label(id)}.{_label(cluster)}.geraft"
 
 

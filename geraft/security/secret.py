@@ -20,10 +20,10 @@ PLAIN_VARIABLE = "GERAFT_PLAIN"
 CHARACTERS_MIN = 32
 FILE_BYTES_MAX = 4096
 CLUSTER = "secret"
-"""Name of the cluster in all derived certificates. The authority alone distinguishes clusters."""
+"""The cluster name in all derived certificates. Clusters with a secret differ only in their authority."""
 
 _PADDING = " \t\r\n\"'\ufeff\u2018\u2019\u201c\u201d"
-"""Characters that editors, shells and files of variables leave around a value."""
+"""Characters that editors, shells and .env files may leave around a value."""
 
 
 def new_secret() -> str:
@@ -32,15 +32,22 @@ def new_secret() -> str:
 
 
 class SecretTls(Tls):
-    """Credentials that are derived from the secret of a cluster. The argument `secret` of nodes and clients creates it.
+    """Credentials that are derived from the secret of a cluster. Nodes and clients create this object from their
+    argument `secret`.
 
-    The secret determines the key of an authority, by which the process issues its own certificate, in memory. The
-    certificate does not expire, so it depends on no clock: a process with the secret could issue another at any time.
+    The secret determines the key of an authority, with which the process issues its own certificate in memory. The
+    certificate never expires, so wrong clocks do no harm. An expiry would protect nothing, as a process with the secret
+    can issue a new certificate at any time.
 
     secret: one secret, or "new,old" during a rotation. member: id of the node; "" for a client, whose role is admin.
     plain: as in Tls.
 
     Raises ConfigError, whose message never contains the secret.
+
+    The key of the authority is a P-256 key, derived with HMAC-SHA-512; the process's own key is random. During a
+    rotation the old authority cross-signs the new one. Quotes, spaces and line ends around a secret are ignored, and a
+    secret of fewer than 32 characters raises ConfigError. GERAFT_SECRET_FILE is read when a node or client is created.
+    A RaftHost with a secret needs `id=`.
     """
 
     is_from_secret = True
@@ -94,7 +101,8 @@ class SecretTls(Tls):
 
 
 def credentials_from(tls: Tls | str | os.PathLike[str] | None, secret: str | None, member: str = "") -> Tls | None:
-    """Return the credentials for the arguments `tls` and `secret`, or without both for the secret in the environment.
+    """Return the credentials for the arguments `tls` and `secret`. If neither is given, use the secret in the
+    environment.
 
     secret: "" ignores the environment. member: id of the node; "" for a client. Raises ConfigError.
     """
@@ -112,7 +120,10 @@ def credentials_from(tls: Tls | str | os.PathLike[str] | None, secret: str | Non
 
 
 def _secret_in_environment() -> str:
-    """Return the value of the variable or the content of the file; "" if neither is set. Raises ConfigError."""
+    """Return the secret from GERAFT_SECRET, or from the file that GERAFT_SECRET_FILE names; "" if neither is set.
+
+    Raises ConfigError.
+    """
     secret, path = os.environ.get(VARIABLE, ""), os.environ.get(FILE_VARIABLE, "")
     if secret and path:
         raise ConfigError(f"{VARIABLE} and {FILE_VARIABLE} are both set: unset one of them")
@@ -132,7 +143,7 @@ def _secret_in_environment() -> str:
 
 
 def _split(secret: str, what: str) -> list[bytes]:
-    """Return the one or two secrets in a value. what: its name in the message of the ConfigError."""
+    """Split a value into its one or two secrets. what: the name of the value in the message of a ConfigError."""
     if not isinstance(secret, str):
         raise ConfigError(f"{what} must be a str, not {type(secret).__name__}")
     parts = list(dict.fromkeys(filter(None, (part.strip(_PADDING) for part in re.split("[,\n]", secret)))))

@@ -25,8 +25,10 @@ def text_of(content: bytes) -> str:
 
 
 def pem_in(content: bytes, kind: str) -> bytes:
-    """Blocks of a PEM file, without the text around them. kind: suffix that one block's name must have, such as
-    CERTIFICATE or PRIVATE KEY. Raises ValueError."""
+    """Return the blocks of a PEM file, without the text around them. Raises ValueError.
+
+    kind: at least one block's name must end with this, such as CERTIFICATE or PRIVATE KEY.
+    """
     blocks = list(_BLOCK.finditer(text_of(content)))
     if not any(block[1].endswith(kind) for block in blocks):
         raise ValueError(f"it has no block from -----BEGIN {kind}----- to -----END {kind}-----")

@@ -37,7 +37,8 @@ AUTHORITIES = "ca.crt"
 CERTIFICATE = "tls.crt"
 KEY = "tls.key"
 CLIENT_AUTHORITIES = "clients-ca.crt"
-"""File names in a directory of credentials. Orchestrators use the first three for TLS secrets."""
+"""Name of the optional file with the authority for clients. AUTHORITIES, CERTIFICATE and KEY are the file names that
+orchestrators use for TLS secrets."""
 TOKENS = "tokens"
 """File with the digests of the tokens that a node accepts."""
 TOKEN = "token"
@@ -50,17 +51,21 @@ DAY = 86_400.0
 WARNED_SECONDS = 30 * DAY
 """A member's certificate causes warnings this long before it expires."""
 PROTOCOLS = ["geraft", "http/1.1", "h2"]
-"""Protocols behind TLS, in order of preference. Browsers support the last two and use HTTP/1 for the pages; gRPC
-clients offer only h2."""
+"""Application protocols offered in the TLS handshake, in order of preference.
+
+Browsers support the last two, and so use HTTP/1 for the pages. gRPC clients offer only h2.
+"""
 
 Plain = Literal["refuse", "accept", "dial"]
 
 
 class TlsCredentials:
-    """Checked contents of the credential files at one moment; the key belongs to the certificate.
+    """The validated contents of the credential files at one moment. The key matches the certificate.
 
-    authorities: for members. client_authorities: for clients; the same as for members if clients have none of their
-    own. tokens: accepted by a node. token: used by a client in place of a certificate.
+    authorities: the authorities for members.
+    client_authorities: the authorities for clients; the same as for members unless clients have their own.
+    tokens: the tokens that a node accepts.
+    token: the token that a client uses in place of a certificate.
     """
 
     def __init__(
@@ -72,7 +77,7 @@ class TlsCredentials:
         tokens: bytes = b"",
         token: bytes = b"",
     ) -> None:
-        """Contents of the files, the first four in PEM. Raises ssl.SSLError or ValueError."""
+        """Load the contents of the files; the first four arguments are in PEM. Raises ssl.SSLError or ValueError."""
         self.tokens = read_tokens(text_of(tokens))
         self.token = "" if certificate else read_token(token)
         self.certificate, self.key, self.authorities = certificate, key, authorities
@@ -145,14 +150,19 @@ class TlsCredentials:
         return self._member_roots | _roots(self.client_authorities)
 
     def may_name_members(self, chain: Sequence[bytes]) -> bool:
-        """Whether a certificate with this verified chain (DER) may name a member. The authority for clients may itself
-        be issued by that for members, as in a company with one root."""
+        """Return whether a certificate with this verified chain (DER) may identify a member.
+
+        The whole chain matters because the authority for members may have issued the authority for clients, as in a
+        company with one root.
+        """
         return chain[-1] in self._member_roots and (self.roots - self._member_roots).isdisjoint(chain)
 
     @cached_property
     def own_certificate(self) -> dict[str, Any]:
-        """This process's certificate as other members see it, from a handshake with itself. Raises ssl.SSLError if they
-        would reject it."""
+        """This process's certificate as other members see it, obtained by a TLS handshake of the process with itself.
+
+        Raises ssl.SSLError if other members would reject the certificate.
+        """
         return _memory_handshake(self._dialling, self.listening)[0]
 
     @cached_property
@@ -175,16 +185,23 @@ class Tls:
         RaftNode(..., tls="certs/n1")
         Client("10.0.0.1:7001", tls=Tls("certs/ops"))
 
-    directory: has ca.crt, tls.crt and tls.key in PEM, as `geraft certs` writes them and orchestrators mount them. Each
-    file can also be named on its own. An optional clients-ca.crt is the authority for clients; ca.crt is then for
-    members alone, and clients-ca.crt can't issue certificates for members. A client may have a file `token` in place of
-    certificate and key. The files are watched: valid changes take effect within seconds, and invalid ones are logged
-    and ignored.
+    directory: has ca.crt, tls.crt and tls.key in PEM, as `geraft certs` writes them and orchestrators mount them. The
+    path of each file can also be passed separately. An optional clients-ca.crt is the authority for clients; ca.crt is
+    then for members alone, and clients-ca.crt can't issue certificates for members. A client may have a file `token` in
+    place of certificate and key. The files are watched: valid changes take effect within seconds, and invalid ones are
+    logged and ignored.
 
     plain: treatment of connections without TLS while a running cluster changes to TLS (docs/security.md). "refuse"
-    rejects them; "accept" allows them to everybody and for everything; "dial" also connects to others without TLS.
+    rejects them; "accept" accepts them from everybody and allows every call; "dial" does the same, and also connects to
+    other servers without TLS.
 
     Raises ConfigError, which names the file.
+
+    A node's directory may also have a file `tokens`. The node then accepts connections without a certificate, and
+    checks the token of each call.
+
+    A connection is closed within a second after its certificate has expired. A node logs a warning each day during the
+    last 30 days before its certificate expires, or during the last third of a shorter lifetime.
     """
 
     is_from_secret = False
@@ -208,7 +225,7 @@ class Tls:
             return os.path.abspath(given) if given else os.path.join(place, name)
 
         self.plain = checked_plain(plain)
-        """May be changed until a node or client uses this object."""
+        """Treatment of connections without TLS. It may be changed until a node or client uses this object."""
         self._paths = path(certificate, CERTIFICATE), path(key, KEY), path(authorities, AUTHORITIES)
         self._client_authorities = path(client_authorities, CLIENT_AUTHORITIES) if client_authorities or place else ""
         self._must_have_them = bool(client_authorities)
@@ -277,8 +294,11 @@ class Tls:
         return True
 
     def warn(self, now: float) -> None:
-        """Log a warning if a member's certificate expires within a month, or within a third of its lifetime if that is
-        shorter. Once a day, and again when it has expired. now: seconds since 1970."""
+        """Log a warning if a member's certificate expires soon: within a month, or within a third of its lifetime if
+        that is shorter.
+
+        The warning is logged once a day, and again when the certificate has expired. now: seconds since 1970.
+        """
         credentials = self._credentials
         if "own_certificate" not in vars(credentials):
             return  # a client's certificate, whose expiry its user notices
@@ -333,7 +353,7 @@ class Tls:
 
 
 def checked_plain(given: str, what: str = "plain") -> Plain:
-    """Return the treatment of connections without TLS. what: its name in the message of the ConfigError."""
+    """Validate and return a value of `plain`. what: the name of the value in the message of a ConfigError."""
     if given not in get_args(Plain):
         raise ConfigError(f'{what} must be "refuse", "accept" or "dial", not {given!r}')
     return cast(Plain, given)
@@ -369,7 +389,7 @@ def expiry_of(certificate: dict[str, Any]) -> float:
 
 
 def tls_error_reason(error: BaseException) -> str:
-    """Short reason of a TLS error, for people."""
+    """Return a short, human-readable reason for a TLS error."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return str(error.verify_message)
     if isinstance(error, ssl.SSLError) and error.reason:

@@ -54,7 +54,7 @@ def read_tokens(text: str) -> tuple[ClientToken, ...]:
 
 
 def read_token(content: bytes) -> str:
-    """Read the secret in a client's file. Raises ValueError, whose text does not contain it."""
+    """Read the secret from a client's token file. Raises ValueError, whose message never contains the secret."""
     word = text_of(content).strip()
     if content and re.fullmatch("[!-~]+", word) is None:
         raise ValueError("the file `token` must contain one word of printable ASCII")

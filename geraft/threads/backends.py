@@ -1,4 +1,4 @@
-"""Thread backends: what runs the blocking work of a node, native threads or greenlets of the user hub.
+"""Thread backends run the blocking work of a node, either on native threads or in greenlets of the user hub.
 
 In an unpatched process all blocking work runs on native threads. In a monkey-patched process user code (the app, a
 snapshot repository, receivers of signals) runs as greenlets of the user hub. Users of gevent expect that, and gevent's
@@ -25,21 +25,22 @@ log = Logger(__name__)
 
 
 class ThreadBackend(Protocol):
-    """Starts threads or greenlets for blocking work, and knows whether they can run."""
+    """Starts threads or greenlets for blocking work, and reports whether they can run."""
 
     def queue(self) -> SimpleQueue[Any] | CooperativeQueue:
-        """Return a queue that these threads can take from."""
+        """Return a queue from which the threads of this backend can take items."""
 
     def start(self, run: Callable[[], None], *, name: str) -> None:
         """Run the function on a new thread that does not keep the interpreter alive. Any thread; never blocks."""
 
     @property
     def blocked_by_caller(self) -> bool:
-        """Whether none of these threads can run before the caller returns."""
+        """Whether the caller blocks all threads of this backend until it returns."""
 
     @property
     def stall_reason(self) -> str:
-        """Why none of these threads runs at the moment, as a sentence; "" if they run or it is unknown. Any thread."""
+        """Return why none of this backend's threads runs at the moment; "" if they run or the reason is unknown. Any
+        thread."""
 
     @property
     def includes_caller(self) -> bool:
@@ -47,11 +48,12 @@ class ThreadBackend(Protocol):
 
     @property
     def ident(self) -> int:
-        """Threading ident of the native thread that all of them share; 0 if they share none."""
+        """Threading ident of the native thread on which all greenlets of this backend run; 0 if there is no such
+        thread."""
 
     @property
     def silent_seconds(self) -> float:
-        """Time for which none of these threads has started posted work. Any thread."""
+        """Time for which posted work has waited without being started by this backend. Any thread."""
 
 
 class NativeThreads:
@@ -77,10 +79,8 @@ HUB_STALLED_SECONDS = 1.0
 
 
 class UserHubGreenlets:
-    """Greenlets of the user hub.
-
-    They are raw greenlets, because programs kill all `gevent.Greenlet` objects at their end.
-    """
+    """Greenlets of the user hub. They are raw greenlets, because some programs kill all `gevent.Greenlet` objects when
+    they exit."""
 
     def __init__(self, mailbox: HubCallbacks) -> None:
         self._mailbox = mailbox
@@ -154,7 +154,8 @@ def user_code_backend() -> ThreadBackend:
 
 
 def forward_interrupt(error: BaseException) -> None:
-    """Raise a Ctrl-C in the main greenlet: it reached one of geraft's greenlets only because that was running."""
+    """Pass a Ctrl-C on to the main greenlet. It hit one of geraft's greenlets only because that greenlet was
+    running."""
     hub: Any = existing_hub()
     if isinstance(error, KeyboardInterrupt) and hub is not None and hub is not gevent.getcurrent():
         hub.handle_system_error(type(error), error)

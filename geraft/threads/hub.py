@@ -115,7 +115,7 @@ class HubThread:
         finish(stopping, [None] * len(stopping))
 
     def _finish_start(self, failure: BaseException | None) -> None:
-        """Wake all callers of start. After a failure the next call may try again."""
+        """Wake all callers of `start`. If the start failed, the next call may try again."""
         with self._lock:
             starting, self._starting = self._starting, []
             self._running = failure is None
@@ -169,9 +169,9 @@ class HubThread:
         return Inbox(self.hub)
 
     def stop(self, timeout_seconds: float = 5.0) -> bool:
-        """Stop the hub; return whether its thread ended in time.
+        """Stop the hub, and return whether its thread ended in time.
 
-        Any thread, also several at once, but no greenlet of this hub.
+        Several threads may call this at once, but a greenlet of this hub must not call it.
         """
         if self._generation != fork_generation():
             return True
@@ -190,7 +190,7 @@ STARTING_SECONDS = 10.0
 """Longest time for which the exit of the interpreter waits for a shared hub that is starting."""
 
 _running: set[HubThread] = set()
-"""Running hubs. In a forked child also those of its parent."""
+"""The running hubs. In a forked child the set also contains the hubs of the parent."""
 
 _shared: HubThread | None = None
 """In a monkey-patched process: the hub that gRPC's gevent mode belongs to. It runs until the process ends."""
@@ -207,7 +207,7 @@ os.register_at_fork(after_in_child=_renew_lock)
 
 
 def acquire_hub() -> HubThread:
-    """Return a running hub for a node or client: one of its own, or the shared one in a monkey-patched process.
+    """Return a running hub for a node or client: a new hub, or the shared hub in a monkey-patched process.
 
     Raises NodeForked as reload_grpc_after_fork does, and GrpcHubTaken if gRPC's gevent mode belongs to a hub of the
     user's program, where geraft's calls would block for ever.
@@ -269,7 +269,7 @@ def acquire_client_hub() -> HubThread:
 
 
 def release_hub(hub: HubThread, timeout_seconds: float = 5.0) -> bool:
-    """Release a hub. Returns True if its thread has ended, or runs on for other users."""
+    """Release a hub. Returns True if its thread has ended, or if the hub keeps running for other users."""
     global _callers
     if hub is _shared:
         hub.users -= 1
@@ -300,7 +300,10 @@ def _park_hubs() -> None:
 
 
 def _park(hub: HubThread) -> Any:
-    """Block the hub's thread for ever. Return a lock that is free once it blocks, or None if the thread has ended."""
+    """Block the hub's thread for ever.
+
+    Returns a lock that is released once the thread is blocked, or None if the thread has already ended.
+    """
     if hub._stopped or hub._generation != fork_generation():
         return None
     parked, for_ever = native_lock(), native_lock()

@@ -11,9 +11,9 @@ from geraft.threads.native import native_ident
 
 
 class Inbox:
-    """Input of a loop in a hub: filled by any thread, emptied by the loop, which is woken once per batch.
+    """The input queue of an event loop in a hub. Any thread may add items; the loop is woken once per batch.
 
-    Created, waited for and closed in the hub's thread.
+    Only the hub's thread may create the inbox, wait for it and close it.
     """
 
     def __init__(self, hub: Any) -> None:
@@ -42,13 +42,14 @@ class Inbox:
                 pass  # the hub has ended
 
     def wake(self) -> None:
-        """Have the loop process items of put_without_waking. Any thread."""
+        """Wake the loop, so that it processes the items added by put_without_waking. Any thread."""
         if not self._awake:
             self._awake = True
             self._watcher.send()
 
     def put_without_waking(self, item: Any) -> None:
-        """Add an item that can wait for the next one, at the latest for the next tick. Any thread."""
+        """Add an item without waking the loop. It is processed with the next item, or at the next tick at the latest.
+        Any thread."""
         self.items.append(item)
 
     def wait(self) -> None:
@@ -67,7 +68,7 @@ class Inbox:
             self._greenlet.switch()
 
     def close(self) -> list[Any]:
-        """Stop the inbox and return the items that the loop has not taken, at the first call only.
+        """Close the inbox. The first call returns the items that the loop has not taken.
 
         A thread that puts an item later finds the inbox closed and calls take_back. So each item is handled once: by
         the loop, by the caller of close, or by the thread that put it.
@@ -83,7 +84,7 @@ class Inbox:
         return left
 
     def take_back(self, item: Any) -> bool:
-        """After a put into a closed inbox: remove the item and return whether it was still there. Any thread."""
+        """Remove an item that was put into a closed inbox, and return whether it was still there. Any thread."""
         while True:
             try:
                 self.items.remove(item)

@@ -1,8 +1,16 @@
 """The queue between geraft's loggers and the handlers of `logging`, which may block.
 
-Threads and greenlets of geraft only queue their records. A writer runs while there are any: a native thread, or in a
-monkey-patched process a greenlet of the user hub, because `logging` uses gevent's locks there. Other threads call the
-handlers themselves, unless that would overtake a queued record or block in a full pipe.
+Threads and greenlets of geraft only queue their records. A writer runs while the queue has records. It is a native
+thread, or in a monkey-patched process a greenlet of the user hub, because `logging` uses gevent's locks there. Other
+threads call the handlers themselves, unless that would overtake a queued record or block in a full pipe.
+
+A record keeps the time, thread name, context variables and values of its logging call, and records keep their order. A
+slow handler delays a record for the other handlers too. Stopping a node waits up to 1 s for queued records, and
+pytest's caplog waits for them whenever it is read. Uncaught errors in geraft's hubs are logged, not printed.
+
+In a patched process the writer waits for a full pipe without blocking the user hub. But if the pipe is almost full, a
+record that is longer than the free space (on Linux a traceback of more than 4 KiB) blocks the hub until the reader
+continues. So does a handler that computes, or that blocks without gevent.
 """
 
 from __future__ import annotations
@@ -29,7 +37,8 @@ log = Logger(__name__)
 WAITING_BYTES_MAX = 4 * 1024 * 1024
 """Limit for queued records. Above it records are dropped, until half of the queue is written."""
 STUCK_SECONDS = 3.0
-"""Longest wait for the queue at the exit. No flush waits for a writer that has spent this long on one record."""
+"""Longest wait for the queue at exit. A flush does not wait for a writer that has already spent this long on one
+record."""
 POLL_SECONDS = 0.005
 
 _select = monkey.get_original("select", "select")
@@ -38,7 +47,10 @@ _sleep = monkey.get_original("time", "sleep")
 
 @dataclass(slots=True)
 class _Queued:
-    """A record with the context variables of its call. offset: bytes of all records queued before."""
+    """A queued record, with the context variables of the code that logged it.
+
+    offset: total size in bytes of all records that were queued before it.
+    """
 
     record: PendingRecord
     context: Context
@@ -49,7 +61,8 @@ class _Queued:
 class LogQueue:
     """Records that wait for the handlers. Any thread.
 
-    It takes no lock that could block, as signal handlers and finalizers may log. So threads may miscount a little.
+    It takes no lock that could block, as signal handlers and finalizers may log. So its counters may be slightly
+    inexact.
     """
 
     def __init__(self) -> None:
@@ -142,7 +155,7 @@ class LogQueue:
 
 
 def is_full(stream: Any) -> bool:
-    """Whether the stream leads to a pipe, socket or terminal that takes no data now."""
+    """Return whether the stream is a pipe, socket or terminal that would block a write now."""
     try:
         return not _select([], [stream.fileno()], [], 0)[1]
     except Exception:  # the stream may be any object, with or without a descriptor
@@ -164,7 +177,7 @@ _queue = LogQueue()
 
 
 def submit_record(record: PendingRecord) -> None:
-    """Installed as `logs.submit`."""
+    """Write or queue a record. This function is installed as `logs.submit`."""
     _queue.submit(record)
 
 
@@ -174,14 +187,16 @@ def flush_logs(timeout_seconds: float) -> None:
 
 
 def _reset_after_fork() -> None:
-    """In a forked child: leave the queued records to the parent. gevent continues a copy of the parent's writer."""
+    """In a forked child: drop the queued records, which the parent writes. gevent keeps running a copy of the parent's
+    writer."""
     global _queue
     _queue.close()
     _queue = LogQueue()
 
 
 def _flush_at_exit() -> None:
-    """Runs after the exit handlers of nodes and hubs, and before that of `logging`."""
+    """Flush the queue at exit. Runs after the exit handlers of nodes and hubs, and before the exit handler of
+    `logging`."""
     _queue.flush(STUCK_SECONDS)
     _queue.close()
     _queue.free_handlers()

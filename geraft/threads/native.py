@@ -20,10 +20,10 @@ from geraft.errors import NodeStopped
 log = Logger(__name__)
 
 native_lock = monkey.get_original("_thread", "allocate_lock")
-"""`threading.Lock` as the operating system has it, also in a monkey-patched process."""
+"""The original `threading.Lock`, a lock of the operating system even in a monkey-patched process."""
 
 native_rlock = monkey.get_original("_thread", "RLock")
-"""`threading.RLock`, likewise."""
+"""The original `threading.RLock`, unaffected by monkey-patching."""
 
 native_ident = monkey.get_original("_thread", "get_ident")
 
@@ -34,7 +34,7 @@ existing_hub: Callable[[], Any] = get_hub_if_exists
 """Return the gevent hub of the calling thread, or None. The public `gevent.get_hub()` would create one."""
 
 monotonic = platform.monotonic
-"""The clock of deadlines, elections and leases. It counts the time for which the machine is suspended."""
+"""The clock of deadlines, elections and leases. It keeps running while the machine is suspended."""
 
 _start_new_thread = monkey.get_original("_thread", "start_new_thread")
 
@@ -45,7 +45,7 @@ _ending: set[int] = set()
 """Operating system ids of geraft's threads that have left the interpreter but may still exist."""
 
 ENDING_COUNT_MAX = 256
-"""Size of _ending above which ids of threads that are gone are removed."""
+"""When _ending grows beyond this size, the ids of threads that no longer exist are removed from it."""
 
 ENDING_SECONDS_MAX = 0.5
 """Longest time for which a fork waits for ending threads."""
@@ -53,7 +53,7 @@ ENDING_SECONDS_MAX = 0.5
 _sleep = monkey.get_original("time", "sleep")
 
 ENDING_SECONDS = 0.01
-"""How long a fork waits for them where the system does not list the threads of a process."""
+"""How long a fork waits for ending threads on a system that does not list the threads of a process."""
 
 
 def _let_threads_end() -> None:
@@ -93,15 +93,16 @@ os.register_at_fork(before=_let_threads_end, after_in_child=_count_fork)
 
 
 def fork_generation() -> int:
-    """Return a number that differs in every forked child.
+    """Return a number that differs between a process and each of its forked children.
 
-    An object made under another number belongs to the parent, and its threads do not run here.
+    An object that was created under another number belongs to the parent, and its threads do not run in this process.
     """
     return _forks
 
 
 def fork_lock() -> Any:
-    """Return a lock for objects that a forked child makes anew. It is always free right after the fork."""
+    """Return a lock that guards objects which a forked child creates again. The lock is always free right after a
+    fork."""
     return _fork_lock
 
 
@@ -121,14 +122,15 @@ def own_threads() -> dict[int, int]:
 
 
 NO_THREADS_AT_EXIT = sys.version_info[:2] == (3, 12)
-"""Whether this Python starts no threads in atexit handlers. Early 3.12 releases stop even before the first one."""
+"""Whether this Python refuses to start threads in atexit handlers. Early 3.12 releases refuse even before the first
+handler runs."""
 _starts_none = False
 
 
 def interpreter_is_ending() -> bool:
     """Whether the interpreter is shutting down and refuses new threads.
 
-    Releases differ in when that begins, so this starts a thread to find out.
+    Python releases differ in when that begins, so this starts a thread to find out.
     """
     global _starts_none
     if not _starts_none and getattr(threading, "_SHUTTING_DOWN", True):
@@ -144,7 +146,8 @@ RESERVE_THREADS = 4
 
 
 class _Reserve:
-    """Native threads started early, for work that begins when the interpreter starts no more threads."""
+    """Native threads that are started in advance, for work that begins when the interpreter can no longer start
+    threads."""
 
     def __init__(self) -> None:
         self.forget()
@@ -171,7 +174,7 @@ class _Reserve:
                 self._free += 1
 
     def run(self, run: Callable[[], None]) -> bool:
-        """Run it on a free thread; return False if there is none. Never blocks."""
+        """Run the function on a free thread; return False if no thread is free. Never blocks."""
         with self._lock:
             if not self._free:
                 return False

@@ -13,7 +13,8 @@ T = TypeVar("T")
 
 
 class ProcessBound:
-    """An object that can't be sent to another process. Pickling it raises TypeError and says what to do instead."""
+    """An object that can't be sent to another process. Pickling it raises a TypeError that explains the
+    alternatives."""
 
     def __copy__(self) -> Self:
         other = object.__new__(type(self))
@@ -43,7 +44,7 @@ class ProcessLocal(Generic[T]):
     def get(self, make: Callable[[], T]) -> T:
         """Return the object of this process; the first caller creates it with `make`, the others wait.
 
-        Blocks only the calling greenlet. Raises what `make` raises.
+        Blocks only the calling greenlet. Exceptions of `make` reach the caller.
         """
         while True:
             made = self._made
@@ -68,14 +69,15 @@ class ProcessLocal(Generic[T]):
 
 
 class PerProcess(Generic[T]):
-    """Creates an object at its first use in a process: one for all threads, and another one in a forked child.
+    """Creates an object at its first use in a process. All threads share the object, and a forked child creates its
+    own.
 
         node = PerProcess(lambda: RaftNode(...).start())
         node.get().apply(b"deposit 10")
 
     A web application is also imported where it serves no requests: by the parent of a reloader, by a management
     command, by a master that forks its workers. A node or a client must live in the process that uses it, so the first
-    request creates it. make: returns the object. What it raises reaches the caller of get(), and the next call tries
+    request creates it. make: returns the object. Its exceptions reach the caller of get(), and the next call tries
     again.
     """
 
@@ -88,5 +90,5 @@ class PerProcess(Generic[T]):
         return self._local.get(self._make)
 
     def made(self) -> T | None:
-        """Return the object of this process, or None. Never creates one: for code that runs at exit."""
+        """Return the object of this process, or None if it was not created yet. Useful for code that runs at exit."""
         return self._local.made()

@@ -19,7 +19,7 @@ log = Logger(__name__)
 class ThreadPool:
     """Runs functions on at most threads_max threads, started when needed and kept.
 
-    The threads are native or those of use_backend. They do not keep the interpreter from exiting.
+    The threads are native unless use_backend sets another backend. They do not keep the interpreter from exiting.
     """
 
     def __init__(self, name: str, threads_max: int) -> None:
@@ -33,13 +33,13 @@ class ThreadPool:
         self._ending = False
 
     def use_backend(self, threads: ThreadBackend) -> None:
-        """Run the work on threads of this backend. Before the first submit."""
+        """Run the work on threads of this backend. Call this before the first submit."""
         self._kind = threads
         self._work = threads.queue()
 
     @property
     def blocked_by_caller(self) -> bool:
-        """Whether none of the pool's threads can run before the caller returns."""
+        """Whether the caller blocks all threads of the pool until it returns."""
         return self._kind.blocked_by_caller
 
     @property
@@ -72,13 +72,13 @@ class ThreadPool:
 
     @property
     def has_backlog(self) -> bool:
-        """Whether functions wait for a thread and the pool has as many as it may."""
+        """Whether functions are waiting for a thread, and the pool already has its maximum number of threads."""
         return self._idle < 0
 
     def resubmit_if_busy(self, run: Callable[[], object]) -> bool:
-        """Submit the function again if others wait for a thread; return whether it did.
+        """Submit the function again if other functions are waiting for a thread. Returns whether it was submitted.
 
-        Only for functions that run on a thread of the pool.
+        Only a function that runs on a thread of the pool may call this.
         """
         with self._lock:
             if self._idle >= 0 or self._ending:
@@ -105,7 +105,7 @@ class ThreadPool:
                 yield_timer.yield_if_due()
 
     def end_soon(self) -> None:
-        """Have the threads end after all submitted functions. Never waits."""
+        """Let the threads end after all submitted functions have run. Never waits."""
         with self._lock:
             self._ending = True
             self._work.put(None)
@@ -114,9 +114,10 @@ class ThreadPool:
 class SerialQueue:
     """A queue whose items are processed in order, one at a time, on threads of a pool.
 
-    An empty queue occupies no thread. Has the methods of a SimpleQueue that workers use. process: takes items until
-    there are none or should_yield is true; runs on one thread at a time. A queue that is never empty gives up its
-    thread after an item if others wait for one.
+    An empty queue occupies no thread. A queue that never becomes empty gives up its thread after an item if other work
+    is waiting for a thread. The class has the methods of SimpleQueue that workers use.
+
+    process: takes items until the queue is empty or should_yield is true. It runs on one thread at a time.
     """
 
     def __init__(self, pool: ThreadPool, process: Callable[[], None]) -> None:
@@ -150,11 +151,11 @@ class SerialQueue:
 
     @property
     def should_yield(self) -> bool:
-        """Whether to stop after this item, because others wait for a thread. For `process`."""
+        """Whether `process` should return after the current item, because other work is waiting for a thread."""
         return self._pool.has_backlog
 
     def get_nowait(self) -> Any:
-        """Return the next item or raise Empty. For `process`."""
+        """Return the next item or raise Empty. Only `process` may call this."""
         return self._queue.get_nowait()
 
     def qsize(self) -> int:

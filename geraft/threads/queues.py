@@ -14,11 +14,13 @@ from geraft.threads.waiters import Waiter, finish
 
 
 class CooperativeQueue:
-    """A queue that native threads and greenlets of any hub may take from. A waiting greenlet does not block its thread.
+    """A queue from which native threads and greenlets of any hub may take items. A waiting greenlet does not block its
+    thread.
 
-    Has the methods of SimpleQueue that geraft uses; SimpleQueue is faster where only native threads take. generation:
-    fork_generation() of the process whose threads take the items. gevent continues copies of all greenlets in a forked
-    child, where the work is not theirs: get() ends them.
+    It has the methods of SimpleQueue that geraft uses. SimpleQueue is faster if all consumers are native threads.
+
+    generation: the fork_generation() of the process whose threads take the items. In a forked child gevent keeps
+    running copies of all greenlets; get() ends these copies, as the work belongs to the parent.
     """
 
     def __init__(self, generation: int | None = None) -> None:
@@ -70,7 +72,7 @@ class CooperativeQueue:
                 raise Empty
 
     def _leave(self, taker: Waiter) -> None:
-        """Stop waiting. A taker that was woken meanwhile passes the wake-up on, because it takes no item."""
+        """Stop waiting. If this consumer was woken meanwhile, wake another one, because this one takes no item."""
         self._forget(taker)
         if self._items:
             self._wake_one()

@@ -1,8 +1,8 @@
 """Recognises exceptions that a signal handler of the user's program has raised.
 
-Such an exception strikes whatever the main thread is running. In a monkey-patched process that may be the app, or a
-greenlet of the node: a soft time limit meant for a web request can hit the application of a log entry. The exception
-then says nothing about the command.
+Such an exception is raised in whatever code the main thread is running. In a monkey-patched process that may be the
+app, or a greenlet of the node: a soft time limit that is meant for a web request can interrupt the app while it applies
+a log entry. The command is then not the cause of the exception.
 """
 
 from __future__ import annotations
@@ -18,7 +18,8 @@ CHAIN_MAX = 10
 
 
 def raised_by_signal_handler(error: BaseException | None) -> bool:
-    """Whether a signal handler raised the exception, or one that led to it. Slow, so only for failures."""
+    """Return whether a signal handler raised the exception or one of its causes. This is slow, so call it only after a
+    failure."""
     if isinstance(error, KeyboardInterrupt):
         return True
     # In an unpatched process handlers run in the main thread, and user code on other threads.
@@ -26,7 +27,10 @@ def raised_by_signal_handler(error: BaseException | None) -> bool:
 
 
 def passed_signal_handler(error: BaseException | None) -> bool:
-    """The same for an exception that may have been raised in the main thread."""
+    """Return whether the traceback of the exception, or of one of its causes, passes through a signal handler.
+
+    Use this for an exception that may have been raised in the main thread.
+    """
     handlers = {_code_of(signal.getsignal(number)) for number in signal.valid_signals()} - {None}
     for _ in range(CHAIN_MAX):
         if error is None or not handlers:
@@ -41,7 +45,7 @@ def passed_signal_handler(error: BaseException | None) -> bool:
 
 
 def _code_of(handler: Any) -> CodeType | None:
-    """Return the code that runs when the handler is called: a function, method, partial or callable object."""
+    """Return the code object of a signal handler, which may be a function, method, partial or callable object."""
     handler = getattr(handler, "func", handler)
     code: CodeType | None = getattr(handler, "__code__", None)
     if code is None and callable(handler):

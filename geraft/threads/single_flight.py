@@ -11,8 +11,8 @@ from geraft.threads.waiters import Waiter, finish
 class SingleFlight:
     """Runs work once for all concurrent callers: the first caller runs it, the others wait. Any thread or greenlet.
 
-    No lock is held during the work. The work may switch greenlets, and another greenlet of the thread that asks for the
-    lock would block that thread for ever. In a forked child the work begins anew.
+    No lock is held during the work. The work may switch greenlets, and if another greenlet of the same thread then
+    waited for the lock, it would block the thread for ever. A forked child starts the work again.
     """
 
     def __init__(self) -> None:
@@ -21,7 +21,8 @@ class SingleFlight:
     def run(self, work: Callable[[], object], patience_seconds: float | None = None) -> bool:
         """Run the work and return True, or wait for another caller's execution and return False.
 
-        The other execution may have failed. patience_seconds: longest wait. Raises what the work raises.
+        The other execution may have failed. patience_seconds: longest wait for it. Exceptions of the work reach the
+        caller that runs it.
         """
         waiter = Waiter()
         mine: tuple[int, list[Waiter]] | None = None

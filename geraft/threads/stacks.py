@@ -1,4 +1,4 @@
-"""Reads the stack of another thread, without files and without a garbage collection at the wrong moment.
+"""Reads the stack of another thread, without reading source files and without triggering a garbage collection.
 
 Python creates the object of a frame when it is first asked for, and Python 3.11 may collect garbage during that
 allocation. The collection runs finalizers, which can let other threads run. In sys._current_frames() the process then

@@ -1,9 +1,10 @@
 """Stall detection: a native thread reports hubs that make no progress, and threads that hold the interpreter lock.
 
-It checks four times a second. A watched hub only notes when it will run next.
+It checks four times a second. A watched hub only records when it expects to run next.
 
-The detector reads no files, not even the source lines of a stack. Each read releases the interpreter lock, and beside a
-thread that computes it then waits for sys.getswitchinterval(). The detector would report that delay as a stall.
+The detector reads no files, not even the source lines of a stack. Each read would release the interpreter lock, and if
+another thread is computing, getting the lock back takes sys.getswitchinterval(). The detector would report that delay
+as a stall.
 """
 
 from __future__ import annotations
@@ -38,8 +39,8 @@ CHECK_SECONDS = 0.25
 STALL_SECONDS = 0.5
 """Shortest time without progress that is reported."""
 SWITCHES_MIN = 5
-"""Voluntary context switches that show that the detector's thread waited for the interpreter lock. A waiting thread
-wakes up every sys.getswitchinterval(), 200 times a second."""
+"""Minimum number of voluntary context switches that shows that the detector's thread was waiting for the interpreter
+lock. A waiting thread wakes up every sys.getswitchinterval(), 200 times a second."""
 DESCRIPTIONS = {
     "hub": "the hub of a node",
     "app": "the hub in which the app runs",
@@ -51,11 +52,12 @@ _sleep = monkey.get_original("time", "sleep")
 
 
 class Stall(NamedTuple):
-    """A hub, the interpreter or the process made no progress for `seconds`, so far.
+    """A hub, the interpreter or the process has made no progress for `seconds`, so far.
 
-    what: "hub" (the node's own, which sends its heartbeats), "app" (the user hub of a monkey-patched process, where the
-    app runs), "interpreter" (a thread held the interpreter lock) or "process" (it was stopped, or got no CPU time).
-    stack: of the thread that caused it, as Python prints it but without source lines; "" if unknown.
+    what: one of "hub" (the node's own hub, which sends its heartbeats), "app" (the user hub of a monkey-patched
+        process, where the app runs), "interpreter" (a thread held the interpreter lock) and "process" (the process was
+        suspended, or got no CPU time).
+    stack: the stack of the thread that caused the stall, as Python prints it but without source lines; "" if unknown.
     """
 
     what: str
@@ -64,17 +66,19 @@ class Stall(NamedTuple):
 
 
 class CpuTime(NamedTuple):
-    """CPU seconds since the start: of the process, and of its threads by operating system id."""
+    """CPU seconds used so far by the process, and by each of its threads (by operating system id)."""
 
     of_process: float
     of_threads: dict[int, float]
 
 
 class WatchedHub:
-    """A node's hub, and the threads of its app, as the detector sees them.
+    """A node's hub and the threads of its app, as the detector watches them.
 
-    thread: ident of the hub's thread. stalled: called once per stall, in the detector's thread. app_threads: where the
-    app runs. pause_seconds: longest pause that is no stall; at least STALL_SECONDS.
+    thread: ident of the hub's thread.
+    stalled: called once per stall, in the detector's thread.
+    app_threads: the backend on which the app runs.
+    pause_seconds: longest pause that does not count as a stall; at least STALL_SECONDS.
     """
 
     def __init__(
@@ -92,11 +96,12 @@ class WatchedHub:
         self.beat(0.0)
 
     def allow_pause(self, pause_seconds: float) -> None:
-        """Set the longest pause that is no stall. Any thread."""
+        """Set the longest pause that does not count as a stall. Any thread."""
         self.stall_seconds = max(pause_seconds, STALL_SECONDS)
 
     def beat(self, again_seconds: float) -> None:
-        """Note that the hub runs, and will call this again within so many seconds. Only in the hub."""
+        """Record that the hub is running, and that it will call this method again within the given time. Only in the
+        hub."""
         self._due = monotonic() + again_seconds
 
     def silent_seconds(self, now: float) -> float:
@@ -105,7 +110,7 @@ class WatchedHub:
 
 
 class StallDetector:
-    """Checks all watched hubs of the process on one native thread, which runs while there are any."""
+    """Checks all watched hubs of the process on one native thread. The thread runs as long as any hub is watched."""
 
     def __init__(self) -> None:
         self._lock = native_lock()
@@ -196,13 +201,14 @@ def _report(stall: Stall, affected: list[WatchedHub]) -> None:
 
 
 def _find_cause(seconds: float, switches: int, before: CpuTime, main_thread: int) -> Stall:
-    """Find out why the detector's thread itself ran late, after `seconds` without progress.
+    """Find out why the detector's own thread ran late, after `seconds` without progress.
 
-    A thread that waits for the interpreter lock wakes up again and again; a process that gets no CPU time does not. The
-    thread that held the lock is the one that used the CPU, and is still near the place where it did.
+    A thread that waits for the interpreter lock wakes up repeatedly; a process that gets no CPU time does not. The
+    thread that used the CPU is the one that held the lock, and its stack is still close to the code that did so.
 
-    switches: context switches of this thread during the stall. before: CPU time before it. main_thread: ident of the
-    main thread, in a monkey-patched process.
+    switches: context switches of this thread during the stall.
+    before: CPU time before the stall.
+    main_thread: ident of the main thread, in a monkey-patched process.
     """
     if switches < SWITCHES_MIN:
         return Stall("process", seconds, "")

@@ -19,7 +19,8 @@ from geraft.threads.native import existing_hub, native_thread_id, on_own_thread,
 from geraft.threads.waiters import HubCallbacks, Waiter, callbacks_of, run_and_answer
 
 _user_hub: HubCallbacks | None = None
-"""Callbacks of the user hub of this monkey-patched process: that of the main thread if geraft has seen it."""
+"""Callbacks of the user hub of this monkey-patched process. The hub of the main thread is preferred once geraft has
+seen it."""
 
 
 def _reset_after_fork() -> None:
@@ -64,7 +65,10 @@ def run_off_hub(run: Callable[..., Any], *args: Any) -> Any:
 
 
 def run_in_user_hub(run: Callable[..., Any], *args: Any) -> Any:
-    """Call a function that may use patched modules: from a native thread of geraft, in a greenlet of the user hub."""
+    """Call a function that may use patched modules.
+
+    If the caller is a native thread of geraft, the function runs in a greenlet of the user hub.
+    """
     callbacks = _user_hub
     if callbacks is None or not on_own_thread():
         return run(*args)

@@ -16,8 +16,8 @@ FORK_HOOK_OPTIONS = ("py-call-osafterfork", "py-call-uwsgi-fork-hooks")
 def check_fork_hooks() -> None:
     """Raise ConfigError if uWSGI imports the site before it forks its workers, and does not run Python's fork hooks.
 
-    geraft detects a fork by os.register_at_fork. Without it a worker would use its parent's threads, which do not exist
-    there, wait for ever, and keep the lock of the store (uWSGI issue 1978).
+    geraft detects a fork by os.register_at_fork. Without these hooks a worker would wait for ever for its parent's
+    threads, which do not exist in the worker. It would also keep the lock of the store (uWSGI issue 1978).
     """
     uwsgi: Any = sys.modules.get("uwsgi")
     if uwsgi is None or not hasattr(uwsgi, "worker_id") or uwsgi.worker_id() != 0:
@@ -48,11 +48,12 @@ def check_threads_enabled() -> None:
 
 
 def run_at_exit(stop: Callable[[], None], timeout_seconds: float) -> None:
-    """Run a function of a Python exit handler where greenlets work: in a uWSGI process, on a native thread.
+    """Run a function from a Python exit handler. In a uWSGI process it runs on a new native thread, where greenlets
+    still work.
 
     uWSGI ends a worker by exit() in a signal handler. When Python's exit handlers run, the thread-local variables of
-    the main thread are gone, including greenlet's. Switching there would crash the process before its node has
-    transferred leadership.
+    the main thread are gone, including greenlet's. A greenlet switch in that thread would crash the process before its
+    node has transferred leadership.
     """
     if "uwsgi" not in sys.modules:
         stop()

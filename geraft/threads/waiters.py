@@ -20,12 +20,13 @@ from geraft.threads.native import existing_hub, monotonic, native_lock
 DEADLINE_STEP_SECONDS = 0.05
 """Resolution of timeouts of PRECISE_SECONDS and more."""
 PRECISE_SECONDS = 1.0
-"""A shorter wait gets a timer of its own."""
+"""A wait that is shorter than this gets its own timer."""
 TIMEOUT_SECONDS_MAX = 1e8
-"""About three years, which every clock and lock can count."""
+"""Longest allowed timeout: about three years, which every clock and lock can handle."""
 
 call_failures: Counter[str] | None = None
-"""Number of failed calls by the name of the error; None until something counts them. Threads may miscount a little."""
+"""Number of failed calls, by the name of the error; None while nothing collects this metric. The counts may be slightly
+inexact, as they have no lock."""
 
 AnswerSink = Callable[[list[Any]], None]
 
@@ -43,8 +44,8 @@ def check_timeout(timeout_seconds: float) -> None:
 class HubCallbacks:
     """Runs functions in one gevent hub, posted from any thread. Created in the hub's thread.
 
-    waiters: number of greenlets of this hub that wait for an answer of geraft. While there are any, the hub must not
-    end for lack of other work. Only for the hub's thread.
+    waiters: number of greenlets of this hub that wait for an answer of geraft. While any greenlet waits, the hub must
+    not exit for lack of other work. Only the hub's thread may use this number.
     """
 
     def __init__(self, hub: Any, *, ref: bool) -> None:
@@ -71,11 +72,12 @@ class HubCallbacks:
 
     @property
     def silent_seconds(self) -> float:
-        """Time since the hub was woken for functions that have not run; 0 if there are none. Any thread."""
+        """Time for which posted functions have waited since the hub was woken; 0 if no function waits. Any thread."""
         return monotonic() - self._woken_at if self._items else 0.0
 
     def reset_after_fork(self) -> None:
-        """In a forked child: a thread of the parent may have been about to wake the hub. It does not run here."""
+        """In a forked child: clear a pending wake-up. A thread of the parent may have been about to wake the hub, and
+        that thread does not run in the child."""
         self._awake = False
 
     def _drain(self) -> None:
@@ -134,10 +136,11 @@ def callbacks_of(hub: Any) -> HubCallbacks:
 
 
 def wake_all(group: deque[Waiter], are_answered: bool) -> None:
-    """In the callers' hub: remove each waiter from the group and have its wait() return.
+    """Remove each waiter from the group and let its wait() return. Runs in the hub of the waiting greenlets.
 
-    The hub stays suspended here until the woken greenlet waits again, which may be never. So neither the group nor a
-    variable refers to the waiter by then: its command and answer would stay in memory.
+    The hub stays suspended in this function until the woken greenlet waits again, which may never happen. So neither
+    the group nor a variable may refer to the waiter at the switch; otherwise its command and answer would stay in
+    memory.
     """
     while group:
         if are_answered:
@@ -152,7 +155,8 @@ def wake_all(group: deque[Waiter], are_answered: bool) -> None:
 
 
 class Waiter:
-    """One answer, set once by any thread. Waited for by its creator: a native thread, or a greenlet of any hub.
+    """A single answer, which any thread may set once. The creator, a native thread or a greenlet of any hub, waits for
+    it.
 
     _deliver_to: the callbacks of the waiting greenlet's hub, None for a native thread, or the sink of a remote call.
     """
@@ -160,7 +164,7 @@ class Waiter:
     __slots__ = ("_deliver_to", "_greenlet", "_lock", "done", "error", "value")
 
     is_call = False
-    """Whether a user's call waits for it, so that a failure is counted."""
+    """Whether the waiter belongs to a user's call, whose failure is counted in call_failures."""
 
     _deliver_to: HubCallbacks | AnswerSink | None
 
@@ -179,13 +183,15 @@ class Waiter:
                 self._deliver_to = callbacks_of(hub)
 
     def block_whole_thread(self) -> None:
-        """Have wait() block the whole thread, as without a hub. `done` is then true from the moment of the answer."""
+        """Make wait() block the whole thread, even if the thread has a hub. `done` then becomes true as soon as the
+        answer is set."""
         self._deliver_to = None
         self._lock = native_lock()
         self._lock.acquire()
 
     def wait(self, timeout_seconds: float | None) -> bool:
-        """Block until answered; of a thread with a hub, only the calling greenlet. Returns False after a timeout."""
+        """Block until the answer is set; return False after a timeout. In a thread with a hub, only the calling
+        greenlet blocks."""
         callbacks = self._deliver_to
         if callbacks is None:
             return self._lock.acquire(True, -1 if timeout_seconds is None else max(timeout_seconds, 0)) or self.done
@@ -221,7 +227,8 @@ class Waiter:
         return self.done
 
     def result(self, timeout_seconds: float | None, on_timeout: Callable[[], BaseException]) -> Any:
-        """Wait and return the answer. Raises the error that was set as answer, and on_timeout() after a timeout."""
+        """Wait and return the answer. If the answer is an error, raise it. After a timeout, raise the result of
+        on_timeout()."""
         if not self.wait(timeout_seconds):
             raise on_timeout()
         if self.error is not None:
@@ -230,7 +237,7 @@ class Waiter:
 
 
 def finish(waiters: Sequence[Waiter], values: Iterable[Any]) -> None:
-    """Set the value of each waiter. Wakes each hub and calls each sink among them once. Any thread."""
+    """Set the value of each waiter. Each hub involved is woken once, and each sink is called once. Any thread."""
     for waiter, value in zip(waiters, values, strict=True):
         waiter.value = value
     _deliver(waiters)

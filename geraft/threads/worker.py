@@ -33,8 +33,10 @@ END = End()
 class WorkerThread:
     """Processes the items of a queue in order, on one thread at a time.
 
-    An error of an item goes to on_crash and stops the work. Adding to the queue never blocks, in any thread. pool: its
-    threads do the work; without a pool the worker starts a thread of its own.
+    If processing an item raises, the error is passed to on_crash and the work stops. Any thread may add items, and this
+    never blocks.
+
+    pool: the pool whose threads do the work. Without a pool the worker starts its own thread.
     """
 
     def __init__(self, name: str, on_crash: Callable[[BaseException], None], pool: ThreadPool | None = None) -> None:
@@ -60,7 +62,8 @@ class WorkerThread:
     ) -> None:
         """Start the work.
 
-        threads: backend of the worker's own thread, if it has one. queue: one that several workers share.
+        threads: the backend for the worker's own thread, if it has no pool.
+        queue: a queue that several workers share.
         """
         self._started = True
         if self._pool is None:
@@ -83,7 +86,8 @@ class WorkerThread:
 
     @property
     def stall_reason(self) -> str:
-        """Why the thread makes no progress, for people; "" if unknown or if it does. Any thread."""
+        """Return why the thread makes no progress, as text; "" if it does make progress or the reason is unknown. Any
+        thread."""
         return (self._pool or self._threads).stall_reason
 
     def run(self, run: Callable[[], Any], timeout_seconds: float, on_timeout: Callable[[], BaseException]) -> Any:
@@ -102,9 +106,9 @@ class WorkerThread:
         return waiter.result(timeout_seconds, on_timeout)
 
     def end_soon(self, last: Callable[[], object] | None = None) -> None:
-        """Have the thread end after all queued items. Never blocks; no error if called again.
+        """Let the thread end after all queued items. Never blocks, and may be called again.
 
-        last: called at the very end, also after a crash.
+        last: called at the very end, even after a crash.
         """
         with self._lock:
             if self._ending or not self._started:
@@ -128,7 +132,8 @@ class WorkerThread:
         return waiter.wait(timeout_seconds)
 
     def end_here(self) -> None:
-        """Do in the caller's thread what the worker does at its end. After end_soon(), if no thread runs the worker."""
+        """Run the worker's final steps in the caller's thread. Call this after end_soon(), if no thread runs the
+        worker."""
         self._finish()
 
     def stop(self, timeout_seconds: float) -> bool:
@@ -158,7 +163,7 @@ class WorkerThread:
         self._finish()
 
     def _process_queue(self) -> None:
-        """On a thread of the pool: process the queue, or a part of it if others wait for the thread."""
+        """Process the queue on a thread of the pool. Returns early if other work is waiting for the thread."""
         queue = self.queue
         assert isinstance(queue, SerialQueue)
         self._thread = gevent.getcurrent()
@@ -216,15 +221,15 @@ class WorkerThread:
         return self.work(item)
 
     def work(self, item: Any) -> bool:
-        """Process one item of the worker's own kind. Overridden by subclasses.
+        """Process one item of the worker's own kind. Subclasses override this.
 
-        May take more items from the queue. If the last one taken is not of the worker's kind, return `self._take(item)`
-        for it.
+        The method may take more items from the queue. If the last item that it takes is of another kind, it must return
+        `self._take(item)` for that item.
         """
         raise TypeError(f"{self.name} has no work of its own")
 
     def drop(self, item: Any) -> None:
-        """Discard an item after a crash or without time left: only answer its waiters."""
+        """Discard an item after a crash or when no time is left. This only answers the item's waiters."""
 
     def before_wait(self) -> None:
         """Called on the worker's own thread when it has emptied the queue; never on a thread of a pool. May block."""

@@ -27,7 +27,7 @@ class YieldTimer:
         self._yield_at = monotonic() + YIELD_AFTER_SECONDS
 
     def yield_if_due(self) -> None:
-        """Yield if the last time is YIELD_AFTER_SECONDS ago. Call between two pieces of work."""
+        """Yield if YIELD_AFTER_SECONDS have passed since the last yield. Call this between two pieces of work."""
         if self._has_neighbours and monotonic() >= self._yield_at:
             # Not sleep(0): the loop would run up to fifty rounds of callbacks before it checks timers and sockets.
             gevent.sleep(1e-6)

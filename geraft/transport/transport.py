@@ -76,7 +76,7 @@ class Transport:
         """dial: addresses to connect to in place of the members' own.
         hosted_handler: serves the node on a gRPC server of the host application, which is reachable at `listen`.
         multiplexer: the server and links that the node shares with nodes of other groups. Without hosted_handler and
-        multiplexer the node gets its own server.
+            multiplexer the node gets its own server.
         tls: the node's credentials. Without them callers are not authenticated.
         insecure: allows other machines to connect without TLS.
         """

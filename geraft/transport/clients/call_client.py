@@ -78,13 +78,13 @@ class CallStream(ABC):
     A write that was sent before the stream broke fails with OutcomeUnknown.
 
     returned: receives calls that were certainly not executed here and may succeed elsewhere: calls that were never
-    sent, reads, and calls to a server that is not the leader. By default these calls fail with the error.
+        sent, reads, and calls to a server that is not the leader. By default these calls fail with the error.
     timeout_margin_seconds: the server's timeout is shorter than the caller's by this time, so that the server's error
-    arrives before the caller gives up.
+        arrives before the caller gives up.
     peer: name of the server in errors.
     waiting: queue of the calls to be sent.
     check_server: called with the server's cluster information before any call is sent. The information is requested
-    over the stream's own connection.
+        over the stream's own connection.
     """
 
     def __init__(

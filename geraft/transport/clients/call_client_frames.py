@@ -194,7 +194,7 @@ class FramedCallStream(CallStream):
     the interrupted work, as no signal handler runs in the hub's thread.
 
     gathers: the callers are greenlets of other hubs, and the calls made in one loop iteration of such a hub are sent
-    together.
+        together.
     id: id of the member that must answer; by default any member may.
     group: the group for calls that do not specify one.
     header: identifies the caller, if it is a member.

@@ -137,7 +137,7 @@ class InboundCallStream:
     One thread or greenlet runs `read`, and another one iterates over `answers`.
 
     services_of: returns the node of a group, or the stream's own node for "". Raises UnknownGroup. Called in the thread
-    of `read`; must not block.
+        of `read`; must not block.
     message_bytes_max: largest message that both the caller and this server accept.
     share: the stream's share of the server's memory budget; released when all calls are answered.
     cancel: ends the stream at once.

@@ -5,6 +5,10 @@ wakes one thread at each end, and no hub of geraft.
 
 A process has one direct connection, for one read at a time. It is only a shortcut: while the connection is in use, and
 whenever the node does not answer over it, the caller uses its stream of calls (call_client.py), which batches reads.
+
+A node declines a read that needs another thread, more than one round trip to other members, or a wait of more than 0.1
+s. A query that exceeds ANSWER_SECONDS runs twice, as the caller repeats it over the stream. If the second run does not
+end within the caller's timeout, the caller uses the answer of the first run.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
 """The standard health service (grpc.health.v1) and the reflection service.
 
 In native mode each Watch and reflection stream holds a thread, so the number of both is limited.
+
+The same health is served over HTTP (http_server.py). In a RaftHost, /ready covers all groups and /ready/GROUP covers
+one. At most WATCHES_MAX callers may watch the health of a node over gRPC.
 """
 
 from __future__ import annotations

@@ -99,7 +99,7 @@ class WsgiResponse:
 
         slot: the connection's slot, which counts as idle again when the response ends.
         share: the response's share of the memory budget. It holds request_bytes for the request until the response
-        ends.
+            ends.
         on_first_chunk: called once, when the first chunk exists or the client has disconnected.
         """
         self._application = application

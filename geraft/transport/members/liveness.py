@@ -6,6 +6,10 @@ successful write proves nothing.
 PeerExitDetector finds out quickly that a process has ended, which allows an election at once. A process that ended has
 no open connections, and the system refuses new ones to its port. These two signs do not occur with a suspended process,
 a machine without power or a broken network.
+
+When the last connection with a member closes, the detector connects to the member's port. If the machine refuses the
+connection, the core gets PeerExited. A follower whose leader has exited then grants pre-votes, and campaigns within a
+heartbeat interval. A follower that grants a pre-vote delays its own campaign, so that the votes are not split.
 """
 
 from __future__ import annotations

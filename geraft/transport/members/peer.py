@@ -128,7 +128,11 @@ class PeerLink:
 
     def store(self) -> bytes:
         """Name of the peer's store. Requests whose answers have no header carry it, so that any other node rejects
-        them."""
+        them.
+
+        These requests are forwarded calls, admin requests and requests for the leader's progress. Nodes of 0.2.0 and
+        earlier neither send nor compare the name.
+        """
         return store_name(self._services.cluster_id, self._services.store_of(self.peer))
 
     def _metadata_with_store(self) -> tuple[tuple[str, str | bytes], ...]:

@@ -2,6 +2,10 @@
 
 The second one also detects that the member stopped responding. The system still accepts data for a suspended process,
 so this end asks for a sign of life after a period of silence.
+
+Frames carry the same protobuf messages as gRPC does. The sending thread writes its message to the socket itself if
+there is room, which saves the wake-ups of a gRPC stream. Members of the first release, on a gRPC server of the host
+application or in a RaftHost get all messages over gRPC; PeerStatus.carrier shows which of the two is used.
 """
 
 from __future__ import annotations

@@ -99,6 +99,9 @@ def channel_options(bytes_max: int, keepalive_ms: int = 500) -> list[tuple[str, 
 
     A peer that stops responding is noticed within keepalive_ms + 1 s. gRPC sends no ping while bytes arrive. A
     restarted peer is reconnected within about 0.25 s.
+
+    A ping waits behind the data of its connection. So a caller gives up ordinary calls after 2 s of silence, but a
+    snapshot or backup only after 8 s (BULK_OPTIONS), and a large request after 40 s (PATIENT_OPTIONS).
     """
     return [
         ("grpc.max_send_message_length", bytes_max),

@@ -8,6 +8,14 @@ into the socket's buffer.
 A large message that others may overtake travels in pieces, if the other end supports that. Each piece is a frame of the
 message's kind whose size has the bit PIECE; the last one also has the bit LAST. Only whole messages may be sent between
 two pieces.
+
+Large commands and answers are sent in pieces, so that small calls and heartbeats can pass them. Appends, and messages
+for earlier releases, are always sent whole.
+
+The first frame is a hello, and its answer lists the features that the server supports. A message above the size limit
+closes the connection before the message is read. An end that waits for answers closes the connection after 1.5 s
+without a received byte (members/liveness.py), so a large message may take as long as the timeout of its call. A server
+closes the connection of a caller that reads less than 32 KiB a second for 30 s (serving/limits.py).
 """
 
 from __future__ import annotations

@@ -38,7 +38,10 @@ START_SECONDS = 30.0
 """Limit for starting to listen."""
 PING_SECONDS = 90
 """Time limit for the answer to a ping. The answer may wait behind a caller's whole window of 2.5 MiB, so this limit is
-enough for a link of 32 KiB a second."""
+enough for a link of 32 KiB a second.
+
+A machine that acknowledges no data at all is given up earlier, after frames.UNHEARD_SECONDS.
+"""
 UNREAD_BYTES_MAX = 256 * 1024
 """Limit for the data of one RPC that gRPC buffers before a handler reads it."""
 
@@ -137,6 +140,9 @@ class LazyGrpcServer:
     If all peers and clients of a node use frames, neither the server nor its threads are created.
 
     handlers: returns the server's handlers; called when the server starts.
+
+    In a monkey-patched process the server is started at once, because gRPC's gevent mode is bound to one hub. It
+    listens on a Unix socket that only its own process can reach.
     """
 
     def __init__(

@@ -201,7 +201,7 @@ class ConcurrencyLimit:
         time limit.
 
         take: converts the request before the next request is received, so that its memory is freed. `handler` gets the
-        result.
+            result.
         owner_of: returns the owner of the slot.
         """
 

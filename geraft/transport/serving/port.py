@@ -6,6 +6,10 @@
 
 If the node has a certificate, connections begin with TLS. It is terminated here (tls_terminator.py), and the bytes
 inside are recognised in the same way.
+
+Frames carry the messages of members, the calls of Python clients and requests for the leader. gRPC serves tools,
+snapshots, other languages and members without frames. The port relays gRPC connections unchanged. Processes of the same
+machine and user may connect to a socket in the node's directory instead (unix_socket.py), which accepts only calls.
 """
 
 from __future__ import annotations
@@ -310,7 +314,7 @@ def relay(
 
     greenlets: the group for the greenlet that relays the answers.
     known_as: the name by which the gRPC server can look up the caller. It is random by default, as addresses are not
-    unique across nodes.
+        unique across nodes.
     begun: bytes that were already received from the caller.
     """
     try:

@@ -74,7 +74,7 @@ class RaftHandlers:
 
     group: name of the node's group. RPCs for another group are rejected.
     services_of: returns the node of any group in the process, or raises UnknownGroup. It is used for calls in a Call
-    stream that specify their group. By default only this node is available.
+        stream that specify their group. By default only this node is available.
     server_limits, authorizer: the limits and the authorization of the server.
     """
 
