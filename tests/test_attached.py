@@ -191,7 +191,7 @@ def test_open_rejects_another_object_class_while_the_node_runs(banks: tuple[Bank
 
     class Renamed(geraft.ReplicatedObject, name="Bank"): ...
 
-    with pytest.raises(StorageForeign, match=r"is of the object Bank.* not of the object Shop: pass that class"):
+    with pytest.raises(StorageForeign, match=r"belongs to the object Bank.* not to the object Shop: pass that class"):
         geraft.open(tmp_path, Shop, id="n1")
     geraft.open(tmp_path, Renamed, id="n1").node.stop()
 

@@ -55,4 +55,4 @@ def _check(max_age_seconds: float, consistency: Consistency | str | None) -> Non
     if not is_number or not 0 <= max_age_seconds <= AGE_SECONDS_MAX:
         raise ConfigError(f"max_age_seconds must be a number from 0 to {AGE_SECONDS_MAX:.0f}, not {max_age_seconds!r}")
     if consistency is not None and checked_consistency(consistency) not in LOCAL_CONSISTENCIES:
-        raise ConfigError('max_age_seconds is for consistency="stale": the answer to other reads is never old')
+        raise ConfigError('max_age_seconds is for consistency="stale": other reads never return stale data')

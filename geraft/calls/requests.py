@@ -105,7 +105,7 @@ def checked_consistency(wanted: Consistency | str | None, min_index: int = 0) ->
 def check_index(index: int, what: str) -> None:
     """Raise ConfigError unless the number can be the index of an entry."""
     if not isinstance(index, int) or not 0 <= index <= INDEX_MAX:
-        raise ConfigError(f"{what} must be the index of an entry, as commit gives it, not {index!r}")
+        raise ConfigError(f"{what} must be the index of an entry, as returned by commit, not {index!r}")
 
 
 class SessionWrite(NamedTuple):

@@ -116,7 +116,7 @@ class FirstCluster(Binding):
         if known.may_be(found) and (known.shares_store_with(found) or not may_have_left):
             self._known = known.updated(found)
         elif may_have_left:
-            raise WrongCluster(f"{address} belongs to {found}, which this client has left for its copy, {known}")
+            raise WrongCluster(f"{address} belongs to {found}, but this client has moved to a copy of it, {known}")
         elif known.shares_store_with(found) or (known.identity and known.identity == found.identity):
             error = OtherIncarnation(
                 f"{address} belongs to {found}, a restored or recovered copy of {known}, which this client uses as long"

@@ -73,7 +73,7 @@ class LeaderChannel(grpc.Channel):
 
     def subscribe(self, callback: Any, try_to_connect: bool | None = False) -> None:
         raise NotImplementedError(
-            "a channel that follows the leader has many connections, and no state: call with wait_for_ready=True"
+            "a channel that follows the leader has no single connection state: call with wait_for_ready=True"
         )
 
     def unsubscribe(self, callback: Any) -> None:

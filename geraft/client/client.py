@@ -268,7 +268,7 @@ class Client(ClusterMethods, RightsCalls):
             nonlocal address
             if not address and self._read_from == "any":
                 deadline = monotonic() + self._timeout_seconds
-                for _ in range(2):  # one of two members in turn does not lead
+                for _ in range(2):  # of two consecutive members in the rotation, at least one is not the leader
                     address = self._gateway.spread(deadline).address
                     if address != self._gateway.leader:
                         break

@@ -112,7 +112,7 @@ class ClusterMethods(MembershipMethods, ProcessBound):
             check_timeout(timeout_seconds)
         slot = self._slots.made() or self._slot()
         route = slot.route
-        try:  # as slot.call, without its two frames
+        try:  # inlined slot.call, which saves two stack frames
             return route.write(kind, command, timeout_seconds, wait_for_leader)
         except NodeStopped as error:
             return slot.replacement(route, error).write(kind, command, timeout_seconds, wait_for_leader)
@@ -191,7 +191,7 @@ class ClusterMethods(MembershipMethods, ProcessBound):
             check_read_from(read_from)
         if address:
             if level not in LOCAL_CONSISTENCIES:
-                raise ConfigError('address is for consistency="stale": other reads are the leader\'s to answer')
+                raise ConfigError('address is for consistency="stale": other reads depend on the leader')
             address = checked_address(address)
         spreads = read_from == "any"
         answer: bytes = self._remote().ask(

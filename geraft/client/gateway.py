@@ -11,8 +11,9 @@ of the server that was checked, and any other server rejects it.
 
 The gateway gives up a leader that does not answer a poll within POLL_PATIENCE_SECONDS. Status and admin requests go to
 another server after that time, or after half of their timeout. A TLS handshake has its own time limit, and the
-handshakes with each server are limited separately for requests for the leader and for calls (see dialer.py). For calls
-of Client.channel, the server is checked only when the gateway looks for the leader.
+handshakes with each server are limited separately for requests for the leader and for calls (see
+transport/protocol/dialer.py). For calls of Client.channel, the server is checked only when the gateway looks for the
+leader.
 """
 
 from __future__ import annotations
@@ -418,7 +419,7 @@ class Gateway:
         if self._closed:
             raise NodeStopped("the client was closed")
         if self._hub.patched and interpreter_is_ending():
-            raise NodeStopped("the interpreter is ending, when gRPC does not work in a patched process: call earlier")
+            raise NodeStopped("gRPC does not work while a patched process shuts down: make this call earlier")
 
     def _is_open(self, began_at: float) -> bool:
         """Return whether a request that was sent at this time may still be answered."""
@@ -462,7 +463,7 @@ class Gateway:
         """
         try:
             return ask(self._metadata_for(address, deadline))
-        except WrongCluster as error:  # another node may have the address now, and yet belong to the cluster
+        except WrongCluster as error:  # a different node of the same cluster may have the address now
             self._checked.pop(address, None)
             if isinstance(error, OtherIncarnation):
                 self.probe(deadline)
@@ -777,7 +778,7 @@ class Gateway:
             self._members, self._members_term = tuple(members), answer.term
         leader = answer.leader_address if is_address(answer.leader_address) else ""
         if not leader and self._leader == address and answer.term >= self._leader_term:
-            self._leader = ""  # it has stepped down, and knows no other leader
+            self._leader = ""  # the server has stepped down, and reports no other leader
         if leader and leader not in self._unreachable_since and answer.term >= self._leader_term:
             self._leader = leader
             self._leader_term = answer.term
@@ -805,7 +806,7 @@ class Gateway:
             except WrongCluster as wrong:
                 answer, error = None, wrong
                 if (connection := self._connections.get(address)) is not None:
-                    connection.close_streams()  # they may be from the time before the client had a cluster
+                    connection.close_streams()  # they may be from before the client was bound to a cluster
             answered(answer, error)
 
         request, seconds = pb.ClusterInfoReq(), timeout_seconds + self.dialer.handshake_seconds

@@ -74,14 +74,14 @@ class AdminSender:
                 )
             except MembershipRefused:
                 if uncertain and self._is_removed(admin_request):
-                    return  # an earlier attempt did it
+                    return  # an earlier attempt made the change
                 raise
             except MembershipPending as error:
                 if not uncertain:
                     raise
                 self._pause_before(
                     admin_request, PENDING_SECONDS, error, uncertain
-                )  # the pending change may be this one
+                )  # the pending change may be the caller's own
             except (NotLeader, NoLeader, NodeStopped, Unreachable, UnknownGroup, OutcomeUnknown) as error:
                 uncertain = uncertain or isinstance(error, OutcomeUnknown)
                 if uncertain and isinstance(admin_request, TransferRequest) and not admin_request.target:
@@ -128,7 +128,7 @@ def _final(error: GeraftError, uncertain: bool) -> GeraftError:
     """Return the final error for the caller. uncertain: at least one attempt was not answered."""
     if not uncertain or isinstance(error, OutcomeUnknown):
         return error
-    return OutcomeUnknown(f"an answer was lost, so it may still be done: look at the members; at last: {error}")
+    return OutcomeUnknown(f"an answer was lost, so the change may still happen: check the members; last error: {error}")
 
 
 def _pause(attempt: int) -> float:

@@ -70,7 +70,7 @@ def retry_until(deadline: float, attempt: Callable[[], T], may_retry: Callable[[
     except NOT_APPLIED_ERRORS as error:
         if unknown is None:
             raise
-        raise OutcomeUnknown(f"{unknown}; at last: {error}") from error
+        raise OutcomeUnknown(f"{unknown}; last error: {error}") from error
 
 
 def _pause(state: tenacity.RetryCallState) -> float:

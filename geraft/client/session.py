@@ -302,10 +302,10 @@ class _Write:
             self.end()
             if self.unknown is not None:
                 raise SessionExpired(
-                    f"{error}; an earlier attempt may have been, before it expired ({self.unknown})"
+                    f"{error}; an earlier attempt may have been applied before the session expired ({self.unknown})"
                 ) from error
             # The only attempt was refused, so the write can be repeated in a new session.
-            raise ProposalDropped(f"{error}; none was before") from error
+            raise ProposalDropped(f"{error}; there was no earlier attempt") from error
         except OutcomeUnknown as error:
             self.unknown = error
             raise

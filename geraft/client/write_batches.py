@@ -20,7 +20,7 @@ def check_command(command: bytes) -> None:
     if not isinstance(command, bytes):
         raise ConfigError(f"a command must be bytes, not {type(command).__name__}")
     if isinstance(command, ReadOnlyRequest):
-        raise ConfigError("this is a query, and would be taken for a command with the same bytes: ask it with read")
+        raise ConfigError("this is a query, and writing it would run a command with the same bytes: pass it to read")
 
 
 def split_into_batches(commands: Iterable[bytes], bytes_max: int) -> list[list[bytes]]:

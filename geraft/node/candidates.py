@@ -284,7 +284,9 @@ def _read_if_locked(directory: int, name: str) -> bytes:
         descriptor = os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=directory)
         try:
             fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
-            if os.path.samestat(os.fstat(descriptor), os.stat(name, dir_fd=directory)):  # else it was just replaced
+            if os.path.samestat(
+                os.fstat(descriptor), os.stat(name, dir_fd=directory)
+            ):  # else the record was just replaced
                 os.unlink(name, dir_fd=directory)
         except BlockingIOError:
             return os.pread(descriptor, os.fstat(descriptor).st_size, 0)

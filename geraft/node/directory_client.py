@@ -59,7 +59,7 @@ def node_client(id: str, storage: RaftStorage, identity: Identity | None, addres
     options: passed to Client.
     """
     if identity is None and not isinstance(storage, DiskStorage):
-        return Client(address, **options)  # nothing tells which store the node will have
+        return Client(address, **options)  # the node's future store is unknown
     return _StoreClient(StoreBinding(storage, id, identity), None, None, address, **options)
 
 

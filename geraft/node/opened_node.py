@@ -309,8 +309,8 @@ class OpenedNode(NodeMethods):
             )
         if self._app and found.app not in ("", self._app):
             raise StorageForeign(
-                f"{path} is of the {found.app}, whose node is running, and not of the {self._app}: pass that class, or"
-                " another directory"
+                f"{path} belongs to the {found.app}, whose node is running, and not to the {self._app}:"
+                " pass that class, or another directory"
             )
 
     def seeds(self) -> tuple[str, ...]:
@@ -417,7 +417,9 @@ class _NodeAccess(RouteSlot):
                 app._geraft_lacked_a_method = False
             if fitter := candidacy.choose_successor(needs_newer_class=is_stuck or lacked_a_method):
                 reason = (
-                    "has a newer class" if fitter.owns_store == candidacy.own.owns_store else "is of the store's owner"
+                    "has a newer class"
+                    if fitter.owns_store == candidacy.own.owns_store
+                    else "runs as the store's owner"
                 )
                 log.warning("%s gives %s up to %s, which %s", candidacy.own.process, node.id, fitter.process, reason)
                 with suppress(NodeStopped):  # the interpreter is ending

@@ -349,7 +349,9 @@ def _stop_running() -> None:
     """Release the stores and ports of nodes that were not stopped, when the interpreter exits."""
     for node in list(_running):
         try:
-            node.stop(timeout_seconds=2.5 if node._runtime.parts.has_user_code else 1.0)  # more for its last snapshot
+            node.stop(
+                timeout_seconds=2.5 if node._runtime.parts.has_user_code else 1.0
+            )  # extra time for its last snapshot
         except Exception:
             pass  # the process ends anyway
 

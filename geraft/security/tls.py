@@ -107,8 +107,8 @@ class TlsCredentials:
         """
         if self._shown_until < time.time():
             raise AccessDenied(
-                "the certificate of this process has expired: make a new one by `geraft certs`, whose verb `show` lists"
-                " when each ends"
+                "the certificate of this process has expired: create a new one with `geraft certs`."
+                " `geraft certs show` lists the expiry dates"
             )
         return self._dialling
 
@@ -170,7 +170,7 @@ class TlsCredentials:
         """Member that the certificate names. Raises InvalidIdentity and ssl.SSLError."""
         identity = identity_from_certificate(self.own_certificate)
         if identity.role is not SecurityRole.MEMBER:
-            raise InvalidIdentity(f"it is the certificate of {identity}, but a node needs that of a member")
+            raise InvalidIdentity(f"it is the certificate of {identity}, but a node needs a member's certificate")
         return identity
 
     @property
@@ -218,7 +218,7 @@ class Tls:
         plain: Plain = "refuse",
     ) -> None:
         if not directory and not (certificate and key and authorities):
-            raise ConfigError("name the directory of the credentials, or certificate, key and authorities each")
+            raise ConfigError("name the directory of the credentials, or all three of certificate, key and authorities")
         place = os.path.abspath(directory) if directory else ""
 
         def path(given: str | os.PathLike[str], name: str) -> str:
@@ -265,7 +265,7 @@ class Tls:
         if identity.name != id:
             raise ConfigError(
                 f"{certificate} belongs to {identity}, but this node is {id}:"
-                f" make its own by `geraft certs member {id}`"
+                f" create a certificate for it with `geraft certs member {id}`"
             )
 
     def server_name(self, id: str = "") -> str:

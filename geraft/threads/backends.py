@@ -142,13 +142,14 @@ def user_code_backend() -> ThreadBackend:
     if mailbox is None:
         raise ConfigError(
             "this process is patched by gevent, so the app runs as greenlets of the hub in which the node is started,"
-            " and this native thread has none: start the node in a greenlet, or in the main thread"
+            " but this native thread has no hub: start the node in a greenlet, or in the main thread"
         )
     threads = UserHubGreenlets(mailbox)
     if threads.blocked_by_caller:
         raise ConfigError(
             "this process is patched by gevent, so the app runs as greenlets of the hub in which the node is started,"
-            " and that hub itself makes this call, in a callback or a signal handler: start the node in a greenlet"
+            " but this call comes from a callback or a signal handler in the hub itself:"
+            " start the node in a greenlet"
         )
     return threads
 

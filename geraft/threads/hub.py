@@ -146,7 +146,9 @@ class HubThread:
 
     def check(self) -> None:
         if self._generation != fork_generation():
-            raise NodeForked("this was started before a fork and does not run in the child: start one in the child")
+            raise NodeForked(
+                "this node or client was started before a fork, and does not run in the child: start a new one"
+            )
         if self._stopped:
             raise NodeStopped("the hub was stopped")
 
@@ -222,7 +224,7 @@ def acquire_hub() -> HubThread:
     user_hub_callbacks()
     with _shared_lock:
         if _shared is None or _shared._generation != fork_generation():
-            # The only place that says whether gevent mode is active.
+            # gRPC exposes nowhere else whether its gevent mode is active.
             from grpc._cython import cygrpc  # type: ignore[attr-defined]
 
             if cygrpc.g_gevent_activated:

@@ -92,7 +92,7 @@ class WatchedHub:
         self.stalled = stalled
         self.app_threads = app_threads
         self.allow_pause(pause_seconds)
-        self.reported: set[str] = set()  # kinds of stalls that go on
+        self.reported: set[str] = set()  # kinds of stalls that are in progress
         self.beat(0.0)
 
     def allow_pause(self, pause_seconds: float) -> None:

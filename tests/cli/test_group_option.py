@@ -121,4 +121,4 @@ def test_invalid_group_name_is_a_usage_error() -> None:
     done = geraft("status", "--group", "a group")
     assert done.exit_code == 2
     assert_one_line(done.stderr)
-    assert "choose such a name" in done.stderr
+    assert "is not a valid group name" in done.stderr

@@ -136,7 +136,7 @@ def test_client_refuses_to_apply_a_query(cluster: Cluster) -> None:
     with Client(cluster.seeds, 30.0) as client:
         for write in (client.apply, client.commit, lambda query: client.apply_many([b"x", query])):
             for query in (kv.get("a"), kv.list_pairs("a")):
-                with pytest.raises(ConfigError, match="ask it with read"):
+                with pytest.raises(ConfigError, match="pass it to read"):
                     write(query)
         client.read(kv.get("a"))
     assert [call.kind for call in cluster.peers["n1"].calls] == [CallKind.READ]

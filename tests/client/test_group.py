@@ -168,5 +168,5 @@ def test_client_follows_a_group_to_another_server(server: GroupServer) -> None:
 
 
 def test_a_name_that_no_group_can_have_is_refused_at_once() -> None:
-    with pytest.raises(ConfigError, match="choose such a name"):
+    with pytest.raises(ConfigError, match="is not a valid group name"):
         Client("127.0.0.1:1", group="a group")

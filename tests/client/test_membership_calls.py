@@ -63,7 +63,7 @@ def test_pending_change_of_another_client_is_refused(leader: Leader) -> None:
 @pytest.mark.slow
 def test_membership_change_pending_at_the_deadline_has_unknown_outcome(leader: Leader) -> None:
     leader.answers = (LOST, PENDING)
-    with pytest.raises(OutcomeUnknown, match=r"may still be done.*at last: n4 catches up"):
+    with pytest.raises(OutcomeUnknown, match=r"may still happen.*last error: n4 catches up"):
         add(leader, 2.0)
     assert len(leader.admin_requests) > 2
 

@@ -91,7 +91,7 @@ def test_refused_write_is_not_repeated(cluster: Cluster) -> None:
 def test_refused_repetition_does_not_prove_that_nothing_happened(cluster: Cluster, kind: type[GeraftError]) -> None:
     """The reason may be an expired certificate, or a new rule for keys."""
     cluster.outcomes = [OutcomeUnknown("leadership was lost"), kind("no more")]
-    with pytest.raises(OutcomeUnknown, match="leadership was lost; at last: no more"):
+    with pytest.raises(OutcomeUnknown, match="leadership was lost; last error: no more"):
         cluster.write()
     cluster.outcomes = [kind("no more")]
     with pytest.raises(kind):
@@ -105,7 +105,7 @@ def test_timeout_error_says_whether_the_write_may_have_been_applied(cluster: Clu
     with pytest.raises(NoLeader):
         cluster.write(0.2)
     cluster.outcomes = [OutcomeUnknown("the connection broke"), *[NoLeader("none is known")] * 1000]
-    with pytest.raises(OutcomeUnknown, match="the connection broke; at last: none is known") as unknown:
+    with pytest.raises(OutcomeUnknown, match="the connection broke; last error: none is known") as unknown:
         cluster.write(2.0)
     assert unknown.value.may_still_happen
     cluster.outcomes = []

@@ -89,7 +89,7 @@ def test_node_with_a_lost_store_is_rejected_under_its_old_id(
 
         def refused(node: RaftNode, peer: str) -> bool:
             sentence = {peer.id: peer.refusal for peer in node.status().peers}[peer]
-            return "can't come back under its old id" in sentence and f"node {back.id}" in sentence
+            return "start it with the data directory that it had last" in sentence and f"node {back.id}" in sentence
 
         wait_until("the leader reports it", lambda: refused(leader, back.id))
         others = [id for id in nodes.members if id != back.id]  # under load another one may lead by now

@@ -470,7 +470,7 @@ def refusals() -> list[tuple[str, Callable[[], object], str]]:
         (
             "a strange group",
             lambda: RaftHost("127.0.0.1:0").node("a b", Journal(), MemoryStorage(), id="n1", bootstrap=member),
-            "a group is named by",
+            "is not a valid group name",
         ),
     ]
 

@@ -78,5 +78,5 @@ def test_read_with_an_allowed_age_asks_the_leader_once_in_that_time() -> None:
             for wrong in (-1, "3", float("nan"), True):
                 with pytest.raises(ConfigError, match="max_age_seconds must be a number"):
                     way.read(b"", max_age_seconds=wrong)  # type: ignore[attr-defined]
-            with pytest.raises(ConfigError, match="is never old"):
+            with pytest.raises(ConfigError, match="never return stale data"):
                 way.read(b"", "lease", max_age_seconds=1)  # type: ignore[attr-defined]

@@ -62,7 +62,7 @@ def test_valid_group_names(name: str) -> None:
     "name", [" ", "a b", "a/b", "a:b", "größe", "a\n", "\n", "x" * 101, "a,b", ".", "..", None, 7, b"a"], ids=repr
 )
 def test_invalid_group_names(name: Any) -> None:
-    with pytest.raises(ConfigError, match="choose such a name"):
+    with pytest.raises(ConfigError, match="is not a valid group name"):
         check_group(name)
 
 

@@ -106,7 +106,7 @@ def test_rule_16_a_member_cannot_send_as_another_member(
     with Peer("n2", tls=certificates.tls("n3")) as forger:  # all its messages name n2 as sender
         forger.transport.set_peers({"n1": node.address})
         wait_until(lambda: forger.transport.send("n1", forger.heartbeat(1)) or refusals(forger))
-        assert "a message names n2 as its sender, but the certificate is that of member n3" in refusals(forger)[0]
+        assert "a message names n2 as its sender, but the certificate belongs to member n3" in refusals(forger)[0]
     assert node.delivered == []
 
 
@@ -139,7 +139,7 @@ def test_rule_16_unary_calls_are_checked_against_the_certificate(certificates: C
     }
     for method, message in sent.items():
         code, details = call(channel, f"/geraft.Raft/{method}", message)
-        assert code == "PERMISSION_DENIED" and "certificate is that of member n3" in details, method
+        assert code == "PERMISSION_DENIED" and "certificate belongs to member n3" in details, method
     run_in_grpc(channel.close)
     assert node.delivered == []
 
@@ -163,7 +163,7 @@ def test_rule_16_shared_streams_are_checked_against_the_certificate(certificates
         forged = forger.peers["a"]
         forged.transport.set_peers({"n1": one.address})
         wait_until(lambda: forged.transport.send("n1", forged.heartbeat(1)) or refusals(forged))
-        assert "certificate is that of member n3" in refusals(forged)[0]
+        assert "certificate belongs to member n3" in refusals(forged)[0]
         assert one.peers["a"].delivered == []
         for sender in two.peers.values():
             sender.transport.set_peers({"n1": one.address})

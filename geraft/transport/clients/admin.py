@@ -150,7 +150,7 @@ class AdminRpcs:
         who = self._acts.by(context)
         if not who:
             raise Rejected(
-                "callers are not authenticated here, so a rule would apply to nobody: give the nodes certificates first"
+                "callers are not authenticated here, so a rule would have no effect: give the nodes certificates first"
             )
         did = f"dropped the rule of {printable(rule.client)}" if record.rule.dropped else f"made a rule: {rule}"
         if isinstance(refused := changed(self._services.access_rules, record.rule), Refused):

@@ -70,8 +70,8 @@ def exchange_hello(connection: FrameConnection, peer: str, kind: int, hello: byt
     # In TLS 1.3 the client may send before the server has checked its certificate, so the rejection arrives here.
     except ssl.SSLError as refused:
         raise AccessDenied(
-            f"{peer} does not accept the certificate of this process ({tls_error_reason(refused)}): make one by"
-            " `geraft certs` with the authority that the nodes have in ca.crt or clients-ca.crt"
+            f"{peer} does not accept the certificate of this process ({tls_error_reason(refused)}): make one with"
+            " `geraft certs`, using the authority that the nodes have in ca.crt or clients-ca.crt"
         ) from None
     except OSError:  # a server that does not know the preface may close the connection without an answer
         preface = b""
@@ -152,7 +152,7 @@ def _fetch_cluster_info(
 
 def _cluster_info_in(kind: int, encoded: bytes) -> pb.ClusterInfoRep:
     if kind != pb.ITEM_KIND_CLUSTER_INFO_REP:
-        raise BadMessage(f"a frame of kind {kind} is no answer to a request for the leader")
+        raise BadMessage(f"a frame of kind {kind} is not an answer to a request for the leader")
     return wire.parse(pb.ClusterInfoRep.FromString, encoded)
 
 
@@ -408,7 +408,7 @@ class FramedCallStream(CallStream):
                 elif kind == pb.ITEM_KIND_FAILURE:
                     return self._failure_in(encoded)
                 elif kind != pb.ITEM_KIND_KEEPALIVE_REP:
-                    raise BadMessage(f"a frame of kind {kind} is no answer")
+                    raise BadMessage(f"a frame of kind {kind} is not an answer")
             raise AssertionError("frames() ends only with an exception")
         finally:
             self._crowd.end()

@@ -266,7 +266,7 @@ class FramedCallService:
                 elif kind == pb.ITEM_KIND_CLUSTER_INFO_REQ:
                     connection.outbox.put((pb.ITEM_KIND_CLUSTER_INFO_REP, _cluster_info(services)))
                 else:
-                    raise BadMessage(f"a frame of kind {kind} is no call")
+                    raise BadMessage(f"a frame of kind {kind} is not a call")
         except OSError:
             return  # the caller disconnected
 

@@ -312,7 +312,9 @@ class GroupConnection:
 
     def put(self, kind: int, encoded: bytes | Pieces) -> None:
         if kind == pb.ITEM_KIND_TIMEOUT_NOW_REQ:
-            self._link.ask("TimeoutNow", bytes(encoded), None)  # the resulting election is the answer
+            self._link.ask(
+                "TimeoutNow", bytes(encoded), None
+            )  # TimeoutNow has no reply: the receiver just starts an election
         else:
             self._process.put(kind, bytes(encoded))
 

@@ -67,9 +67,9 @@ def explain_refusal(refusal: PeerRefusal, header: pb.Header, services: Services)
         case PeerRefusal.STORE_REPLACED:
             return (
                 f"node {header.sender} answers from another store than the one this cluster knows (its log and vote"
-                " were lost): it can't come back under its old id; start it with the data directory that it had"
-                " last, or else with an empty one, after geraft remove-server if there is no secret. A replacement"
-                " makes the earlier directory outdated; if no quorum is left, see geraft recover"
+                " were lost): start it with the data directory that it had last. If that directory is lost,"
+                " start it with an empty one; without a secret, run geraft remove-server first. After such a"
+                " replacement the earlier directory is outdated. If no quorum is left, see geraft recover"
             )
     raise AssertionError(f"no text for {refusal!r}")
 
@@ -92,7 +92,7 @@ def check_admitted(header: pb.Header, services: Services) -> None:
     Raises NoLeader while the node has neither founded nor joined a cluster.
     """
     if services.is_undecided:  # checked first, as the cluster id is final afterwards
-        raise NoLeader(f"node {services.node_id} is a member of no cluster yet")
+        raise NoLeader(f"node {services.node_id} is not a member of a cluster yet")
     reason = admission_refusal(header, services)
     if reason:
         raise failures.RpcRefused(grpc.StatusCode.FAILED_PRECONDITION, Rejected(reason))

@@ -450,7 +450,9 @@ class GrpcPeerConnection:
             case pb.ITEM_KIND_REQUEST_VOTE_REQ:
                 self._link.ask("RequestVote", encoded, pb.ITEM_KIND_REQUEST_VOTE_REP)
             case pb.ITEM_KIND_TIMEOUT_NOW_REQ:
-                self._link.ask("TimeoutNow", encoded, None)  # the resulting election is the answer
+                self._link.ask(
+                    "TimeoutNow", encoded, None
+                )  # TimeoutNow has no reply: the receiver just starts an election
 
     def keep_connected(self, returned: ReturnUnexecuted) -> bool:
         self._heartbeats.open()

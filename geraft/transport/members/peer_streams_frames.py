@@ -315,7 +315,7 @@ class FramedPeerStream(ReconnectingStream):
         if kind == pb.ITEM_KIND_FAILURE:
             return self._report_failure(encoded)
         if kind != pb.ITEM_KIND_HELLO_REP:
-            raise BadMessage(f"a frame of kind {kind} is no answer to a hello")
+            raise BadMessage(f"a frame of kind {kind} is not an answer to a hello")
         answer = wire.parse(pb.HelloRep.FromString, encoded)
         self._streams.message_bytes_max = answer.message_bytes_max
         self._takes_timeout_now = answer.takes_timeout_now

@@ -70,7 +70,7 @@ def connect(address: str, timeout_seconds: float) -> native_socket:
             return native_socket(fileno=dialled.detach())
         except OSError as error:
             if failed is nowhere or isinstance(failed, ConnectionRefusedError):
-                failed = error  # a refused connection says less than an unreachable address
+                failed = error  # an unreachable address is the more useful error
         finally:
             dialled.close()
     raise failed
@@ -240,7 +240,9 @@ class Dialer:
             return
         places = _turns.setdefault((hub, address, kind), BoundedSemaphore(HANDSHAKES_MAX))
         if not places.acquire(timeout=TURN_SECONDS):
-            raise TimeoutError(errno.ETIMEDOUT, "too many clients of this process wait for a TLS handshake with it")
+            raise TimeoutError(
+                errno.ETIMEDOUT, "too many clients of this process wait for a TLS handshake with the server"
+            )
         try:
             yield
         finally:
@@ -356,7 +358,7 @@ class ShutdownChannel:
 
     def unary_stream(self, method: str) -> NoReturn:
         """Raise ValueError: gRPC would need a thread of its own."""
-        raise ValueError("the interpreter is shutting down, and can't start this any more: call it earlier")
+        raise ValueError("the interpreter is shutting down, and can't open a stream any more: make this call earlier")
 
     stream_stream = unary_stream
 

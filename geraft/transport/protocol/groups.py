@@ -27,8 +27,8 @@ def check_group(name: str) -> None:
     valid and means no group."""
     if not isinstance(name, str) or (name and (_NAME.fullmatch(name) is None or not name.strip("."))):
         raise ConfigError(
-            f"a group is named by up to {GROUP_CHARACTERS_MAX} of A-Z, a-z, 0-9, '.', '_' and '-', and not by dots"
-            f" alone, as the name of a folder is, not {abridged(name)}: choose such a name"
+            f"{abridged(name)} is not a valid group name: use up to {GROUP_CHARACTERS_MAX} of the characters A-Z, a-z,"
+            " 0-9, '.', '_' and '-', and not only dots"
         )
 
 

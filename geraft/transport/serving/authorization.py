@@ -79,7 +79,7 @@ TLS_REQUIRED = (
     "this port takes TLS only: set GERAFT_SECRET (secret=) to the secret of the cluster, or pass tls= (--tls-dir) with"
     " a certificate by `geraft certs`"
 )
-CERTIFICATE_REQUIRED = "show a certificate: set GERAFT_SECRET, or make one by `geraft certs`"
+CERTIFICATE_REQUIRED = "show a certificate: set GERAFT_SECRET, or make one with `geraft certs`"
 PLAIN = [b"insecure"]
 """gRPC's name for a connection without TLS."""
 
@@ -238,7 +238,7 @@ class TlsAuthorizer(Authorizer):
             return
         if identity.role < needed:
             audit.warning("%s was not allowed to %s", identity, what)
-            raise AccessDenied(f"{identity} may not {what}: that takes a certificate with the role {needed.word}")
+            raise AccessDenied(f"{identity} may not {what}: that requires a certificate with the role {needed.word}")
         if needed is SecurityRole.ADMIN:
             audit.info("%s may %s, and does", identity, what)
 
@@ -252,7 +252,7 @@ class HostedServerAuthorizer(TlsAuthorizer):
         if proven.get("transport_security_type", PLAIN) == PLAIN:
             if self._tls.plain == "refuse":
                 raise AccessDenied(
-                    "the call came without TLS: let the server listen by raft_server_credentials(tls) only"
+                    "the call came without TLS: let the server listen only with raft_server_credentials(tls)"
                 )
             return None
         # Only URIs count: some certificate authorities issue e-mail names of any form to anyone.
@@ -341,4 +341,4 @@ def check_sender(sender: str, proven_member: str | None) -> None:
     """Raise AccessDenied if the sender in a message differs from the authenticated member of the connection."""
     if proven_member is not None and proven_member != sender:
         who = f"member {proven_member}" if proven_member else "no member"
-        raise AccessDenied(f"a message names {sender} as its sender, but the certificate is that of {who}")
+        raise AccessDenied(f"a message names {sender} as its sender, but the certificate belongs to {who}")

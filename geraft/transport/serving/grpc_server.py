@@ -141,8 +141,8 @@ class LazyGrpcServer:
 
     handlers: returns the server's handlers; called when the server starts.
 
-    In a monkey-patched process the server is started at once, because gRPC's gevent mode is bound to one hub. It
-    listens on a Unix socket that only its own process can reach.
+    The server listens on a Unix socket that only its own process can reach. In a monkey-patched process the gRPC
+    library is loaded as soon as the hub starts, because its gevent mode must be bound to that hub.
     """
 
     def __init__(

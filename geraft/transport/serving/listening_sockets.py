@@ -101,8 +101,8 @@ def _bound(address: str, backlog: int) -> list[native_socket]:
                     continue
                 if error.errno == errno.EADDRNOTAVAIL:
                     raise ConfigError(
-                        f"can't listen on {address}: this machine has no such address. If the others reach it there all"
-                        f" the same, as in a container, listen on {join_address('0.0.0.0', port)}"
+                        f"can't listen on {address}: this machine has no such address. If the other members"
+                        f" reach it at that address, as with a container, listen on {join_address('0.0.0.0', port)}"
                     ) from None
                 raise ConfigError(f"can't listen on {address}: {error}") from None
         if not bound:

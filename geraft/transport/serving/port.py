@@ -1,7 +1,7 @@
 """The single port of a node. A listener on the node's hub recognises each connection's protocol by its first bytes:
 
     PREFACE        frames, from another member or a caller
-    GET, POST ...  HTTP/1: health, readiness and pages (http_server.py)
+    GET, POST ...  HTTP/1: health, readiness and pages (clients/http_server.py)
     anything else  relayed to the gRPC server behind the port (grpc_server.py), which rejects what is not HTTP/2
 
 If the node has a certificate, connections begin with TLS. It is terminated here (tls_terminator.py), and the bytes
@@ -318,7 +318,7 @@ def relay(
     begun: bytes that were already received from the caller.
     """
     try:
-        close_when_silent(outer, PROBED_SECONDS, UNHEARD_SECONDS)  # gRPC's own socket can't notice a lost machine
+        close_when_silent(outer, PROBED_SECONDS, UNHEARD_SECONDS)  # gRPC's own socket can't detect a lost machine
         caller = "{0[0]} port {0[1]} to port {1[1]}".format(outer.getpeername(), outer.getsockname())
         inner = server.connect(f"{caller} as {known_as or token_urlsafe(16)}")
     except OSError:
