@@ -94,10 +94,14 @@ def test_node_with_a_lost_store_is_rejected_under_its_old_id(
         wait_until("the leader reports it", lambda: refused(leader, back.id))
         others = [id for id in nodes.members if id != back.id]  # under load another one may lead by now
         wait_until("the node reports it too", lambda: any(refused(back, id) for id in others))
-        wait_until("its status has the reason", lambda: "can't come back" in back.status().explanation)
+        wait_until(
+            "its status has the reason",
+            lambda: "start it with the data directory that it had last" in back.status().explanation,
+        )
         for node in (leader, back):
             assert any(
-                record.getMessage().startswith(f"{node.id}:") and "can't come back" in record.getMessage()
+                record.getMessage().startswith(f"{node.id}:")
+                and "start it with the data directory that it had last" in record.getMessage()
                 for record in caplog.records
             )
         # It gets no entries, grants no votes and causes no election.
