@@ -17,7 +17,7 @@ def test_rule_22_client_does_not_return_to_a_cluster_through_a_member_that_it_ne
     binding = FirstCluster()
     binding.check("n1", answer("restored", "n1", "first"))
     binding.follow(answer("recovered", "n1", "first"))
-    with pytest.raises(WrongCluster, match="has left") as caught:
+    with pytest.raises(WrongCluster, match="has moved to a copy") as caught:
         binding.check("n3", answer("restored", "n3", "never seen"))
     assert not isinstance(caught.value, OtherIncarnation)
     with pytest.raises(OtherIncarnation):
@@ -29,7 +29,7 @@ def test_rule_22_member_of_either_of_two_restores_is_refused_until_it_names_a_kn
     binding.check("n1", answer("restored", "n1", "first"))
     binding.follow(answer("restored", "n1", "second"))
     of_n3 = answer("restored", "n3", "never seen")
-    with pytest.raises(WrongCluster, match="has left"):
+    with pytest.raises(WrongCluster, match="has moved to a copy"):
         binding.check("n3", of_n3)
     of_n3.configuration.voters.add(id="n1", store_id="second")
     binding.check("n3", of_n3)

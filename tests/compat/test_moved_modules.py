@@ -11,6 +11,8 @@ import pytest
 
 from geraft.common.moved_modules import PRESENT_PATHS
 from geraft.structures import Sizes
+from geraft.threads import waiters
+from geraft.transport.protocol import outboxes
 
 
 def test_earlier_and_present_path_give_the_same_module() -> None:
@@ -42,3 +44,10 @@ def test_pickle_with_an_earlier_path_is_loaded() -> None:
 def test_unknown_module_is_still_missing() -> None:
     with pytest.raises(ModuleNotFoundError, match=r"geraft\.runtime\.unknown"):
         importlib.import_module("geraft.runtime.unknown")
+
+
+def test_names_that_left_grpc_mode_stay_importable_from_it() -> None:
+    grpc_mode = importlib.import_module("geraft.transport.grpc_mode")
+    for name in ("SendQueue", "Outbox", "NativeOutbox", "GeventOutbox"):
+        assert getattr(grpc_mode, name) is getattr(outboxes, name)
+    assert grpc_mode.sleep is waiters.sleep

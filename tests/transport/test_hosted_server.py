@@ -137,7 +137,7 @@ def test_a_hosted_server_authenticates_members_and_clients_by_certificate(certif
             assert mine(b"x", timeout=30, wait_for_ready=True) == b"wrote x"  # a service beside the node's
         with Client(voters.values(), 30.0, tls=certificates.client("read")) as client:
             assert decode_value(client.read(get("color"))) == b"blue"
-            with pytest.raises(AccessDenied, match="takes a certificate with the role write"):
+            with pytest.raises(AccessDenied, match="requires a certificate with the role write"):
                 client.apply(put("color", b"red"))
         with Client(voters.values(), 2.0) as client, pytest.raises(Unreachable):
             client.status()

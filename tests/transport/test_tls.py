@@ -204,7 +204,7 @@ def test_rpcs_without_a_role_need_the_role_admin(
     monkeypatch.delitem(RPC_ROLES, "/geraft.Raft/Status")
     with (
         Client(node.address, tls=certificates.client("write")) as client,
-        pytest.raises(AccessDenied, match="takes a certificate with the role admin"),
+        pytest.raises(AccessDenied, match="requires a certificate with the role admin"),
     ):
         client.status(node.address)
     with Client(node.address, tls=certificates.client("admin")) as client:
