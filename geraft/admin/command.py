@@ -190,7 +190,7 @@ if TYPE_CHECKING:
 else:
 
     class ParamType(click.ParamType):
-        """click.ParamType, which accepts a type argument also in the versions of click in which it is not generic."""
+        """click.ParamType, which accepts a type argument also before click 8.4, where it is not generic."""
 
         def __class_getitem__(cls, value_type):
             return cls

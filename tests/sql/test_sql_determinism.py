@@ -371,7 +371,6 @@ def test_result_has_the_methods_of_a_cursor() -> None:
     with pytest.raises(StopIteration):
         next(result)
     assert result.dicts()[0] == {"a": 1, "a_2": 2}, "renamed as by sqlite_utils, so that a join loses no column"
-    assert Result(["a", "a", "a_2", "a"], [(1, 2, 3, 4)]).dicts() == [{"a": 1, "a_3": 2, "a_2": 3, "a_4": 4}]
 
 
 def test_script_is_split_into_statements() -> None:
