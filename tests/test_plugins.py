@@ -208,7 +208,7 @@ def test_plugin_verbs_are_listed_and_broken_ones_reported(installed: None) -> No
 
     assert run("does").output == "done\n"
     assert "Says what it is for." in run("does", "--help").output
-    assert "Show the state of each node" in run("status", "--help").output  # a plugin can't replace a verb of geraft
+    assert "Show the state of the nodes" in run("status", "--help").output  # a plugin can't replace a verb of geraft
     listed = run("--help").output.partition("Commands of plugins")[2]
     assert re.findall(r"^  (\w+)  +Provided by a-geraft-plugin 1.0.$", listed, re.MULTILINE) == [
         "absent",

@@ -67,7 +67,7 @@ def serve():
 
 
 def run_site(story: str) -> None:
-    done = run_script(SITE + story + "\nserve()\ntold()\nprint('served')")
+    done = run_script(SITE + story + "\nserve()\ncheck_story()\nprint('served')")
     assert done.stdout == "served\n", done.stdout + done.stderr
 
 
