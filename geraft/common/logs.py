@@ -135,29 +135,31 @@ class Logger:
     def __init__(self, name: str) -> None:
         self._logger = logging.getLogger(name)
 
-    def debug(self, template: str, *values: object) -> None:
-        self._log(logging.DEBUG, template, values)
+    # The format string is named `sentence` because released plugins may pass it by that name.
 
-    def info(self, template: str, *values: object) -> None:
-        self._log(logging.INFO, template, values)
+    def debug(self, sentence: str, *values: object) -> None:
+        self._log(logging.DEBUG, sentence, values)
 
-    def event(self, template: str, *values: object) -> None:
+    def info(self, sentence: str, *values: object) -> None:
+        self._log(logging.INFO, sentence, values)
+
+    def event(self, sentence: str, *values: object) -> None:
         """Log at INFO and keep the record in `recent`."""
-        recent.append(LogLine(time.time(), logging.INFO, self._logger.name, template % values))
-        self._log(logging.INFO, template, values)
+        recent.append(LogLine(time.time(), logging.INFO, self._logger.name, sentence % values))
+        self._log(logging.INFO, sentence, values)
 
-    def warning(self, template: str, *values: object, exc_info: BaseException | None = None) -> None:
-        self._log(logging.WARNING, template, values, exc_info)
+    def warning(self, sentence: str, *values: object, exc_info: BaseException | None = None) -> None:
+        self._log(logging.WARNING, sentence, values, exc_info)
 
-    def error(self, template: str, *values: object, exc_info: BaseException | None = None) -> None:
-        self._log(logging.ERROR, template, values, exc_info)
+    def error(self, sentence: str, *values: object, exc_info: BaseException | None = None) -> None:
+        self._log(logging.ERROR, sentence, values, exc_info)
 
-    def exception(self, template: str, *values: object) -> None:
+    def exception(self, sentence: str, *values: object) -> None:
         """Log at ERROR with the exception that is being handled."""
-        self._log(logging.ERROR, template, values, sys.exception())
+        self._log(logging.ERROR, sentence, values, sys.exception())
 
-    def log(self, level: int, template: str, *values: object, exc_info: BaseException | None = None) -> None:
-        self._log(level, template, values, exc_info)
+    def log(self, level: int, sentence: str, *values: object, exc_info: BaseException | None = None) -> None:
+        self._log(level, sentence, values, exc_info)
 
     def _log(self, level: int, template: str, values: Any, error: BaseException | None = None) -> None:
         logger = self._logger

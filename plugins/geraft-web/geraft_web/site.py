@@ -308,7 +308,7 @@ def _events_of(node: RaftNode) -> Iterator[tuple[float, str, str]]:
     groups."""
     own = f"{node.id} of {node.group}: " if node.group else f"{node.id}: "
     for line in list(recent):
-        about, of, group = line.sentence.partition(":")[0].partition(" of ")
+        about, of, group = line.message.partition(":")[0].partition(" of ")
         is_other = group != node.group if of and about.isascii() and " " not in about + group else bool(node.group)
         if not is_other and line.name != audit_name:
-            yield line.at, "bad" if line.level >= logging.WARNING else "plain", line.sentence.removeprefix(own)
+            yield line.at, "bad" if line.level >= logging.WARNING else "plain", line.message.removeprefix(own)
