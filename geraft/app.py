@@ -49,6 +49,11 @@ class RaftApp(ABC):
 
     Determinism: the same log must give the same state on every node. process_write may depend only on the state, the
     command, the index and the last time given to time_passed: not on clocks, random numbers or the order of a set.
+
+    An app that wraps another one must pass on all methods and attributes, including those that RaftApp itself defines.
+
+    If the snapshot methods raise NotImplementedError, or the snapshot is empty, the node keeps its whole log. It logs
+    this, and tries again each time the log has doubled.
     """
 
     durable_snapshots: bool = True

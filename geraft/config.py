@@ -77,16 +77,26 @@ def _tunable(default: float, *, cluster: bool = False, may_be_zero: bool = False
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Config:
-    """Settings of one node. docs/configuration.md says when to change each, and which ones RaftNode.tune can change.
+    """Settings of one node. docs/configuration.md lists them, and marks those that RaftNode.tune can change.
 
     Times are in seconds, sizes in bytes. The heartbeat interval and the election timeout must be equal on all nodes of
     a cluster.
     """
 
     heartbeat_interval_seconds: float = _tunable(0.1, cluster=True)
-    """Interval at which a leader sends heartbeats to each follower."""
+    """Interval at which a leader sends heartbeats to each follower.
+
+    It is twice as long while there is nothing to replicate. Raise it for slow links, to at most a quarter of the
+    election timeout.
+    """
     election_timeout_seconds: float = _tunable(1.0, cluster=True)
-    """Minimum time after the last message of its leader before a follower starts an election. Leases depend on it."""
+    """Minimum time after the last message of its leader before a follower starts an election. Leases depend on it.
+
+    A leader steps down if it has had no quorum for this time plus acceptable_pause_seconds. Below 1 s, a busy
+    interpreter may cause elections. A follower that has granted a lease supports no other candidate for this time, or
+    for ten heartbeats if that is less. When the leader's process ends, the followers hold an election at once, unless
+    that process has ended three times within ten election timeouts.
+    """
     phi_threshold: float = _tunable(8.0)
     """How unlikely the leader's silence must be, as -log10(probability), before a follower suspects a failure."""
     phi_deviation_min_seconds: float = _tunable(0.1)
@@ -103,7 +113,10 @@ class Config:
     inflight_bytes_max: int = _tunable(32 * MIB)
     """Maximum number of unacknowledged bytes of AppendEntries per peer. One message may exceed it."""
     uncommitted_bytes_max: int = _tunable(128 * MIB)
-    """Maximum size of uncommitted proposals. Beyond it the leader drops new proposals. One proposal may exceed it."""
+    """Maximum size of uncommitted proposals. Beyond it the leader drops new proposals. One proposal may exceed it.
+
+    Commands over 64 KiB wait while 4 MiB are uncommitted, so that small commands can pass them.
+    """
     cache_bytes_max: int = _tunable(8 * MIB)
     """Size of the cache of the newest durable entries, from which peers and the app are served."""
     apply_bytes_max: int = _tunable(8 * MIB)
@@ -112,14 +125,29 @@ class Config:
     """Maximum size of one command; 0 for the largest that fits into a message."""
     message_bytes_max: int = _fixed(MESSAGE_BYTES)
     """Maximum size of a message between processes, which limits the size of a command. The default grows with
-    command_bytes_max and append_bytes_max."""
+    command_bytes_max and append_bytes_max.
+
+    The range is 2 MiB to 2 GiB, and a command plus 4 KiB must fit. Larger entries that are already in the log still
+    replicate, up to 256 MiB or this value, whichever is larger. All such messages together take at most twice that much
+    memory on a node. Over gRPC this value limits all messages. So if the log may have larger entries, start members
+    that receive their log over gRPC with 268435456.
+    """
     client_streams_max: int = _fixed(512)
-    """Maximum number of clients that a node serves at the same time. Further clients are referred to another member."""
+    """Maximum number of clients that a node serves at the same time. Further clients are referred to another member.
+
+    With certificates, the last eighth of the slots is reserved for clients that hold less than half of them. In a
+    process that gevent has not patched, each gRPC client takes two threads.
+    """
     reflection_streams_max: int = _fixed(0, may_be_zero=True)
     """Maximum number of concurrent callers of gRPC reflection, which lists services and messages; 0 disables it."""
     waiting_bytes_max: int = _fixed(128 * MIB)
     """Maximum total size of calls from other processes that wait for answers, and of answers that callers have not
-    read."""
+    read.
+
+    The limit is at least the size of two messages. One caller gets at most half of it, and two callers get a third
+    each. Beyond the limit, calls raise ProposalDropped, or AnswerLost if the write was applied, and web pages answer
+    503. Answers up to 1 KiB, and HTTP answers up to 16 KiB, always have room.
+    """
     apply_retry_seconds: float = _tunable(0.1)
     """Pause after the first exception of process_write. It doubles with each further one."""
     apply_retry_max_seconds: float = _tunable(10.0)
@@ -129,43 +157,71 @@ class Config:
     not stuck. 0 disables this."""
     compaction_log_bytes: int = _tunable(16 * MIB, may_be_zero=True)
     """A snapshot is made when the log has grown by this many bytes, or by the size of the last snapshot if that is
-    larger. 0 disables these snapshots."""
+    larger. With 0, only the app decides when a snapshot is made."""
     compaction_interval_seconds: float = _tunable(0.0, may_be_zero=True)
     """Interval at which the app's fold_snapshot is called, in addition to the app's own snapshot requests; 0 for
-    never."""
+    never.
+
+    Leave it at 0 for apps that copy their state.
+    """
     trailing_entries: int = _tunable(10_000, may_be_zero=True)
     """Number of entries that stay in the log although the newest snapshot covers them, for followers that lag a
-    little."""
+    little.
+
+    They are kept only as far as they fit into cache_bytes_max. Followers that lag further fetch the snapshot.
+    """
     feed_log_bytes_max: int = _tunable(1024 * MIB, may_be_zero=True)
-    """Maximum number of bytes of the log that are kept for lagging consumers of feeds; 0 to keep nothing for them."""
+    """Maximum number of bytes of the log that are kept for lagging consumers of feeds; 0 to keep nothing for them.
+
+    The size is estimated from the average size of entries. Consumers that lag further start again from a snapshot.
+    """
     compact_bytes_max: int = _tunable(1 * MIB)
     """Bytes removed from the log in one step of compaction. Writes go on between two steps."""
     state_check_entries: int = _tunable(1000, may_be_zero=True)
     """Number of entries after which the nodes compare the states of their apps, if the app has a state_hash; 0 for
-    never."""
+    never.
+
+    The leader's value counts. 0 also disables the comparison of objects without a state_hash.
+    """
     leader_priority: int = _tunable(0, may_be_zero=True)
     """A leader transfers leadership to a voter of higher priority as soon as that voter has the whole log. Equal values
-    on all nodes switch this off."""
+    on all nodes switch this off.
+
+    The range is 0 to 1000. Leadership moves for this reason at most once in ten election timeouts.
+    """
     storage_stall_seconds: float = _tunable(10.0)
-    """A write to the log store that takes longer counts as failed: the node gives up leadership and stops."""
+    """A write to the log store that takes longer counts as failed: the node gives up leadership and stops.
+
+    Each MiB of the write adds one second to the limit.
+    """
     stop_timeout_seconds: float = _tunable(10.0)
     """Longest duration of stop(), including the transfer of leadership."""
     read_threads: int = _fixed(4)
-    """Number of native threads that run process_read."""
+    """Number of native threads that run process_read.
+
+    They serve the reads that do not run in their caller's thread. In a process patched by gevent they are greenlets.
+    """
     sessions_max: int = _tunable(1000)
     """Maximum number of open sessions for exactly-once writes. Beyond it the least recently used session expires. The
     leader writes this and the next two settings into the entry that opens a session, so that all nodes apply the same
     values."""
     session_writes_max: int = _tunable(1000)
-    """Maximum number of writes of one session, counted from its lowest unanswered write. Further writes are dropped."""
+    """Maximum number of writes of one session, counted from its lowest unanswered write. Further writes raise
+    ProposalDropped, and are retried."""
     session_answer_bytes_max: int = _tunable(1 * MIB)
-    """Maximum size of the unacknowledged answers stored for one session. Answers beyond it are not stored."""
+    """Maximum size of the unacknowledged answers stored for one session. Answers beyond it are not stored.
+
+    A repeated write whose answer was not stored raises AnswerForgotten.
+    """
     feature_level_max: int = _tunable(0, may_be_zero=True)
     """Highest feature level to which this node lets the cluster rise; 0 for the newest one that all members support.
     Set it to keep a downgrade to an earlier release possible (docs/upgrades.md)."""
     session_table_bytes_max: int = _tunable(0, may_be_zero=True)
     """Maximum size of the whole session table. Beyond it the largest sessions lose stored answers. With 0 the limit is
-    8 KiB times sessions_max, but at least four times session_answer_bytes_max."""
+    8 KiB times sessions_max, but at least four times session_answer_bytes_max.
+
+    The highest allowed value is 256 MiB. The table is also part of each snapshot.
+    """
 
     def __post_init__(self) -> None:
         for setting in fields(self):
@@ -186,7 +242,7 @@ class Config:
                 " or one lost heartbeat starts an election"
             )
         if self.clock_drift_max >= 1:
-            raise ConfigError("clock_drift_max is a fraction below 1")
+            raise ConfigError("clock_drift_max must be a fraction below 1")
         for name in ("command_bytes_max", "append_bytes_max"):
             needed = int(getattr(self, name)) + ENVELOPE_BYTES
             if needed > self.message_bytes_max:

@@ -9,7 +9,8 @@
 
 The sender is the RaftNode. The other arguments are keyword arguments, and later releases may add some: end your
 signature in **_. Exceptions of receivers are logged. A receiver that blocks gets a queue of its own, and delays neither
-the node nor other receivers. blinker holds receivers weakly, so keep a reference to each. docs/signals.md has details.
+the node nor other receivers. blinker holds receivers weakly, so keep a reference to each. If no receiver can run at
+all, up to 10,000 signals are kept. docs/signals.md has details.
 """
 
 from __future__ import annotations
@@ -113,7 +114,8 @@ hub_stalled = _signal(
 )
 disk_slow = _signal(
     "disk_slow",
-    "A write to the log store is slow, and still running. seconds: float, so far; size_bytes: int, of its entries.",
+    "A write to the log store is slow, and still running. seconds: float, so far; size_bytes: int, of its entries."
+    " Sent once for each write that has taken a second.",
 )
 
 # Leadership
@@ -128,12 +130,14 @@ leader_changed = _signal(
 )
 leader_confirmed = _signal(
     "leader_confirmed",
-    "The node leads, and no other server can lead until this node has sent leader_lost. term: int.",
+    "The node leads, and no other server can lead until this node has sent leader_lost. term: int."
+    " Delivered before all waiting signals.",
 )
 leader_lost = _signal(
     "leader_lost",
     "Another server may lead soon: end all work reserved for the leader. term: int; seconds_left: float, time until"
-    " another server can lead, 0 if this process was suspended meanwhile.",
+    " another server can lead, 0 if this process was suspended meanwhile."
+    " Delivered before all waiting signals.",
 )
 transfer_ended = _signal(
     "transfer_ended",
@@ -145,11 +149,13 @@ transfer_ended = _signal(
 
 committed = _signal(
     "committed",
-    "Entries were committed, one signal per batch. first_index, last_index: int, both included.",
+    "Entries were committed, one signal per batch. first_index, last_index: int, both included."
+    " Signals that wait for a slow receiver are merged.",
 )
 applied = _signal(
     "applied",
-    "The app has applied these entries, or a snapshot in their place. first_index, last_index: int, both included.",
+    "The app has applied these entries, or a snapshot in their place. first_index, last_index: int, both included."
+    " Signals that wait for a slow receiver are merged.",
 )
 apply_failed = _signal(
     "apply_failed",
@@ -157,7 +163,8 @@ apply_failed = _signal(
 )
 apply_stuck = _signal(
     "apply_stuck",
-    "The app is stuck at an entry. index: int; seconds: float, so far; error: str, the reason as far as known.",
+    "The app is stuck at an entry. index: int; seconds: float, so far; error: str, the reason as far as known."
+    " Sent after five seconds.",
 )
 state_diverged = _signal(
     "state_diverged",
@@ -166,13 +173,15 @@ state_diverged = _signal(
 )
 log_compacted = _signal(
     "log_compacted",
-    "Entries covered by a snapshot were deleted from the log. index: int, of the last deleted entry.",
+    "Entries covered by a snapshot were deleted from the log. index: int, of the last deleted entry."
+    " Signals that wait for a slow receiver are merged.",
 )
 
 write_traced = _signal(
     "write_traced",
     "A traced write has completed a step on this node. step: commit, log_write or apply; index: int; context: bytes, of"
-    " its Tracer; began, ended: float, Unix time.",
+    " its Tracer; began, ended: float, Unix time."
+    " The step commit occurs only on the leader.",
 )
 
 # Members
@@ -188,11 +197,13 @@ peer_connected = _signal(
 )
 peer_lost = _signal(
     "peer_lost",
-    "The connection to another member broke. peer: str, its id; reason: str.",
+    "The connection to another member broke. peer: str, its id; reason: str."
+    " Also sent if the connection is no longer needed.",
 )
 peer_caught_up = _signal(
     "peer_caught_up",
-    "The node leads, and a lagging member has received all committed entries. peer: str, its id; index: int.",
+    "The node leads, and a lagging member has received all committed entries. peer: str, its id; index: int."
+    " A new leader sends it for each member.",
 )
 
 # Snapshots
@@ -207,7 +218,9 @@ snapshot_failed = _signal(
 )
 snapshot_fetch = _signal(
     "snapshot_fetch",
-    "The node is receiving a snapshot from the leader. leader_id: str; index, fetched_bytes, size_bytes: int.",
+    "The node is receiving a snapshot from the leader. leader_id: str; index, fetched_bytes, size_bytes: int."
+    " Sent a few times a second, and at the end."
+    " Signals that wait for a slow receiver are merged.",
 )
 snapshot_installed = _signal(
     "snapshot_installed",

@@ -126,7 +126,7 @@ def to_raft_app(app: SimpleRaftApp, repository: SnapshotRepository | None = None
     Without a repository, snapshots are stored beside the log of the node: in n1/snapshots for n1/log.db, in
     counter.db-snapshots for a log of another name such as counter.db, and in memory for a log in memory. They are also
     stored beside the log if the log is on disk and the repository is not durable, because the log is compacted up to
-    the snapshots.
+    the snapshots. The node then logs the path that it uses.
 
     Raises ConfigError if the app is not a SimpleRaftApp or the repository not a SnapshotRepository.
     """

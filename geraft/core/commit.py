@@ -20,7 +20,7 @@ def handle_append_reply(raft: RaftState, leader: Leadership, reply: AppendEntrie
         return
     advance_commit_index(raft, leader)
     if raft.leadership is not leader:
-        return  # the commit was that of our own removal
+        return  # the entry that removed us was committed, so we no longer lead
     if progress.next_index <= raft.log.last_entry.index:
         replication.send_entries(raft, leader, reply.sender)
     if raft.diverged and leader.transfer is None:

@@ -67,6 +67,15 @@ class Persist:
     and report Persisted(sequence). If there is neither a ballot nor a batch, write nothing, and send `then` once all
     earlier steps are durable.
     reset: replace the log with this snapshot first, in a step of its own, and report SnapshotRecorded before Persisted.
+
+    Each action of a server waits until the following is durable:
+
+    - A granted vote waits for the ballot, and a request for votes waits for the server's own vote.
+    - An acknowledgement of entries waits for these entries and all earlier writes.
+    - An acknowledgement of a snapshot waits for its bytes, its record, and the replacement of the log.
+    - Cutting the log, and offering a snapshot, wait for the snapshot's record.
+    - A heartbeat, its reply, and a refusal wait only for the current term, so a slow disk does not silence a leader.
+    - A leader's entries for its followers wait for nothing, so the disks work in parallel (Raft dissertation 10.2.1).
     """
 
     sequence: int

@@ -168,20 +168,20 @@ def answer_vote_request(raft: RaftState, request: RequestVote) -> None:
     neither votes nor adopts the term), 9.6 (a pre-vote changes nothing).
     """
     members = raft.configuration.members
-    # The leader that requested the election may have brought us the candidate's term already.
+    # We may already have adopted the candidate's term from the leader that requested the election.
     is_next = request.term == raft.term + 1 or (request.term == raft.term and not raft.leader_id)
     forced = (
         request.forced
         and not request.pre_vote
         and is_next
-        and (request.sender in members or not members)  # a leader transfers to voters only, which a quorum knows
+        and (request.sender in members or not members)  # a leader transfers only to servers that a quorum has as voters
     )
     if request.term < raft.term or (hears_leader(raft) and not forced):
         _answer(raft, request, granted=False)
         return
     up_to_date = request.last_entry >= raft.log.last_entry and not raft.lost_data
     if raft.is_newcomer and not raft.was_member:
-        up_to_date = False  # the candidate takes us for a lost server, whose votes and entries we lack
+        up_to_date = False  # the candidate mistakes us for a lost server, whose votes and entries we lack
     if request.pre_vote:
         granted = up_to_date and request.term > raft.term
         if granted:

@@ -2,6 +2,11 @@
 
 Entries are stored and sent in batches: consecutive entries of one term and one kind. So the cost of objects, rows and
 messages is shared by all writes of a batch.
+
+All writes that are waiting when the node loop runs become one batch. The batch is encoded once: the same bytes are the
+row in SQLite and the payload for each follower, which stores them as received. A large command is written to the row
+and to the messages without a copy. So message, row, sync, checksum and commit cost once per batch. Each single write
+costs only its call, one protobuf field and process_write.
 """
 
 from __future__ import annotations

@@ -154,6 +154,11 @@ class PeerExited:
     """The process of a peer has ended: all its connections are closed, and its machine refuses new ones.
 
     Neither silence nor a broken connection is sufficient evidence.
+
+    When the last connection to a peer closes, transport/members/liveness.py connects to the peer's port to find out. If
+    the peer was the leader, the follower then grants pre-votes, and campaigns within a heartbeat interval. But a
+    firewall may refuse connections while the leader runs. So this event changes only which candidates a follower
+    supports: nodes that still receive heartbeats refuse pre-votes, and granted leases stay valid.
     """
 
     peer: str

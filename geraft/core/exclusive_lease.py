@@ -57,7 +57,7 @@ def update_exclusive_lease(raft: RaftState, leader: Leadership, event: Event, ef
         leader.exclusive_configuration_index, leader.exclusive_until_seconds = configuration_index, until
     if raft.needs_exclusive_lease or leader.exclusive_lease_in_use:
         leader.guaranteed_until_seconds = max(leader.guaranteed_until_seconds, leader.exclusive_until_seconds)
-        leader.exclusive_lease_in_use = True  # set last: a thread that reads it as true also reads a time that is kept
+        leader.exclusive_lease_in_use = True  # set last: a thread that reads True then reads a guaranteed time
 
 
 def _end(raft: RaftState, leader: Leadership, effects: list[Effect]) -> None:

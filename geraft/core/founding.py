@@ -4,6 +4,11 @@ The server starts as undecided: it has a store id, but accepts no Raft messages.
 rounds, and `next_move` derives the next action from each round of answers. An answer may be outdated when it arrives.
 That is safe for three reasons: a cluster that is founded with a secret records the store id of every founder, a store
 enters only one cluster, and the leader checks each membership change.
+
+The id of a cluster is a digest of its first members. With a secret, the first entry and the digest include their store
+ids. Without a secret, the leader writes the store ids into the configuration later. Until then each server keeps the
+first store id that it received from each member. So an emptied server goes undetected if it reaches only servers that
+never received its store id. A member must never be started with an older copy of its data (docs/hazards.md).
 """
 
 from __future__ import annotations

@@ -69,7 +69,7 @@ class LogClock:
         self._limit_us = math.inf
         # Latest time that a majority's wall clocks have reached, minus our monotonic clock.
         self._majority_reached_us = -math.inf
-        self._majority_passed_us = math.inf  # earliest that they have not passed, likewise
+        self._majority_passed_us = math.inf  # the earliest time that they have not passed, likewise
         self._ahead_since_seconds: float | None = None  # since when the calendar has been ahead of a majority
         self._steps_back = False  # whether the calendar steps back with the next entry
         self.stamped_us = 0  # elapsed time of our last entry

@@ -292,7 +292,7 @@ def _kept(configuration: Configuration, wanted: Member) -> Member:
     known = configuration.members.get(wanted.id)
     if known is None:
         if not wanted.address:
-            raise ChangeRefused(f"{wanted.id!r} is no member yet: name its address too")
+            raise ChangeRefused(f"{wanted.id!r} is not a member yet: name its address too")
         return wanted
     if wanted.address not in ("", known.address):
         raise ChangeRefused(

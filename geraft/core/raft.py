@@ -175,7 +175,7 @@ class Raft(RaftState):
         paused = passed - self.longest_step_seconds
         if paused > 0:
             # This process did not run, so it could not receive messages: the pause does not count as silence of the
-            # others. One normal step of it does, or a server that stalls again and again would never notice a dead
+            # others. One normal step of it counts, or a server that stalls again and again would never notice a dead
             # leader.
             self.detector.exclude_pause(paused)
             if leader is not None:
@@ -187,7 +187,7 @@ class Raft(RaftState):
             election.tick(self)
         else:
             for topic in (replication, reads, transfer, membership_changes, time_entries, state_checks):
-                if self.leadership is leader:  # an earlier topic may have ended the leadership
+                if self.leadership is leader:  # an earlier tick function may have ended the leadership
                     topic.tick(self, leader)
         compaction.tick(self)
 

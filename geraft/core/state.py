@@ -114,7 +114,7 @@ class RaftState:
         self.store_ids: dict[str, str] = {id: store_id}  # by member: id of the store from which its first message came
         # other members whose stores have lost votes or entries that they had acknowledged
         self.members_with_lost_data: set[str] = set()
-        self.is_newcomer = False  # we are no founder, and were added to the cluster with our store id
+        self.is_newcomer = False  # we are not a founder, and were added to the cluster with our store id
         self.removed_at = 0  # index of the last committed configuration known not to contain us
         members = log.configuration.members
         # peers that we need connections to
@@ -123,20 +123,20 @@ class RaftState:
         self.damaged: Snapshot | None = None  # the newest recorded one while it is unreadable
         self.compacting = 0  # up to where the store is cutting the log now; 0 if it is not
         self.feeds_need_after = INDEX_MAX  # feeds need the entries after this one
-        self.feed_entries_max = 0  # but at most this many
+        self.feed_entries_max = 0  # the most entries that are kept for feeds
         self.futile_cut_index = 0  # no whole batch ends up to there, so a cut frees nothing
         self.compact_to = log.base.index  # target of the cut that is under way in steps
         self.fetching: Fetch | None = None
         self.fetched_snapshot: Snapshot | None = None  # installed once the app has applied its entries
         self.hashes_state = False  # whether the app can compute a hash of its state
-        self.checks_are_advisory = False  # whether it did not ask for that (advisory_checks.py)
+        self.checks_are_advisory = False  # whether it has only a default hash (advisory_checks.py)
         self.hash_seconds = 0.0  # duration of the last advisory hash
         self.last_check_index = 0  # the last entry with a state check; 0 if there was none since the start
         self.state_hashes: tuple[StateHash, ...] = ()  # of the last state checks
         self.diverged = False  # the app's state differs from that of a majority, so it receives no entries
         self.wants_replacement_state = False  # it is to be replaced by the state of another server
         self.installed_index = 0  # index of the snapshot installed last
-        self.edited_index = 0  # up to this entry, an earlier code of the app may have applied the log
+        self.edited_index = 0  # earlier code of the app may have applied the log up to here
 
         # State of followers and candidates.
         self.detector = FailureDetector(**settings.detector, now_seconds=now_seconds)
@@ -548,7 +548,7 @@ class RaftState:
         if self.id not in self.configuration.members and self.was_member:
             self.note_removal(index)
         if self.leadership is not None:
-            for id in self.leadership.departing:  # heartbeats until then tell them of the commitment
+            for id in self.leadership.departing:  # until then, heartbeats carry the commit index to them
                 self.leadership.departing[id] = self.now + self.settings.election_timeout_seconds
 
     def note_removal(self, index: int) -> None:

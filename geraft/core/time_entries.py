@@ -1,4 +1,8 @@
-"""No-op entries that advance log time while no client writes: for deadlines of the app, and to correct the calendar."""
+"""No-op entries that advance log time while no client writes: for deadlines of the app, and to correct the calendar.
+
+The applier calls the app's time_passed before the commands of a batch, and asks the app for its next deadline. If no
+entry carries that time when it comes, the leader appends an entry without a command.
+"""
 
 from __future__ import annotations
 

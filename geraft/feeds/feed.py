@@ -49,6 +49,9 @@ class Feed(Iterator[FeedItem | Compacted]):
 
     A feed without a name starts with the commands applied after its creation. The cluster does not store its position,
     and keeps no log entries for it.
+
+    A node whose data was deleted starts its own feeds from the beginning. The feed of a Client omits commands for keys
+    that the client may not read.
     """
 
     def __init__(

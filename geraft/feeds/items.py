@@ -17,6 +17,9 @@ class FeedItem(NamedTuple):
     appended it. command: the bytes that the app got. result: the app's reply. It is a Refused if the app refused the
     command, which then changed nothing. It is None if the result is unknown: a node keeps only the results of the
     newest entries, and none from before its start or from before the first feed.
+
+    Transactions of geraft.db appear as commands for leases and pages, without their SQL. method_calls returns no call
+    for them.
     """
 
     index: int  # type: ignore[assignment]  # hides tuple.index, which nobody needs here
@@ -68,6 +71,8 @@ class Compacted:
 
         Sets `index` to the index of the snapshot. Raises SnapshotFailed if the node runs in another process. In that
         case, read the state with queries.
+
+        In a cluster with databases the snapshot includes their pages, so read the structures with queries instead.
         """
         if self._read is None:
             raise SnapshotFailed("the node runs in another process: read the state by queries, or take a backup")

@@ -90,7 +90,10 @@ class ClusterState:
         members support the level.
         """
         self.identity = ""
-        """The cluster's random identity; "" below feature level 3. Never changes once it is set. Any thread."""
+        """The cluster's random identity; "" below feature level 3. Never changes once it is set. Any thread.
+
+        The entry that raises the level to 3 sets it, and it survives a restore.
+        """
         self.refused: tuple[int, ...] = ()
         """Indexes of the latest costly entries that were refused, ascending, at most REFUSED_MAX."""
         # Feeds, skipped and refused writes and access rules as the last call of changes() returned them.

@@ -14,6 +14,9 @@ raises CostlyCommand. The applier then follows these steps:
 The measured cost may differ a little between nodes. A leader therefore refuses only commands that cost more than twice
 the limit, as no node can have applied these without a verdict. It appends a verdict for every command above half of the
 limit, because members of release 0.2.0 do not take step 4.
+
+geraft.sql uses this protocol. It measures the cost by steps, and by a lowered limit for the length of values, which
+never decides a result (sql/light_calls.py).
 """
 
 from __future__ import annotations

@@ -199,9 +199,9 @@ def decode_batch(received: bytes | memoryview) -> EntryBatch:
         raise BadRecord(f"the time {record.elapsed_us}, {record.wall_us} is out of bounds")
     configuration = None
     if kind not in COMMAND_KINDS and commands != (b"",):
-        raise BadRecord(f"a {kind.name} batch holds one empty command")
+        raise BadRecord(f"a {kind.name} batch must hold exactly one empty command")
     if (kind is EntryKind.CONFIGURATION) != record.HasField("configuration"):
-        raise BadRecord("a configuration belongs to an entry of that kind, and to no other")
+        raise BadRecord("an entry must have a configuration if and only if its kind is CONFIGURATION")
     if kind is EntryKind.CONFIGURATION:
         configuration = decode_configuration(record.configuration)
     elif kind is EntryKind.SESSION:
@@ -259,7 +259,8 @@ def check_level(level: int) -> None:
     """Raise BadRecord for a feature level that this release does not support."""
     if level > FEATURE_LEVEL:
         raise BadRecord(
-            f"feature level {level}: geraft {__version__} supports levels up to {FEATURE_LEVEL}, a later one wrote this"
+            f"feature level {level}: geraft {__version__} supports levels up to {FEATURE_LEVEL}, a later release"
+            " wrote this"
         )
 
 
@@ -320,7 +321,10 @@ _SESSION, _NUMBER, _ANSWERED_BELOW, _COMMAND = _TAGS
 
 
 def encode_session_write(session: int, number: int, answered_below: int, command: bytes) -> bytes:
-    """Encode a SessionCommand with a command for the app, which is applied once per session and number."""
+    """Encode a SessionCommand with a command for the app, which is applied once per session and number.
+
+    Session and write numbers take 29 bytes before the app's command.
+    """
     length = len(command)
     if length < 0x80:
         head = (_SESSION, session, _NUMBER, number, _ANSWERED_BELOW, answered_below, _COMMAND, length)

@@ -113,6 +113,11 @@ class RaftStorage(ABC):
     logging and sockets are not. In a monkey-patched process a native store runs on native threads, any other one in
     greenlets of the hub in which the node was started. The attribute is not inherited, because a subclass may use
     patched modules although its parent does not.
+
+    initialise, write, record_snapshot, forget_snapshot, compact and reset are each atomic, and take one sync. After any
+    error the store accepts no more writes, because a failed sync may have lost data. If `path` is set, to_raft_app(app)
+    keeps the snapshots beside the store. `recover` is optional. geraft.recovery needs it, and so does an empty node
+    that has a secret or joins by the list of members.
     """
 
     durable: bool = True

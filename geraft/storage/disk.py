@@ -23,8 +23,8 @@ from geraft.storage.store_lock import FileLock, claim, lock_directory, lock_igno
 log = Logger(__name__)
 
 RESTORE_ADVICE: Final = (
-    "Restore the file, or remove the node from the cluster and add it again under a new id with an empty store."
-    " Do not start it under its old id without this file: it may vote twice in one term"
+    "Restore the file, or remove the node from the cluster and add it again with an empty store."
+    " Do not just start it without this file: it may vote twice in one term"
 )
 
 NO_DESCRIPTOR_ADVICE: Final = "Raise the limit of open files (ulimit -n), or close what uses them up"
@@ -53,6 +53,9 @@ class DiskStorage(RaftStorage):
 
     After a failed write it accepts no more writes. Subclasses define how the store is opened, written, read and closed,
     and what its errors mean.
+
+    While the process has no free file descriptor, SqliteStorage and FileStorage continue to write, and their reads wait
+    for up to 30 seconds. RocksdbStorage fails with an error.
     """
 
     def __init__(self, path: str, lock_path: str) -> None:

@@ -156,6 +156,10 @@ class FileStorage(DiskStorage):
     segment_bytes: size at which a new file is begun.
 
     One process at a time, ensured by an flock on PATH/lock: use a local file system. To copy a store, close it first.
+
+    Release 0.2.0 and later write format 2. A store of format 1 is migrated when it is opened: a segment of format 2 is
+    added, and the old segments stay until their entries are compacted. A last write that a crash has torn is dropped,
+    and the number of its bytes is logged.
     """
 
     native = True
@@ -174,7 +178,7 @@ class FileStorage(DiskStorage):
         # Offset behind the state at the head of the segment, which may be as large as all that follows.
         self._begins_at = 0
         self._previous = 0  # checksum of the last step's head
-        self._closed_by_step = False  # whether the last step says that the store was closed
+        self._closed_by_step = False  # whether the last step records that the store was closed
         self._loaded: dict[int, tuple[Segment, StepIndex]] = {}  # older segments, shared by readers
 
     # RaftStorage -----------------------------------------------------------------------------------------------------
@@ -272,7 +276,7 @@ class FileStorage(DiskStorage):
                 try:
                     view = self._begin_segment(view)
                 except OSError as error:
-                    # Without a file descriptor nothing was begun. This segment grows on, and the next step tries again.
+                    # Without a file descriptor nothing was begun. This segment grows, and the next step tries again.
                     if error.errno not in NO_DESCRIPTOR:
                         raise
             segment = view.segment
@@ -471,7 +475,7 @@ class FileStorage(DiskStorage):
         if not os.path.exists(self.path):
             return []
         if not os.path.isdir(self.path):
-            raise StorageForeign(f"{self.path} is no directory: name another path", path=self.path)
+            raise StorageForeign(f"{self.path} is not a directory: name another path", path=self.path)
         names = os.listdir(self.path)
         sequences = sorted(int(match[1]) for match in map(FILE_NAME.fullmatch, names) if match)
         strangers = [name for name in names if name != LOCK_NAME and not name.endswith(".log.new")]

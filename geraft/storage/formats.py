@@ -2,6 +2,9 @@
 
 A release without feature levels would misapply the entries of a cluster above level 1. So a store that holds such
 entries, or a snapshot made after them, gets a format that such a release refuses to open.
+
+The first program that opens a store of an earlier format migrates it: a node, `geraft log` or `geraft recover`. A crash
+during the migration leaves either the old store or the new one.
 """
 
 from __future__ import annotations

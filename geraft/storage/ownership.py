@@ -2,6 +2,12 @@
 
 A store belongs to the user who owns its log. A new store belongs to the user who creates it. But if root creates it, it
 belongs to the owner of the directory.
+
+New files that root creates belong to the owner of the store. Another user may be allowed to write the log, as with
+fsGroup in Kubernetes. New files of that user get the group and the permissions of the log.
+
+No process follows a symbolic link in place of the lock file, log.db.identity or log.db.processes. SQLite and RocksDB
+open their files themselves, and the directory of snapshots may be a link.
 """
 
 from __future__ import annotations

@@ -9,6 +9,10 @@
 Each call is one synced WriteBatch. RocksDB's own checksums cover its files. Each value has another checksum, seeded
 with that of its key, so a value is valid only under its own key. The number in each write distinguishes a damaged WAL
 from one that a crash has torn (write_numbers.py). PATH.lock names the process that holds the store.
+
+The file `geraft-format` marks the directory as a store of geraft. The format numbers are those of SqliteStorage
+(sqlite_schema.py). The data is not compressed. A forked child can't use the store. This store is not tested with
+simulated power failures, because its writes can't be recorded from Python.
 """
 
 from __future__ import annotations
@@ -514,7 +518,7 @@ def _read_format(path: str) -> int:
     if not os.path.exists(path):
         return 0
     if not os.path.isdir(path):
-        raise StorageForeign(f"{path} is no directory: name another path", path=path)
+        raise StorageForeign(f"{path} is not a directory: name another path", path=path)
     if not os.listdir(path):
         return 0
     try:

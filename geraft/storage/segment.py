@@ -314,7 +314,7 @@ def _checked_header(path: str, header: bytes, sequence: int) -> tuple[bytes, int
     magic, version, _, found_sequence, log_id = HEADER.unpack_from(header)
     right = crc32(header[: HEADER.size]).to_bytes(4, "little") == header[HEADER.size : HEADER.size + 4]
     if not right and magic != MAGIC and not os.path.exists(os.path.join(os.path.dirname(path), LOCK_NAME)):
-        raise refused(StorageForeign, "is no segment of a geraft log", "Name another directory")
+        raise refused(StorageForeign, "is not a segment of a geraft log", "Name another directory")
     if not right or magic != MAGIC:
         raise refused(StorageCorrupt, "is damaged: the checksum of its header is wrong")
     check_format(path, version, FORMAT_VERSION, OLDEST_FORMAT)

@@ -28,6 +28,8 @@ class SnapshotRepository(ABC):
     durable: whether saved snapshots survive the end of the process. If False, the repository suits only a log in
     memory.
     local_directory: directory of its files on this machine, "" if it has none. Two running nodes can't share one.
+
+    A repository needs no checksum, as the node has its own. An exception counts as a failed snapshot.
     """
 
     durable: bool = True

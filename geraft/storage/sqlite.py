@@ -161,6 +161,13 @@ class SqliteStorage(DiskStorage):
 
     One process at a time, ensured by an flock on PATH.lock: use a local file system. To copy a store, close it first or
     use SQLite's backup.
+
+    Each byte is written twice: to the WAL, and then to the file. The longest pauses occur while the WAL is moved into
+    the file, every 4 MiB. Later entries reuse the pages that compaction has freed.
+
+    Other tools must only read the file. In SQLite before 3.51.3, two connections that write or checkpoint at the same
+    moment can damage it (3.50.7 and 3.44.6 also have the correction). The view `entries` reads each batch, which is
+    slow for a log of gigabytes.
     """
 
     native = True

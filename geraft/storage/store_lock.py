@@ -106,7 +106,7 @@ def lock_directory(directory: str) -> FileLock:
     except BlockingIOError:
         lock.release()
         raise StorageLocked(
-            f"{directory} holds the snapshots of another node, which runs: give each node a directory of its own",
+            f"{directory} holds the snapshots of another running node: give each node a directory of its own",
             path=directory,
         ) from None
     except OSError:

@@ -61,7 +61,8 @@ def check_no_gap(state: StoredState, batches: Sequence[EntryBatch], *, path: str
             where = path or "the log"
             raise LogGap(
                 f"{where} holds entries {state.first_index} to {last_index}: a batch that starts at"
-                f" {batch.first_index} does not join them. Append from {last_index + 1} on, or from an earlier index to"
+                f" {batch.first_index} does not continue them. Append from {last_index + 1} on, or from an earlier"
+                " index to"
                 " replace what is there",
                 path=path,
             )
@@ -120,8 +121,8 @@ def check_compaction(state: StoredState, index: int, *, path: str = "") -> None:
     if index > reached:
         where = path or "the log"
         raise CompactionRefused(
-            f"{where} must keep its entries after {reached}: its newest snapshot reaches no further, so they can't be"
-            f" dropped up to {index}. Record a snapshot first",
+            f"{where} must keep its entries after {reached}: its newest snapshot ends there, so the log can't be"
+            f" compacted up to {index}. Record a snapshot first",
             path=path,
         )
 

@@ -1,4 +1,8 @@
-"""KeyChanges: the recently changed keys, recorded by a node while there are watches."""
+"""KeyChanges: the recently changed keys, recorded by a node while there are watches.
+
+The state itself records which keys changed at which entry. So a watch also reports expired keys, which no command
+names.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,12 @@
 Notifications reach only the process whose node applies the change, and a follower applies it some milliseconds later
 than the leader. So a caller whose condition is not met yet sends a request that waits on the leader. Such a request
 occupies no thread in either process (runtime/reads/topic_waits.py).
+
+The request is a WAIT call with the topics, and with an index that was committed before the caller's read. The leader
+answers once a later entry has notified one of the topics. It keeps the most recently notified topics
+(RECENT_TOPICS_MAX), so an entry between the read and the request is not missed. The request ends after
+REQUEST_SECONDS_MAX or with the leadership, and needs the right to read the structure. A leader of an earlier release
+rejects it; applied.py then takes over.
 """
 
 from __future__ import annotations

@@ -2,6 +2,11 @@
 
 Notifications come from the state on a node in the same process. In processes without the leader, `listener` supplies
 them. They are hints: a missing or superfluous one changes only the delay.
+
+A caller that waits for a lock, a message or a changed key reads the state. It reads the state again when a command
+notifies one of its topics, such as ("event", name). The topic of a dict may have a key prefix. Deleting a structure
+wakes all its callers. Notifications are outside the log and the state, so callers also poll, at least every
+PAUSE_SECONDS_FAR.
 """
 
 from __future__ import annotations

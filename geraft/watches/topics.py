@@ -80,7 +80,7 @@ def decode_topics(encoded: bytes) -> tuple[tuple[Hashable, KeyStart | None], ...
     except (ValueError, TypeError, OverflowError):
         is_valid = False
     if not is_valid:
-        raise ValueError(f"the request is no list of up to {REQUEST_TOPICS_MAX} topics")
+        raise ValueError(f"the request is not a list of up to {REQUEST_TOPICS_MAX} topics")
     return tuple(pairs)
 
 

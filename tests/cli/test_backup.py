@@ -169,7 +169,7 @@ def snapshot_of(term: int = 1, index: int = 5) -> pb.Snapshot:
         (backup_of(snapshot_of(), cluster_id="\x1b[31m"), "not a valid backup"),
         (backup_of(snapshot_of(), node_id="../../x\n"), "not a valid backup"),
         (MAGIC + HEAD.pack(2**32 - 1, 0) + b"x", "damaged"),
-        (backup_of(snapshot_of(), level=99), "a later one wrote this"),
+        (backup_of(snapshot_of(), level=99), "a later release wrote this"),
     ],
     ids=[
         "index 2^64-1",

@@ -394,7 +394,7 @@ def test_single_node_leads_and_signals_its_start_and_stop() -> None:
             assert stopping.told == []
         assert stopping.told == [{}]
     node.stop()  # repeating is no error
-    with pytest.raises(NodeStopped, match="a node starts once"):
+    with pytest.raises(NodeStopped, match="can be started only once"):
         node.start()
 
 

@@ -81,7 +81,7 @@ def test_unsupported_feature_level_is_rejected_before_writing() -> None:
     known = batch(encode_level(FEATURE_LEVEL))
     assert decode_batch(encode_batch(known)) == known
     for command, why in (
-        (encode_level(FEATURE_LEVEL + 1), "a later one wrote this"),
+        (encode_level(FEATURE_LEVEL + 1), "a later release wrote this"),
         (b"", "to 0"),
         (b"\xff", "not a feature level"),
     ):

@@ -443,7 +443,9 @@ def test_faults_of_process_read_affect_only_its_caller(readers: tuple[Journal, R
     calls = [call(CallKind.READ, request) for request in (b"a", b"raise", b"exit", b"none", b"b")]
     running.read(calls)
     assert answer(calls[0]) == b"a" and answer(calls[4]) == b"b"
-    for one, message in zip(calls[1:4], ["no such table", "SystemExit", "must give bytes, not NoneType"], strict=True):
+    for one, message in zip(
+        calls[1:4], ["no such table", "SystemExit", "must return bytes, not NoneType"], strict=True
+    ):
         with pytest.raises(ReadFailed, match=message):
             answer(one)
 

@@ -491,7 +491,7 @@ def test_taken_port_is_rejected_and_everything_is_released(hosts: Hosts) -> None
     second = RaftHost(hosts.members["n1"])
     with pytest.raises(AddressInUse):
         second.start()
-    with pytest.raises(NodeStopped, match="it starts once"):
+    with pytest.raises(NodeStopped, match="can be started only once"):
         second.start()
     second.stop()
 

@@ -92,7 +92,7 @@ def test_foreign_and_old_state_are_rejected(founder: RaftNode) -> None:
 
 @pytest.mark.slow
 def test_start_without_an_answering_seed_reports_that() -> None:
-    with pytest.raises(JoinRefused, match=r"no seed of 127\.0\.0\.1:9 knows a cluster"):
+    with pytest.raises(JoinRefused, match=r"no seed of 127\.0\.0\.1:9 answered as a member of a cluster"):
         node("n2", join=["127.0.0.1:9"]).start(4.0)
 
 

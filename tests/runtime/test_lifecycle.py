@@ -262,7 +262,7 @@ def test_rejected_start_releases_the_store(tmp_path: Path) -> None:
         RaftNode(Journal(), SqliteStorage(path), id="n1", bootstrap={"n2": "127.0.0.1:0"}).start()
     with lone_node(storage=SqliteStorage(path)) as founder:
         founder.apply(b"x", 30)
-    with pytest.raises(BootstrapRefused, match="or without bootstrap"):
+    with pytest.raises(BootstrapRefused, match="start without bootstrap"):
         RaftNode(Journal(), SqliteStorage(path), id="n1", bootstrap={"n1": "127.0.0.1:0"}, cluster_name="b").start()
     with pytest.raises(StorageForeign, match="a store of its own"):
         RaftNode(Journal(), SqliteStorage(path), id="n2").start()

@@ -90,7 +90,7 @@ def test_store_of_another_cluster_name_is_rejected(other: str) -> None:
     recorded = dataclasses.replace(compacted, identity=compacted.identity._replace(store_id=new_store_id("a")))
     check_member_list(spec(members("n1 n2 n4"), "a"), recorded)
     for store, listed in ((founded, FOUNDERS), (recorded, members("n1 n2 n4"))):
-        with pytest.raises(BootstrapRefused, match=r"not known to be one (named 'b'|without a name)"):
+        with pytest.raises(BootstrapRefused, match=r"nothing shows that it is a cluster (named 'b'|without a name)"):
             check_member_list(spec(listed, other), store)
 
 

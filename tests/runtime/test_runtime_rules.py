@@ -312,7 +312,7 @@ def test_rule_11_invalid_reply_of_the_app_fails_one_call_and_not_the_node() -> N
     app, gate = Journal(), Gate()
     app.on_read = lambda request: 7
     with lone_node(app) as node:
-        with pytest.raises(GeraftError, match="must give bytes, not int"):
+        with pytest.raises(GeraftError, match="must return bytes, not int"):
             node.read(b"", timeout_seconds=30)
         app.on_read = lambda request: gate() or b"well"
         assert node.read(b"", timeout_seconds=30) == b"well"

@@ -215,7 +215,7 @@ def test_open_does_not_read_the_whole_log(tmp_path: Path) -> None:
         file.write(b"damaged!")
     assert storage.open().last_entry == EntryId(1, 202)
     assert len(storage.read(1, 50, UNLIMITED)) == 50
-    with pytest.raises(StorageCorrupt, match=r"n1\.db.*under a new id"):
+    with pytest.raises(StorageCorrupt, match=r"n1\.db.*add it again with an empty store"):
         storage.read(1, 202, UNLIMITED)
     storage.close()
 

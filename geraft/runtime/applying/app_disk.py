@@ -69,8 +69,8 @@ class AppDisk:
         if reached.index > held.last_entry.index and held.configuration.voter_ids == {state.identity.node_id}:
             raise StorageCorrupt(
                 f"the app's own state reaches entry {reached.index}, but the log ends at {held.last_entry.index}, and"
-                " no other voter has the rest: put the log back as it was, or remove the app's state to go on without"
-                " what the log has lost"
+                " no other voter has the rest: put the log back as it was, or remove the app's state to continue"
+                " without the lost entries"
             )
         why_not = _why_log_does_not_continue(reached, held, state)
         if why_not:
@@ -97,7 +97,7 @@ class AppDisk:
         try:
             self._app.commit(records, index)
         except Refused as refused:  # callers of process_write would take it for an answer
-            raise RuntimeError(f"commit may not refuse: {refused}") from refused
+            raise RuntimeError(f"the app's commit must not raise Refused: {refused}") from refused
 
     def close(self) -> None:
         if self._opened:
@@ -109,7 +109,9 @@ def _decoded(records: Mapping[str, bytes]) -> pb.AppPosition:
     try:
         return pb.AppPosition.FromString(records[POSITION])
     except DecodeError as error:
-        raise StorageCorrupt(f"the app has not stored the records as it got them: {error}") from None
+        raise StorageCorrupt(
+            f"the records that the app's open returned differ from those passed to its commit: {error}"
+        ) from None
 
 
 def _why_log_does_not_continue(reached: EntryId, held: Log, state: StoredState) -> str:

@@ -151,7 +151,12 @@ LOAD_BYTES = 4 * 1024 * 1024
 
 REST_SECONDS = 0.025
 """Pause after the last queued entry, while nothing waits for the app. Entries that are committed meanwhile do not wake
-the thread, and are applied together: waking it for one entry costs several times as much as the entry itself."""
+the thread, and are applied together: waking it for one entry costs several times as much as the entry itself.
+
+So under a stream of writes, a follower's stale reads, its watches with stale reads and its signal `applied` are delayed
+by up to this time. The applier does not pause while a read needs an entry, a call waits for an index, a feed is read,
+the node campaigns, or more than RESTING_ENTRIES_MAX entries wait.
+"""
 
 APP_ERRORS = (Exception, gevent.Timeout, gevent.GreenletExit)
 """Errors after which the same entry is retried. gevent.Timeout and GreenletExit are not subclasses of Exception."""

@@ -121,7 +121,7 @@ class StateHashChecker:
 
     def _made(self, hash: bytes, index: int, full: bool) -> StateHash:
         if not isinstance(hash, bytes):
-            raise TypeError(f"state_hash must give bytes, not {type(hash).__name__}")
+            raise TypeError(f"state_hash must return bytes, not {type(hash).__name__}")
         if not 0 < len(hash) <= HASH_BYTES:
             hash = blake2b(hash, digest_size=HASH_BYTES).digest()
         version = self._app.state_hash_version.to_bytes(HASH_VERSION_BYTES, "big")

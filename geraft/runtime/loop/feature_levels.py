@@ -86,9 +86,9 @@ class FeatureLevels:
         id, known = support.sender, self._members.get(support.sender)
         if known is not None:
             if support.level == known.level and not support.allowed:
-                return  # a request: it does not say what its sender allows
+                return  # a request lacks the level that its sender allows
             if support.level is None and not known.reports_level:
-                return  # messages of that release never say more
+                return  # that release sends no higher level
         self._members[id] = support
         if support.level is not None:
             self._asked_since.pop(id, None)

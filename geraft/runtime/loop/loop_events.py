@@ -71,7 +71,7 @@ class LoopEvents:
         """
         if not self.is_open:
             return
-        self.inbox.put_without_waking(event)  # first: if it becomes urgent meanwhile, the loop finds it
+        self.inbox.put_without_waking(event)  # queued first: if it becomes urgent meanwhile, the loop finds it
         raft = self.raft
         if raft.role is Role.CANDIDATE or (
             (leader := raft.leadership) is not None

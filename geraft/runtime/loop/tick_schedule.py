@@ -20,7 +20,12 @@ from geraft.threads.inbox import Inbox
 EARLY_TICK_SECONDS = 0.006
 """Delay of a tick that tick_now requests. Frequent requests thus cause only one tick in each such interval."""
 COMMIT_NOTICE_SECONDS = 0.003
-"""If no append follows a commit within this time, the followers get a notice."""
+"""Followers learn the commit index from the next append. If no append follows a commit within this time, the leader
+sends a commit notice, which is an append without entries.
+
+A follower with a read that waits for an entry asks the leader at once. In the groups of a RaftHost, followers wait for
+the next append or heartbeat.
+"""
 SERIES_SECONDS = 0.025
 """Commits that follow each other within this time are a series of writes, in which the next append will probably carry
 the commit index. In a series the commit notice is delayed by this time, so that even a busy machine sends none."""

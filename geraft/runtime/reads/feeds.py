@@ -1,4 +1,9 @@
-"""Feeds on the serving node: entries for consumers, and the positions that they have saved."""
+"""Feeds on the serving node: entries for consumers, and the positions that they have saved.
+
+A consumer asks a node for pages of the entries after an index. While there are consumers, new entries come from memory,
+and older ones from the store. The positions of consumers are replicated, so every node can compute how much of the log
+to keep.
+"""
 
 from __future__ import annotations
 
@@ -199,10 +204,10 @@ class NodeFeeds:
         deadline = monotonic() + ask.wait_seconds
         after = ask.after
         while True:
-            news = applier.recent.waiter()  # created before the look, so that no entry in between is missed
+            news = applier.recent.waiter()  # created before the read, so that no entry in between is missed
             try:
                 page = self._look(after, ask.bytes_max, ask.acts)
-                applier.allow_rest(False)  # the look prevents the next rest, but does not end one that has begun
+                applier.allow_rest(False)  # a read prevents the applier's next pause, but ends no running one
                 if page.items:
                     return page
                 if page.compacted is not None:

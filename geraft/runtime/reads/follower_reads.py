@@ -3,6 +3,17 @@
 Raft dissertation 6.4. The leader spends no time on the read itself. If follower and leader are a quorum, the follower's
 request for the read index (a "question") confirms the leader, and the read takes one round trip. Otherwise the follower
 sends the call READ_INDEX, which the leader answers after a round of heartbeats.
+
+A read that takes one round trip has these steps:
+
+1. The follower sends its term in a frame of its own. If a question is in flight, the read shares the next one. Threads
+   of geraft write the frame themselves. Other threads leave that to the hub, as a signal handler may interrupt them.
+2. On the leader, the greenlet of the connection answers with read index and commit index, without the node loop.
+3. The follower's hub wakes the caller, which runs process_read. If the app has not reached the read index, the node
+   loop adopts the commit index, and the read waits for the app.
+
+The round of heartbeats is needed with more than three voters, on a learner, over gRPC, and with a leader of an earlier
+release. If the follower lacks entries or its app lags, the leader answers the read itself.
 """
 
 from __future__ import annotations

@@ -145,7 +145,7 @@ class InlineReader:
         if not self._life.runs_here:  # another node may have taken over the app, and changed its state
             raise ReadTimeout("the node stopped during process_read: ask another node")
         if not isinstance(answer, bytes):
-            raise ReadFailed(f"process_read must give bytes, not {type(answer).__name__}")
+            raise ReadFailed(f"process_read must return bytes, not {type(answer).__name__}")
         return answer
 
 

@@ -131,7 +131,7 @@ class _ReadWorker(WorkerThread):
             try:
                 value = process_read(call.message)
                 if not isinstance(value, bytes):
-                    raise TypeError(f"process_read must give bytes, not {type(value).__name__}")
+                    raise TypeError(f"process_read must return bytes, not {type(value).__name__}")
                 values.append(value)
                 answered.append(call)
                 size_bytes += len(value)

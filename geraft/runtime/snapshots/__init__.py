@@ -4,4 +4,25 @@ snapshot_manager    makes snapshots by copy or fold
 last_snapshot       the snapshot that a node with a user's class makes as it stops
 snapshot_catalogue  which snapshots exist, are readable, and may be deleted
 snapshot_fetch      a snapshot that streams from the leader into the app
+
+A snapshot is made in three steps:
+
+1. The app copies its state on the applier, or folds it on the snapshot manager. The manager then measures size and
+   checksum. Structures and the key-value store are not copied: the manager encodes them while commands change a layer
+   above them (structures/base/snapshots.py, kv/snapshots.py, replicated/layered_dict.py).
+2. The core makes the snapshot's record: index, term, members, size, CRC-32 and the ClusterState. The log writer stores
+   it in the log store, in order with the entries. A record is written after the snapshot's bytes are durable, and is
+   deleted before them.
+3. The core cuts the log up to the previous snapshot, in bounded steps. It keeps the entries that a follower needs while
+   that follower fetches a snapshot or catches up. The manager deletes all but the two newest snapshots.
+
+A follower that needs removed entries receives an offer, fetches the snapshot with GetSnapshot, and streams it into
+save_snapshot. The fetch starts again if the leader changes. The fetched snapshot is dropped if the follower has
+committed as much meanwhile, and is recorded beside the log if the log holds its last entry. Otherwise it replaces log
+and state atomically, and the follower acknowledges it once both are durable. A node in quarantine fetches a snapshot
+instead of making one.
+
+A running node that finds a damaged snapshot uses the older one, and makes a new one at once. It retries after 5, 10, 20
+seconds and so on, and deletes the damaged snapshot when two others can be read. A leader that can neither read nor make
+a snapshot for a follower transfers its leadership.
 """

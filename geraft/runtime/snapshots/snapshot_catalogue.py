@@ -309,7 +309,7 @@ class SnapshotCatalogue:
                 raise StorageCorrupt(
                     f"the log begins after entry {state.base.index}, and no readable snapshot reaches that entry"
                     f" ({reasons}). Restore the files of the snapshots, or remove the node from the cluster and add it"
-                    " again under a new id with an empty store"
+                    " again with an empty store"
                 )
             self._app.install_snapshot(None)
         self._begin_with(state)

@@ -446,7 +446,7 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
             self._is_storing = True
         assert copy is not None, "each copy is queued once"
         self._store(*copy)
-        del copy  # and with it the copied state
+        del copy  # this frees the copied state
         with self._guard:
             self._is_storing = False
             postponed: list[Callable[[int, bytes], None]] = []
@@ -495,8 +495,8 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
         try:
             if needs_copied_snapshots(self._app):
                 raise NotImplementedError(
-                    "an app with a time_passed or a feature_level_raised needs a copy_snapshot: a fold knows neither"
-                    " times nor feature levels"
+                    "an app with a time_passed or a feature_level_raised needs a copy_snapshot: fold_snapshot gets"
+                    " neither times nor feature levels"
                 )
             with contextlib.ExitStack() as stack:
                 old = self.catalogue.newest_checked(stack)

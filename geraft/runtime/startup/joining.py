@@ -85,11 +85,13 @@ class ClusterJoin:
             final = bool(reasons) and all(isinstance(reason, AccessDenied) for reason in reasons)
             if final or self._life.stop_wanted or monotonic() + SEED_PAUSE_SECONDS > deadline:
                 why = "; ".join(map(str, reasons)) or "the servers that answer are members of no cluster themselves"
-                raise JoinRefused(f"no seed of {', '.join(self._spec.join)} knows a cluster: {why}")
+                raise JoinRefused(f"no seed of {', '.join(self._spec.join)} answered as a member of a cluster: {why}")
             sleep(SEED_PAUSE_SECONDS)
         clusters = sorted({answer.cluster_id for answer in known})
         if len(clusters) > 1:
-            raise JoinRefused(f"the seeds belong to different clusters, {', '.join(clusters)}: name those of one only")
+            raise JoinRefused(
+                f"the seeds belong to different clusters, {', '.join(clusters)}: name only seeds of one cluster"
+            )
         if identity is not None and identity.cluster_id != clusters[0] and (state.configurations or state.ballot.term):
             raise _foreign(identity, clusters[0])
         configuration = decode_configuration(max(known, key=lambda answer: answer.term).configuration)

@@ -148,7 +148,9 @@ class Lifecycle:
         """Run `begin`, which starts the components and calls `runs`. If it raises, everything is released again."""
         with self._lock:
             if self.phase is not Phase.NEW:
-                raise NodeStopped(f"node {self._label} {self.phase.value}: a node starts once; make a new RaftNode")
+                raise NodeStopped(
+                    f"node {self._label} {self.phase.value}: a node can be started only once; make a new RaftNode"
+                )
             self.phase = Phase.STARTING
             self._transition_owner = gevent.getcurrent()
             self.generation = fork_generation()  # a node that was created before a fork may be started in the child

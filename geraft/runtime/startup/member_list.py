@@ -4,6 +4,17 @@ A list of members (bootstrap=..., members=...) brings empty stores into a cluste
 state, the list changes nothing, as the log has the members. The list is often outdated: it may name the founders
 although one of them was replaced. So a list is rejected only if it can't be meant for the cluster of the store. A
 differing list is still useful for addresses: MovedMembers tries them for members that do not answer.
+
+A store with state accepts these lists:
+
+- The founders or the present members, in any order, with or without learners.
+- All voters and further machines, unless these machines are half of the list and have formed another cluster.
+- With a warning, a list that shares a majority with the known members.
+
+An undecided node accepts any list. Without a secret, so does a founder that has neither voted nor received a message
+from a leader. Stores of earlier releases do not record the name of their cluster. If a cluster name is given, they
+accept the list of the founders, and the list of the present members only while the log still has the founders. A list
+with a new address of this node is refused while a node answers at the old address, as the store may be a copy.
 """
 
 from __future__ import annotations
@@ -122,18 +133,19 @@ def check_member_list(spec: NodeSpec, state: StoredState) -> None:
     if not _has_name(state, identity, spec.cluster_name):
         name = f"named {spec.cluster_name!r}" if spec.cluster_name else "without a name"
         raise BootstrapRefused(
-            f"the store already holds the state of cluster {identity.cluster_id}, which is not known to be one {name}:"
-            " start with the cluster_name, or the group, under which it was founded; or without bootstrap, to go on"
-            " whatever its name is; or with an empty store to start over"
+            f"the store already holds the state of cluster {identity.cluster_id}, and nothing shows that it is a"
+            f" cluster {name}: start with the cluster_name or the group under which it was founded. To continue under"
+            " any name, start without bootstrap. To start over, use an empty store"
         )
     common = listed.keys() & known.members.keys()
     if not known.voter_ids <= common and 2 * len(common) <= max(len(listed), len(known.voters)):
         raise BootstrapRefused(
             f"the store already holds the state of cluster {identity.cluster_id}, whose members are"
             f" {_as_text({id: each.address for id, each in known.members.items()})}; the list given,"
-            f" {_as_text(listed)}, is that of another one ({initial_cluster_id(listed, spec.cluster_name)}): start"
-            " without bootstrap, or without members in geraft.open, or with the list of its members, to go on; or with"
-            " an empty store to start over. A list removes no members: geraft remove-server does"
+            f" {_as_text(listed)}, belongs to another cluster ({initial_cluster_id(listed, spec.cluster_name)}). To"
+            " continue with this store, start without bootstrap (in geraft.open: without members), or with the list"
+            " of its members. To start over, use an empty store. To remove members, use geraft remove-server, not a"
+            " shorter list"
         )
     strangers, missing = sorted(listed.keys() - common), sorted({each.id for each in known.voters} - common)
     if strangers and not missing:

@@ -1,6 +1,10 @@
 """Creates the components of a node and connects them. Clock, threads and transport are passed in.
 
 The simulator builds its servers with the same class, so it tests the code that runs in production.
+
+The node loop passes each item of its inbox to the core or to a handler. The driver steps the core, and passes each
+effect to the one handler that has registered for its kind. The worker threads report back through LoopEvents, which
+drops events unless the node runs.
 """
 
 from __future__ import annotations
@@ -54,8 +58,11 @@ from geraft.threads.stalls import Stall
 class NodeComponents:
     """The components of one node. Each is created once, after those that it needs, and calls them directly.
 
-    They are created in three steps: the constructor makes those that work on threads; `begin` makes the core, once the
-    store is open and the app is restored; `connect` makes the node loop and its handlers, once there is a transport.
+    They are created in three steps: the constructor makes the workers, which run on threads (log writer, log reader,
+    applier, snapshot manager, readers); `begin` makes the core, once the store is open and the app is restored;
+    `connect` makes the node loop and its handlers, once there is a transport. The log writer and the applier start
+    first, as they open the store and the app. They receive the components of the last step through their own `connect`
+    methods.
 
     on_crash: gets the error that ended a component. storage_pool, app_pool: threads for the store's and the app's work;
     without them each component starts its own. wall_clock: Unix time in seconds. label: the node's name in log

@@ -44,7 +44,7 @@ def check_is_no_copy(seeds: SeedClient, left_address: str, identity: Identity) -
     if any(one.cluster_id == identity.cluster_id and one.store_id in ("", identity.store_id) for one in answers):
         raise BootstrapRefused(
             f"node {identity.node_id!r} of cluster {identity.cluster_id} still runs at {left_address}, so this"
-            " store is a copy of its store: stop that node before it moves; or make another cluster with geraft"
+            " store is a copy of its store: to move that node, stop it first. To make a second cluster, use geraft"
             " backup and geraft restore"
         )
 
@@ -67,8 +67,8 @@ def check_is_no_second_restore(members_at: MembersAt, state: StoredState) -> Non
         if answer.cluster_id == identity.cluster_id and ids and identity.node_id not in ids:
             raise BootstrapRefused(
                 f"the cluster that was restored from this backup, {identity.cluster_id}, still runs, and has removed"
-                f" {identity.node_id!r}: empty this directory and start without the restore, to join that cluster; or"
-                " stop its members, to go back to the backup"
+                f" {identity.node_id!r}: to join that cluster, empty this directory and start without the restore. To"
+                " go back to the backup, stop the members of that cluster"
             )
 
 
@@ -88,7 +88,7 @@ class RivalWatch:
 
     def check(self) -> None:
         """Raise BootstrapRefused if a member of a rival cluster answers. Called when the node starts."""
-        needs_leader = not self._outside(self._parts.raft.configuration.members)  # own learners elect no rival
+        needs_leader = not self._outside(self._parts.raft.configuration.members)  # our learners can't elect a rival
         for answer in self._rivals():
             if shows_leader(answer) or not needs_leader:
                 raise _rival_error(self._parts.identity, answer.cluster_id)
@@ -154,6 +154,6 @@ def _rival_error(identity: Identity, cluster_id: str) -> BootstrapRefused:
     other = f"cluster {cluster_id}" if cluster_id != identity.cluster_id else "a second cluster with that id"
     return BootstrapRefused(
         f"the store holds the state of cluster {identity.cluster_id}, but a member of {other} answers at the addresses"
-        " of the list: correct the list, or the directory; or stop the members of that cluster and empty their"
-        " directories, if it was founded by mistake or if this store was recovered from it"
+        " of the list: correct the list or the directory. If that cluster was founded by mistake, or if this store"
+        " was recovered from it, stop its members and empty their directories"
     )

@@ -79,7 +79,7 @@ class SharedRuntime:
         """Listen. Raises AddressInUse, ConfigError, GrpcHubTaken, and releases everything again in that case."""
         with self._lock:
             if self._state != "was not started":
-                raise NodeStopped(f"the host {self._state}: it starts once; make a new RaftHost")
+                raise NodeStopped(f"the host {self._state}: a host can be started only once; make a new RaftHost")
             self._state = "is starting"
             self._generation = fork_generation()
         try:
