@@ -264,19 +264,19 @@ def check_level(level: int) -> None:
         )
 
 
-class Verdict(NamedTuple):
+class EntryVerdict(NamedTuple):
     """Decision of a leader about a costly entry: whether all members apply it."""
 
     entry_index: int
     accepted: bool
 
 
-def encode_verdict(verdict: Verdict) -> bytes:
+def encode_verdict(verdict: EntryVerdict) -> bytes:
     """Encode the command of a VERDICT entry."""
     return pb.VerdictCommand(index=verdict.entry_index, accepted=verdict.accepted).SerializeToString()
 
 
-def decode_verdict(command: bytes) -> Verdict:
+def decode_verdict(command: bytes) -> EntryVerdict:
     """Decode the command of a VERDICT entry. Raises BadRecord."""
     try:
         record = pb.VerdictCommand.FromString(command)
@@ -284,7 +284,7 @@ def decode_verdict(command: bytes) -> Verdict:
         raise BadRecord(f"not a verdict: {error}") from None
     if not 1 <= record.index <= INDEX_MAX:
         raise BadRecord(f"a verdict about entry {record.index}")
-    return Verdict(record.index, record.accepted)
+    return EntryVerdict(record.index, record.accepted)
 
 
 def encode_state_hash(made: StateHash) -> pb.StateHash:

@@ -15,7 +15,7 @@ from geraft.core.snapshots import Snapshot
 from geraft.errors import OutcomeUnknown
 from geraft.replicated.cluster_state import ClusterState, need_higher_level
 from geraft.replicated.costly_commands import CostlyCommand, Exhausted, LeaderFirst
-from geraft.replicated.encoding import Verdict, encode_level, encode_verdict
+from geraft.replicated.encoding import EntryVerdict, encode_level, encode_verdict
 from geraft.runtime.applying.applier import (
     AppliedStateRequest,
     Applier,
@@ -71,7 +71,7 @@ class Bench:
         self.storage.open()
         self.leads = False
         self.committed = 0
-        self.proposed: list[Verdict] = []
+        self.proposed: list[EntryVerdict] = []
         self.crashes: list[BaseException] = []
         self.leader_progress = 0, 0  # last applied entry and last entry
         self.questions = 0
@@ -87,7 +87,7 @@ class Bench:
         self.applier.connect(events, SnapshotMaker(), view if cluster else None)
         self.applier.start()
 
-    def propose(self, verdict: Verdict) -> None:
+    def propose(self, verdict: EntryVerdict) -> None:
         self.proposed.append(verdict)
         self.append(verdict)
 
@@ -100,7 +100,7 @@ class Bench:
         before = self.questions
         wait_until(lambda: self.questions > before + 2 or self.app.commands)
 
-    def append(self, *verdicts: Verdict) -> None:
+    def append(self, *verdicts: EntryVerdict) -> None:
         """Append verdicts to the log, committed."""
         for verdict in verdicts:
             batch = commands(self.committed + 1, encode_verdict(verdict), kind=EntryKind.VERDICT)
@@ -128,12 +128,12 @@ def bench(monkeypatch: pytest.MonkeyPatch) -> Iterator[Bench]:
 def test_rule_19_follower_waits_for_the_first_verdict(bench: Bench) -> None:
     bench.apply(b"a", b"costly", b"b")
     wait_until(lambda: bench.applier.position == 2)
-    bench.append(Verdict(1, False), Verdict(3, False))
+    bench.append(EntryVerdict(1, False), EntryVerdict(3, False))
     assert bench.app.commands == [b"a"]
-    bench.append(Verdict(2, True), Verdict(2, False))
+    bench.append(EntryVerdict(2, True), EntryVerdict(2, False))
     wait_until(lambda: bench.app.commands == [b"a", b"costly", b"b"])
     bench.apply(b"costly", b"c")
-    bench.append(Verdict(8, False), Verdict(8, True))
+    bench.append(EntryVerdict(8, False), EntryVerdict(8, True))
     wait_until(lambda: bench.app.commands[-1] == b"c")
     assert bench.app.commands == [b"a", b"costly", b"b", b"c"]
     assert bench.applier.cluster_state.refused == (8,)
@@ -145,7 +145,7 @@ def test_rule_19_leader_makes_the_verdict(bench: Bench, exhausted: bool) -> None
     bench.leads, bench.app.exhausted = True, exhausted
     bench.apply(b"costly", b"b")
     wait_until(lambda: bench.app.commands[-1:] == [b"b"])
-    assert bench.proposed == [Verdict(1, not exhausted)]
+    assert bench.proposed == [EntryVerdict(1, not exhausted)]
     assert bench.app.commands == ([b"b"] if exhausted else [b"costly", b"b"])
 
 
@@ -157,22 +157,24 @@ def test_follower_that_becomes_leader_makes_the_verdict(bench: Bench) -> None:
 
 
 def test_verdict_is_proposed_again_until_it_is_in_the_log(bench: Bench) -> None:
-    propose, ignored = bench.propose, list[Verdict]()
+    propose, ignored = bench.propose, list[EntryVerdict]()
     bench.propose = lambda verdict: ignored.append(verdict) if len(ignored) < 3 else propose(verdict)  # type: ignore[method-assign]
     bench.leads = True
     bench.apply(b"costly")
     wait_until(lambda: bench.app.commands == [b"costly"])
-    assert (len(ignored), bench.proposed) == (3, [Verdict(1, True)])
+    assert (len(ignored), bench.proposed) == (3, [EntryVerdict(1, True)])
 
 
 def test_uncommitted_verdict_does_not_count(bench: Bench) -> None:
     """The next leader replaces it by another one."""
     bench.storage.write(Ballot(1), [commands(1, b"costly", b"b")])
-    bench.storage.write(Ballot(1), [commands(3, encode_verdict(Verdict(1, True)), kind=EntryKind.VERDICT)])
+    bench.storage.write(Ballot(1), [commands(3, encode_verdict(EntryVerdict(1, True)), kind=EntryKind.VERDICT)])
     bench.committed = 2
     bench.applier.queue.put(ApplyWork(1, 2, (), []))
     bench.wait_until_searched()
-    refusal = EntryBatch(term=2, first_index=3, kind=EntryKind.VERDICT, commands=(encode_verdict(Verdict(1, False)),))
+    refusal = EntryBatch(
+        term=2, first_index=3, kind=EntryKind.VERDICT, commands=(encode_verdict(EntryVerdict(1, False)),)
+    )
     bench.storage.write(Ballot(2), [refusal])
     bench.committed = 3
     wait_until(lambda: bench.applier.applied_index == 2)
@@ -188,7 +190,7 @@ def test_entry_that_the_leader_has_applied_without_a_verdict_is_accepted(bench: 
 
 
 def test_former_leader_continues_if_the_next_one_needs_no_verdict(bench: Bench) -> None:
-    def lose_leadership(verdict: Verdict) -> None:
+    def lose_leadership(verdict: EntryVerdict) -> None:
         bench.leads, bench.leader_progress = False, (2, 2)
 
     bench.leads, bench.propose = True, lose_leadership  # type: ignore[method-assign]
@@ -201,7 +203,7 @@ def test_progress_of_the_leader_counts_only_with_its_whole_log(bench: Bench) -> 
     bench.leader_progress = 2, 3
     bench.apply(b"costly", b"b")
     bench.wait_until_searched()
-    bench.append(Verdict(1, False))
+    bench.append(EntryVerdict(1, False))
     wait_until(lambda: bench.applier.applied_index == 2)
     assert bench.app.commands == [b"b"]
 
@@ -237,7 +239,7 @@ def test_replay_accepts_what_the_log_does_not_refuse() -> None:
     bench = Bench(cluster=False)
     bench.storage.write(Ballot(1), [commands(1, b"costly", b"costly")])
     bench.committed = 2
-    bench.append(Verdict(2, False))
+    bench.append(EntryVerdict(2, False))
     bench.applier.queue.put(ApplyWork(1, 2, (), []))
     wait_until(lambda: bench.applier.applied_index == 2)
     assert bench.app.applied == [(1, b"costly")]
@@ -311,7 +313,7 @@ def test_refused_entries_are_part_of_the_session_table() -> None:
 
 
 def test_members_without_verdicts_get_no_entry_with_one() -> None:
-    verdict = commands(1, encode_verdict(Verdict(1, True)), kind=EntryKind.VERDICT)
+    verdict = commands(1, encode_verdict(EntryVerdict(1, True)), kind=EntryKind.VERDICT)
     level = commands(2, encode_level(2), kind=EntryKind.LEVEL)
     assert [need_higher_level([one], 1) for one in (verdict, level)] == [True, True]
     assert [need_higher_level([one], 2) for one in (verdict, level)] == [False, False]

@@ -9,7 +9,7 @@ import geraft
 from geraft import Config, SqliteStorage
 from geraft.common.versions import FEATURE_LEVEL
 from geraft.core.entries import EntryKind
-from geraft.replicated.encoding import Verdict, decode_verdict
+from geraft.replicated.encoding import EntryVerdict, decode_verdict
 from geraft.sql import Database
 from geraft.testing.cluster import free_addresses, wait_until
 
@@ -53,7 +53,7 @@ class Nodes:
                 found.append([a for (a,) in reader.execute("select a from t order by rowid")])
         return found
 
-    def verdicts(self, id: str) -> list[Verdict]:
+    def verdicts(self, id: str) -> list[EntryVerdict]:
         """The verdicts in the log of a node that is stopped."""
         storage = SqliteStorage(self.directory / id / "log.db")
         with contextlib.closing(storage):

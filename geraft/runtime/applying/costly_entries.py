@@ -13,7 +13,7 @@ from geraft.core.entries import INDEX_MAX, EntryKind
 from geraft.core.snapshots import Snapshot
 from geraft.replicated.cluster_state import ClusterState
 from geraft.replicated.costly_commands import CostlyCommand, Exhausted, LeaderFirst
-from geraft.replicated.encoding import Verdict, decode_verdict
+from geraft.replicated.encoding import EntryVerdict, decode_verdict
 from geraft.runtime.log_io import read_log
 from geraft.storage.base import RaftStorage
 from geraft.threads.native import monotonic
@@ -42,7 +42,7 @@ class ClusterView(NamedTuple):
 
     committed_index: Callable[[], int]
     is_leader: Callable[[], bool]
-    propose: Callable[[Verdict], None]
+    propose: Callable[[EntryVerdict], None]
     ask_leader: Callable[[Callable[[int, int], None]], None]
 
 
@@ -76,11 +76,11 @@ class CostlyEntries(LeaderFirst):
         return self._index == index and self._verdict is False
 
     def accept(self, index: int) -> bool:
-        return self._decide(Verdict(index, accepted=True))
+        return self._decide(EntryVerdict(index, accepted=True))
 
     def propose_refusal(self, index: int) -> None:
         if self.cluster is not None:
-            self.cluster.propose(Verdict(index, accepted=False))
+            self.cluster.propose(EntryVerdict(index, accepted=False))
 
     def apply(self, costly: CostlyCommand, index: int, process: Callable[[], Any]) -> Any:
         """Apply or refuse the command of the entry at index and return the answer. Blocks until there is a verdict.
@@ -99,10 +99,10 @@ class CostlyEntries(LeaderFirst):
                 costly = again
             except Exhausted as error:
                 log.warning("entry %d is refused on all nodes: %s", index, error)
-                self._decide(Verdict(index, accepted=False))
+                self._decide(EntryVerdict(index, accepted=False))
         return costly.apply() if verdict else costly.refuse()
 
-    def _decide(self, proposed: Verdict) -> bool:
+    def _decide(self, proposed: EntryVerdict) -> bool:
         """Wait for a verdict about the entry, and return the first one in the log. Propose a verdict while this node
         leads."""
         proposed_at, seconds = -REPEAT_SECONDS, POLL_SECONDS

@@ -36,7 +36,7 @@ from geraft.errors import (
     StateDiverged,
 )
 from geraft.replicated import cluster_state, sessions
-from geraft.replicated.encoding import Verdict, encode_level, encode_session_write, encode_verdict
+from geraft.replicated.encoding import EntryVerdict, encode_level, encode_session_write, encode_verdict
 from geraft.rights import AccessRules
 from geraft.runtime.loop.callers import WaitingCallers
 from geraft.runtime.loop.feature_levels import FeatureLevels
@@ -218,7 +218,7 @@ class CallHandler:
         """Append the entry that raises the cluster's feature level; returns its index, or 0 if Raft refused it."""
         return self._propose_own(EntryKind.LEVEL, encode_level(level, uuid.uuid4().hex))
 
-    def propose_verdict(self, verdict: Verdict) -> None:
+    def propose_verdict(self, verdict: EntryVerdict) -> None:
         """Append the verdict, if this node leads. The applier proposes it again if Raft refuses it."""
         self._propose_own(EntryKind.VERDICT, encode_verdict(verdict))
 

@@ -22,7 +22,7 @@ from geraft.core.effects import Role
 from geraft.core.events import Applied, LogCompacted, PeerConnected, PeerExited, SettingsChanged, SnapshotRecorded
 from geraft.core.messages import RequestVote
 from geraft.errors import GeraftError
-from geraft.replicated.encoding import Verdict
+from geraft.replicated.encoding import EntryVerdict
 from geraft.runtime.applying.applier import Applier
 from geraft.runtime.loop.admin_requests import AdminRequestHandler
 from geraft.runtime.loop.call_handler import CallHandler
@@ -103,7 +103,7 @@ class NodeLoop:
             WakeUp: lambda _: None,
             PeerConnected: self._take_connected,
             MemberSupport: calls.levels.heard,
-            Verdict: calls.propose_verdict,
+            EntryVerdict: calls.propose_verdict,
             NotifiedBatch: calls.topic_waits.notified,
         }
 
