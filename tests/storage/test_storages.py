@@ -11,7 +11,7 @@ import pytest
 
 from geraft.core.entries import EntryBatch, EntryKind
 from geraft.errors import ConfigError, StorageFailed
-from geraft.replicated.encoding import Verdict, encode_level, encode_session_write, encode_verdict
+from geraft.replicated.encoding import EntryVerdict, encode_level, encode_session_write, encode_verdict
 from geraft.storage import FileStorage, MemoryStorage, RaftStorage, RocksdbStorage, SqliteStorage
 from geraft.testing.storage_suite import (
     IDENTITY,
@@ -36,7 +36,7 @@ def one_of_each_kind() -> list[EntryBatch]:
         EntryKind.COMMAND: (b"a", b"", b"b" * 2000),
         EntryKind.SESSION: (encode_session_write(7, 1, 1, b"once"),),
         EntryKind.LEVEL: (encode_level(1),),
-        EntryKind.VERDICT: (encode_verdict(Verdict(2, accepted=False)),),
+        EntryKind.VERDICT: (encode_verdict(EntryVerdict(2, accepted=False)),),
     }
     assert given.keys() == set(EntryKind) - {EntryKind.CONFIGURATION}
     batches = [membership(1, 1)]

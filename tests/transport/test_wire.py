@@ -25,7 +25,7 @@ from geraft.core.messages import (
     TimeoutNow,
 )
 from geraft.pb import geraft_pb2 as pb
-from geraft.replicated.encoding import Verdict, encode_level, encode_verdict
+from geraft.replicated.encoding import EntryVerdict, encode_level, encode_verdict
 from geraft.transport.members import snapshots
 from geraft.transport.protocol import wire
 from geraft.transport.protocol.wire import BadMessage
@@ -64,7 +64,7 @@ def appends(draw: st.DrawFn) -> AppendEntries:
         commands = {
             EntryKind.COMMAND: tuple(draw(st.lists(st.binary(max_size=20), min_size=1, max_size=4))),
             EntryKind.LEVEL: (encode_level(draw(st.integers(1, FEATURE_LEVEL))),),
-            EntryKind.VERDICT: (encode_verdict(Verdict(draw(terms), draw(st.booleans()))),),
+            EntryKind.VERDICT: (encode_verdict(EntryVerdict(draw(terms), draw(st.booleans()))),),
         }.get(kind, (b"",))
         batch = EntryBatch(
             term=draw(st.integers(max(last.term, 1), term)),
