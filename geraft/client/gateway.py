@@ -114,7 +114,7 @@ def patience_until(deadline: float) -> float:
     return now + min((deadline - now) / 2, POLL_PATIENCE_SECONDS)
 
 
-class Connection:
+class ServerConnection:
     """The connections to one server.
 
     There is one stream for calls that the server must answer itself, and one for calls that it may forward. The streams
@@ -353,7 +353,7 @@ class Gateway:
         self._hub = acquire_client_hub()
         self._mode = mode_for(self._hub)
         self._lock = native_lock()
-        self._connections: dict[str, Connection] = {}
+        self._connections: dict[str, ServerConnection] = {}
         self._members: tuple[str, ...] = ()
         self._members_term = 0
         self._leader = ""
@@ -392,7 +392,7 @@ class Gateway:
         """The address of the presumed leader; "" if there is none."""
         return self._leader
 
-    def connection(self, address: str) -> Connection:
+    def connection(self, address: str) -> ServerConnection:
         """Return the connection to a server, created at first use."""
         self.check()
         connection = self._connections.get(address)
@@ -401,7 +401,7 @@ class Gateway:
                 connection = self._connections.get(address)
                 if connection is None:
                     check_server = partial(self._check_server, address)
-                    made = Connection(self._mode, self._hub, address, self.dialer, self._group, check_server)
+                    made = ServerConnection(self._mode, self._hub, address, self.dialer, self._group, check_server)
                     connection = self._connections[address] = made
         return connection
 
@@ -557,7 +557,7 @@ class Gateway:
 
     # The leader
 
-    def route(self, deadline: float) -> tuple[Connection, bool]:
+    def route(self, deadline: float) -> tuple[ServerConnection, bool]:
         """Return the server for a call, and whether it is the leader. Any other server will forward the call.
 
         Probes the servers if no leader is known, which blocks until the deadline at most. Raises NoLeader, the errors
@@ -605,7 +605,7 @@ class Gateway:
                 raise
         return leader
 
-    def _route_around_full(self, leader: str) -> tuple[Connection, bool]:
+    def _route_around_full(self, leader: str) -> tuple[ServerConnection, bool]:
         """Return the leader; or a member that forwards the call, while the leader has reached its limit of clients."""
         if not self._is_full(leader):
             return self.connection(leader), True
@@ -625,7 +625,7 @@ class Gateway:
         """Record that the server has reached its limit of clients."""
         self._full_until[address] = monotonic() + FULL_SECONDS
 
-    def any_server(self, deadline: float) -> Connection:
+    def any_server(self, deadline: float) -> ServerConnection:
         """Return a server that answers: the leader, if one is known."""
         if self._leader:
             return self.connection(self._leader)
@@ -652,7 +652,7 @@ class Gateway:
             pass  # the request gets the same error
         return leader
 
-    def spread(self, deadline: float) -> Connection:
+    def spread(self, deadline: float) -> ServerConnection:
         """Return the next member in rotation, skipping unreachable ones. Raises the errors of
         LeaderProbe.no_answer_error."""
         if not self._members:

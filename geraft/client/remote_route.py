@@ -22,7 +22,7 @@ from geraft.calls.requests import (
     timeout_in_ms,
 )
 from geraft.client.binding import OtherIncarnation
-from geraft.client.gateway import Connection, Gateway, Metadata, patience_until
+from geraft.client.gateway import Gateway, Metadata, ServerConnection, patience_until
 from geraft.client.membership import AdminSender
 from geraft.client.retry import AttemptTime, retry_until
 from geraft.client.route import Route
@@ -473,7 +473,7 @@ class RemoteRoute(Route):
         AdminSender(self.gateway, self.metadata, partial(self.cluster_info, self.timeout_seconds)).send(admin_request)
 
 
-def _exchange(connection: Connection, direct: bool, call: Call, until: float) -> Any:
+def _exchange(connection: ServerConnection, direct: bool, call: Call, until: float) -> Any:
     """Send the call, and wait for its answer."""
     timed_out = partial(_timed_out, call.kind, connection.address)
     connection.submit([call], forwarded=direct)

@@ -119,7 +119,7 @@ class WriteSession:
             finally:
                 if failed is None:
                     name.outstanding.pop(name.number, None)
-        return _Write(self, kind, command, deadline, held, name, failed).go_on()
+        return _WriteAttempts(self, kind, command, deadline, held, name, failed).go_on()
 
     def write_all(self, kind: CallKind, commands: list[bytes], deadline: float, attempt: AttemptAll) -> list[Any]:
         """Write all commands like `write`, but send their first attempts in one batch.
@@ -150,7 +150,7 @@ class WriteSession:
                 found = [error] * len(calls)
             for command, name, answer in zip(left, names, found, strict=True):
                 if isinstance(answer, GeraftError):
-                    answer = _result_or_error(_Write(self, kind, command, deadline, held, name, answer).go_on)
+                    answer = _result_or_error(_WriteAttempts(self, kind, command, deadline, held, name, answer).go_on)
                 else:
                     name.outstanding.pop(name.number, None)
                 answers.append(answer)
@@ -259,7 +259,7 @@ class WriteSession:
         return not self._closed and self._may_retry_nothing(error)
 
 
-class _Write:
+class _WriteAttempts:
     """A write and its attempts.
 
     unknown: the error of an attempt that may have been applied.

@@ -24,7 +24,7 @@ from geraft.node.directory_client import directory_client, seeds_of
 from geraft.node.node_methods import NodeMethods
 from geraft.node.raft_node import RaftNode
 from geraft.node.signal_listener import SignalListener
-from geraft.node.takeover import Outcome, cancel_takeover, wait_to_take_over
+from geraft.node.takeover import OfferResult, cancel_takeover, wait_to_take_over
 from geraft.pb import geraft_pb2 as pb
 from geraft.plugins import load_plugins_once
 from geraft.security.tls import Tls
@@ -469,14 +469,14 @@ class _NodeAccess(RouteSlot):
     def _is_attached(self) -> bool:
         return not self._stopped and self.running_node is None
 
-    def take_over(self, lock: FileLock) -> Outcome:
+    def take_over(self, lock: FileLock) -> OfferResult:
         opened = self._opened
         if self._stopped:
             lock.release()
-            return Outcome.DONE
+            return OfferResult.DONE
         if self.candidacy.should_defer():
             lock.release()
-            return Outcome.DEFERRED
+            return OfferResult.DEFERRED
         claim_with_lock(opened.lock_path, lock)
         log.info("%s: the process that ran the node has ended, and process %d takes over", opened.id, os.getpid())
         try:
@@ -484,8 +484,8 @@ class _NodeAccess(RouteSlot):
         except Exception as error:
             if not self._stopped:
                 log.error("process %d can't take over %s: %s", os.getpid(), opened.id, error)
-            return Outcome.DONE if self._stopped or isinstance(error, AppUsed) else Outcome.FAILED
-        return Outcome.DONE
+            return OfferResult.DONE if self._stopped or isinstance(error, AppUsed) else OfferResult.FAILED
+        return OfferResult.DONE
 
     def stop(self, timeout_seconds: float | None) -> None:
         self._stopped = True

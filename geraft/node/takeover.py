@@ -33,7 +33,7 @@ DEFER_PAUSE_SECONDS = 0.05
 """Pause in which a fitter process can get the lock."""
 
 
-class Outcome(Enum):
+class OfferResult(Enum):
     """Result of offering the lock to a successor. Unless the result is DONE, the successor gets another offer later."""
 
     DONE = auto()
@@ -46,7 +46,7 @@ class Successor(Protocol):
 
     threads: ThreadBackend
 
-    def take_over(self, lock: FileLock) -> Outcome:
+    def take_over(self, lock: FileLock) -> OfferResult:
         """Start the node with this lock, or release the lock."""
 
 
@@ -118,10 +118,10 @@ def _wait(lock_path: str) -> None:
                 lock.release()
                 return
         outcome = _offer(lock, successor)
-        if outcome is Outcome.DONE:
+        if outcome is OfferResult.DONE:
             cancel_takeover(lock_path, successor)
             failures = 0
-        elif outcome is Outcome.DEFERRED:
+        elif outcome is OfferResult.DEFERRED:
             with fork_lock():  # the fitter one may be the next in this process
                 if line is not None and line.first() is successor:
                     line.remove(successor)
@@ -132,13 +132,13 @@ def _wait(lock_path: str) -> None:
             failures += 1
 
 
-def _offer(lock: FileLock, successor: Successor) -> Outcome:
+def _offer(lock: FileLock, successor: Successor) -> OfferResult:
     """Call take_over on a thread of the successor's backend, and return its result. Blocks until the call has ended."""
     offered = [lock]
     begun, ended = native_lock(), native_lock()
     begun.acquire()
     ended.acquire()
-    outcome = Outcome.FAILED
+    outcome = OfferResult.FAILED
 
     def run() -> None:
         nonlocal outcome
@@ -159,7 +159,7 @@ def _offer(lock: FileLock, successor: Successor) -> Outcome:
         except IndexError:
             pass  # the thread is starting at this moment
         else:
-            return Outcome.FAILED
+            return OfferResult.FAILED
     ended.acquire()
     return outcome
 

@@ -77,10 +77,10 @@ class DirectReads:
     def __init__(self, path: str, message_bytes_max: int) -> None:
         self._path = path
         self._message_bytes_max = message_bytes_max
-        self._idle: list[_Connection] = []
+        self._idle: list[_DirectConnection] = []
         """Holds the connection while no caller uses it. An interrupted caller does not put it back, as its answer may
         still arrive."""
-        self._open: weakref.WeakSet[_Connection] = weakref.WeakSet()
+        self._open: weakref.WeakSet[_DirectConnection] = weakref.WeakSet()
         """Holds the connection whether or not a caller uses it."""
         self._paused_until = dict.fromkeys(Consistency, 0.0)
         self._is_closed = False
@@ -100,7 +100,7 @@ class DirectReads:
         except IndexError:
             if self._open or self._is_closed:
                 return None
-            connection = _Connection()
+            connection = _DirectConnection()
             self._open.add(connection)
         head = HEAD.pack(REQUEST.size + len(request), pb.ITEM_KIND_DIRECT_READ_REQ)
         encoded = head + REQUEST.pack(consistency, min_index) + request
@@ -111,7 +111,7 @@ class DirectReads:
             return self._ask(connection, encoded, consistency, deadline)
 
     def _ask(
-        self, connection: _Connection, encoded: bytes, consistency: Consistency, deadline: float
+        self, connection: _DirectConnection, encoded: bytes, consistency: Consistency, deadline: float
     ) -> bytes | LateRead | None:
         """Send the request and return the same results as `read`. Keeps the connection only if the whole answer has
         arrived."""
@@ -145,7 +145,7 @@ class DirectReads:
         self._paused_until[consistency] = monotonic() + PAUSE_SECONDS
         return None
 
-    def _renew(self, connection: _Connection, deadline: float) -> BlockingFrames:
+    def _renew(self, connection: _DirectConnection, deadline: float) -> BlockingFrames:
         """Connect, unless the connection is still good. Raises OSError and BadMessage."""
         now = monotonic()
         found = os.stat(self._path)
@@ -170,7 +170,7 @@ class DirectReads:
                 self._idle.pop().close()
 
 
-class _Connection:
+class _DirectConnection:
     """A caller's connection. file: identifies the socket in the directory. valid_until: time of the next check."""
 
     frames: BlockingFrames
