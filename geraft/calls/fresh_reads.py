@@ -21,7 +21,7 @@ class _Seen(NamedTuple):
 
 
 class FreshReads:
-    """Finds the entry that a member must have applied so that its answer is recent enough. Any thread."""
+    """Finds the entry that a member must have applied so that its answer is recent enough. Safe in any thread."""
 
     def __init__(self) -> None:
         self._seen = _Seen()

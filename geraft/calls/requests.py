@@ -153,7 +153,7 @@ class RemoteCaller:
         self.gone = False
 
     def leave(self) -> None:
-        """Note that the client is gone. Any thread; never blocks."""
+        """Note that the client is gone. Safe in any thread; never blocks."""
         self.gone = True
 
 

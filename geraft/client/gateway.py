@@ -228,7 +228,7 @@ class ServerConnection:
         self.patient_channel.close()
 
     def close_streams(self) -> None:
-        """Close the streams of calls. Any thread."""
+        """Close the streams of calls. Safe in any thread."""
         for stream in list(self._streams.values()):
             stream.close()
 
@@ -244,7 +244,8 @@ class ServerConnection:
         return any(isinstance(stream, GrpcCallStream) and stream.unanswered for stream in list(self._streams.values()))
 
     def is_silent(self) -> None:
-        """End the gRPC streams of a server that did not answer a poll, as they would not detect that. Any thread."""
+        """End the gRPC streams of a server that did not answer a poll, as they would not detect that. Safe in any
+        thread."""
         for stream in list(self._streams.values()):
             if isinstance(stream, GrpcCallStream):
                 stream.give_up()

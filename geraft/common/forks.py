@@ -208,9 +208,10 @@ def prepare_grpc() -> None:
 
 
 def reload_grpc_after_fork() -> None:
-    """Load a new copy of gRPC, once, if this process is a forked child of a process that has used gRPC. Any thread.
+    """Load a new copy of gRPC, once, if this process is a forked child of a process that has used gRPC. Safe in any
+    thread.
 
-    Raises NodeForked if the system does not allow it, as Linux with vm.memfd_noexec=2.
+    Raises NodeForked if the system does not allow it, for example Linux with vm.memfd_noexec=2.
     """
     global _used_by
     pid = os.getpid()

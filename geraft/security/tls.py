@@ -250,7 +250,7 @@ class Tls:
 
     @property
     def credentials(self) -> TlsCredentials:
-        """Current credentials. Any thread; never blocks."""
+        """Current credentials. Safe in any thread; never blocks."""
         if self._watched != fork_generation():
             self._watch()
         return self._credentials

@@ -31,7 +31,8 @@ class ThreadBackend(Protocol):
         """Return a queue from which the threads of this backend can take items."""
 
     def start(self, run: Callable[[], None], *, name: str) -> None:
-        """Run the function on a new thread that does not keep the interpreter alive. Any thread; never blocks."""
+        """Run the function on a new thread that does not keep the interpreter alive. Safe in any thread; never
+        blocks."""
 
     @property
     def blocked_by_caller(self) -> bool:
@@ -39,8 +40,8 @@ class ThreadBackend(Protocol):
 
     @property
     def stall_reason(self) -> str:
-        """Return why none of this backend's threads runs at the moment; "" if they run or the reason is unknown. Any
-        thread."""
+        """Return why none of this backend's threads runs at the moment; "" if they run or the reason is unknown. Safe
+        in any thread."""
 
     @property
     def includes_caller(self) -> bool:
@@ -53,7 +54,7 @@ class ThreadBackend(Protocol):
 
     @property
     def silent_seconds(self) -> float:
-        """Time for which posted work has waited without being started by this backend. Any thread."""
+        """Time for which posted work has waited without being started by this backend. Safe in any thread."""
 
 
 class NativeThreads:

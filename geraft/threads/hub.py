@@ -140,7 +140,7 @@ class HubThread:
         return bool(native_ident() == self._ident)
 
     def post(self, run: Callable[..., object], *args: Any) -> None:
-        """Call the function soon in the hub's own greenlet, so it must not block. Any thread."""
+        """Call the function soon in the hub's own greenlet, so it must not block. Safe in any thread."""
         self.check()
         self._callbacks.post(run, *args)
 
@@ -153,11 +153,11 @@ class HubThread:
             raise NodeStopped("the hub was stopped")
 
     def spawn(self, run: Callable[..., object], *args: Any) -> None:
-        """Call the function in a new greenlet of this hub, where it may block. Any thread."""
+        """Call the function in a new greenlet of this hub, where it may block. Safe in any thread."""
         self.post(gevent.spawn, run, *args)
 
     def call(self, run: Callable[..., Any], *args: Any, timeout_seconds: float | None = None) -> Any:
-        """Call the function in a new greenlet of this hub and return its result. Any thread."""
+        """Call the function in a new greenlet of this hub and return its result. Safe in any thread."""
         if self.inside:
             return run(*args)
         waiter = Waiter()
@@ -167,7 +167,7 @@ class HubThread:
         )
 
     def inbox(self) -> Inbox:
-        """Create an inbox for a loop on this hub. Only on the hub's thread."""
+        """Create an inbox for a loop on this hub. Call this only on the hub's thread."""
         return Inbox(self.hub)
 
     def stop(self, timeout_seconds: float = 5.0) -> bool:

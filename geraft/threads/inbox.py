@@ -27,7 +27,7 @@ class Inbox:
         self._watcher.start(self._wake)
 
     def put(self, *items: Any) -> None:
-        """Add items and wake the loop. Any thread; never blocks."""
+        """Add items and wake the loop. Safe in any thread; never blocks."""
         self.items.extend(items)
         if not self._awake:
             inside = native_ident() == self._ident
@@ -42,14 +42,14 @@ class Inbox:
                 pass  # the hub has ended
 
     def wake(self) -> None:
-        """Wake the loop, so that it processes the items added by put_without_waking. Any thread."""
+        """Wake the loop, so that it processes the items added by put_without_waking. Safe in any thread."""
         if not self._awake:
             self._awake = True
             self._watcher.send()
 
     def put_without_waking(self, item: Any) -> None:
         """Add an item without waking the loop. It is processed with the next item, or at the next tick at the latest.
-        Any thread."""
+        Safe in any thread."""
         self.items.append(item)
 
     def wait(self) -> None:
@@ -84,7 +84,8 @@ class Inbox:
         return left
 
     def take_back(self, item: Any) -> bool:
-        """Remove an item that was put into a closed inbox, and return whether it was still there. Any thread."""
+        """Remove an item that was put into a closed inbox, and return whether it was still there. Safe in any
+        thread."""
         while True:
             try:
                 self.items.remove(item)

@@ -59,7 +59,7 @@ class _Queued:
 
 
 class LogQueue:
-    """Records that wait for the handlers. Any thread.
+    """Records that wait for the handlers. Safe in any thread.
 
     It takes no lock that could block, as signal handlers and finalizers may log. So its counters may be slightly
     inexact.

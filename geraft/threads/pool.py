@@ -47,7 +47,7 @@ class ThreadPool:
         return self._kind.stall_reason
 
     def submit(self, run: Callable[[], object]) -> None:
-        """Run the function soon; its errors are logged. Any thread; never blocks.
+        """Run the function soon; its errors are logged. Safe in any thread; never blocks.
 
         Raises NodeStopped if no thread can be started.
         """
@@ -128,7 +128,7 @@ class SerialQueue:
         self._busy = False
 
     def put(self, item: Any) -> None:
-        """Add an item. Any thread; never blocks."""
+        """Add an item. Safe in any thread; never blocks."""
         self._queue.put(item)
         with self._lock:
             if self._busy:

@@ -29,7 +29,7 @@ class CooperativeQueue:
         self._generation = generation
 
     def put(self, item: Any) -> None:
-        """Add an item. Any thread; never blocks."""
+        """Add an item. Safe in any thread; never blocks."""
         self._items.append(item)
         self._wake_one()
 

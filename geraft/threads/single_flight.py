@@ -9,7 +9,8 @@ from geraft.threads.waiters import Waiter, finish
 
 
 class SingleFlight:
-    """Runs work once for all concurrent callers: the first caller runs it, the others wait. Any thread or greenlet.
+    """Runs work once for all concurrent callers: the first caller runs it, the others wait. Safe in any thread or
+    greenlet.
 
     No lock is held during the work. The work may switch greenlets, and if another greenlet of the same thread then
     waited for the lock, it would block the thread for ever. A forked child starts the work again.

@@ -96,16 +96,16 @@ class WatchedHub:
         self.beat(0.0)
 
     def allow_pause(self, pause_seconds: float) -> None:
-        """Set the longest pause that does not count as a stall. Any thread."""
+        """Set the longest pause that does not count as a stall. Safe in any thread."""
         self.stall_seconds = max(pause_seconds, STALL_SECONDS)
 
     def beat(self, again_seconds: float) -> None:
-        """Record that the hub is running, and that it will call this method again within the given time. Only in the
-        hub."""
+        """Record that the hub is running, and that it will call this method again within the given time. Call this only
+        in the hub."""
         self._due = monotonic() + again_seconds
 
     def silent_seconds(self, now: float) -> float:
-        """Time by which the hub's next call of `beat` is late. Any thread."""
+        """Time by which the hub's next call of `beat` is late. Safe in any thread."""
         return now - self._due
 
 
@@ -119,7 +119,7 @@ class StallDetector:
         self._running = False
 
     def add(self, hub: WatchedHub) -> None:
-        """Watch the hub. Any thread. Without effect if no thread can be started any more."""
+        """Watch the hub. Safe in any thread. Without effect if no thread can be started any more."""
         with self._lock:
             if self._generation != fork_generation():  # the parent's thread does not run in a forked child
                 self._generation, self._running, self._hubs = fork_generation(), False, []
@@ -132,7 +132,7 @@ class StallDetector:
                 self._running = False
 
     def discard(self, hub: WatchedHub) -> None:
-        """Stop watching the hub; no error if it is not watched. Any thread."""
+        """Stop watching the hub; no error if it is not watched. Safe in any thread."""
         with self._lock:
             self._hubs = [other for other in self._hubs if other is not hub]
 

@@ -60,7 +60,7 @@ class HubCallbacks:
         self._timer: Any = None
 
     def post(self, run: Callable[..., object], *args: Any) -> None:
-        """Call the function soon in the hub's own greenlet, so it must not block. Any thread."""
+        """Call the function soon in the hub's own greenlet, so it must not block. Safe in any thread."""
         self._items.append((run, args))
         if not self._awake:
             self._woken_at = monotonic()
@@ -72,7 +72,8 @@ class HubCallbacks:
 
     @property
     def silent_seconds(self) -> float:
-        """Time for which posted functions have waited since the hub was woken; 0 if no function waits. Any thread."""
+        """Time for which posted functions have waited since the hub was woken; 0 if no function waits. Safe in any
+        thread."""
         return monotonic() - self._woken_at if self._items else 0.0
 
     def reset_after_fork(self) -> None:
@@ -127,7 +128,7 @@ class HubCallbacks:
 
 
 def callbacks_of(hub: Any) -> HubCallbacks:
-    """Return the callbacks of a hub, created at the first use. In the hub's thread."""
+    """Return the callbacks of a hub, created at the first use. Call this in the hub's thread."""
     try:
         callbacks: HubCallbacks = hub._geraft_callbacks
     except AttributeError:  # the first use in this hub
@@ -237,14 +238,15 @@ class Waiter:
 
 
 def finish(waiters: Sequence[Waiter], values: Iterable[Any]) -> None:
-    """Set the value of each waiter. Each hub involved is woken once, and each sink is called once. Any thread."""
+    """Set the value of each waiter. Each hub involved is woken once, and each sink is called once. Safe in any
+    thread."""
     for waiter, value in zip(waiters, values, strict=True):
         waiter.value = value
     _deliver(waiters)
 
 
 def fail(waiters: Iterable[Waiter], error: BaseException) -> None:
-    """Answer all waiters with the error. Any thread."""
+    """Answer all waiters with the error. Safe in any thread."""
     waiters = list(waiters)
     for waiter in waiters:
         waiter.error = error

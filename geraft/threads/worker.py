@@ -86,8 +86,8 @@ class WorkerThread:
 
     @property
     def stall_reason(self) -> str:
-        """Return why the thread makes no progress, as text; "" if it does make progress or the reason is unknown. Any
-        thread."""
+        """Return why the thread makes no progress, as text; "" if it does make progress or the reason is unknown. Safe
+        in any thread."""
         return (self._pool or self._threads).stall_reason
 
     def run(self, run: Callable[[], Any], timeout_seconds: float, on_timeout: Callable[[], BaseException]) -> Any:
@@ -238,7 +238,7 @@ class WorkerThread:
         """Called on the thread after the last item."""
 
     def drop_queue(self) -> None:
-        """Drop all queued items except END. Any thread."""
+        """Drop all queued items except END. Safe in any thread."""
         while (item := self.take_more()) is not None:
             self.drop(item)
         if self._ending:

@@ -21,7 +21,7 @@ from geraft.transport.members.member_support import MemberSupport
 
 
 class Services(Protocol):
-    """Interface to the node behind a transport. Any thread; must not block unless stated otherwise."""
+    """Interface to the node behind a transport. Safe in any thread; must not block unless stated otherwise."""
 
     @property
     def cluster_id(self) -> str: ...
@@ -56,7 +56,7 @@ class Services(Protocol):
         """Process an admitted peer's note about quiescence or its feature level."""
 
     def answer_read_question(self, sender: str, sender_store: str, term: int) -> ReadIndexAnswer:
-        """Answer an admitted peer's request for the read index in this term. On the hub."""
+        """Answer an admitted peer's request for the read index in this term. Runs on the hub."""
 
     def submit(self, *calls: Waiter) -> None:
         """Process writes, reads and tuning requests of clients. Each call is answered with waiters.finish or
@@ -117,7 +117,7 @@ class Services(Protocol):
         """Respond to an HTTP request for a page, as a WSGI application. May block, so call it through run_blocking."""
 
     def run_blocking(self, run: Callable[[], None], *, name: str) -> None:
-        """Schedule the function on a thread where it may call the app and may block. Any thread."""
+        """Schedule the function on a thread where it may call the app and may block. Safe in any thread."""
 
     @property
     def newest_snapshot(self) -> Snapshot | None:
@@ -138,7 +138,7 @@ class Services(Protocol):
     def peer_gone(self, peer: str) -> bool:
         """Handle the exit of the peer's process: no connection with it is open, and nothing listens at its port.
 
-        Returns whether the peer was the leader, in which case an election follows. On the hub.
+        Returns whether the peer was the leader, in which case an election follows. Runs on the hub.
         """
 
     def peer_refused(self, peer: str, reason: str, *, passing: bool = False) -> None:

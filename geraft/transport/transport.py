@@ -180,12 +180,13 @@ class Transport:
 
     @property
     def command_bytes_max(self) -> int:
-        """Largest command that can be sent to every member. Any thread."""
+        """Largest command that can be sent to every member. Safe in any thread."""
         ours = self._config.largest_command_bytes
         return min([ours, *(link.command_bytes_max for link in self._links.values())])
 
     def set_peers(self, peers: Mapping[str, str]) -> None:
-        """Set the other members: address by id. Never blocks: links open and close in the background. Any thread."""
+        """Set the other members: address by id. Never blocks: links open and close in the background. Safe in any
+        thread."""
         peers = self.find(peers)
         with self._lock:
             if self._stopped:
@@ -236,7 +237,7 @@ class Transport:
         link.close()
 
     def send(self, to: str, message: PeerMessage) -> None:
-        """Send a message, or drop it if that is impossible now. Any thread; never blocks."""
+        """Send a message, or drop it if that is impossible now. Safe in any thread; never blocks."""
         if isinstance(message, AppendEntriesReply | HeartbeatReply | RequestVoteReply):
             self.handlers.inbound.reply(to, message)
             return
@@ -245,7 +246,7 @@ class Transport:
             link.send(message)
 
     def forward(self, leader_id: str, calls: Iterable[Call]) -> None:
-        """Forward calls to the leader; each is answered or resubmitted. Any thread; never blocks."""
+        """Forward calls to the leader; each is answered or resubmitted. Safe in any thread; never blocks."""
         calls = list(calls)
         link = self._links.get(leader_id)
         if link is None:
@@ -256,12 +257,14 @@ class Transport:
         link.forward(calls)
 
     def can_ask_read_index(self, leader_id: str) -> bool:
-        """Return whether a connection to the leader is up and supports ask_read_index. Any thread; never blocks."""
+        """Return whether a connection to the leader is up and supports ask_read_index. Safe in any thread; never
+        blocks."""
         link = self._links.get(leader_id)
         return link is not None and link.read_questions is not None
 
     def ask_read_index(self, leader_id: str, term: int, answered: OnReadIndex) -> None:
-        """Request the read index from the leader of the term. `answered` is called once. Any thread; never blocks."""
+        """Request the read index from the leader of the term. `answered` is called once. Safe in any thread; never
+        blocks."""
         link = self._links.get(leader_id)
         questions = link.read_questions if link is not None else None
         if questions is None:
@@ -270,7 +273,7 @@ class Transport:
             questions.ask(term, answered)
 
     def forward_admin_request(self, leader_id: str, admin_request: AdminRequest) -> None:
-        """Forward an admin request to the leader; it is answered or resubmitted. Any thread; never blocks."""
+        """Forward an admin request to the leader; it is answered or resubmitted. Safe in any thread; never blocks."""
         link = self._links.get(leader_id)
         if link is None:
             self._services.resubmit_admin_request(admin_request)
@@ -278,7 +281,7 @@ class Transport:
             link.forward_admin_request(admin_request)
 
     def keep_connected(self, peer: str) -> bool:
-        """Open a connection to the peer if there is none. Any thread; never blocks.
+        """Open a connection to the peer if there is none. Safe in any thread; never blocks.
 
         Returns whether calls can reach the peer now. Also returns True for a leader whose address is not known yet.
         """
@@ -286,13 +289,14 @@ class Transport:
         return link is None or link.keep_connected()
 
     def request_feature_level(self, member: str) -> None:
-        """Ask a member which feature level it supports. Any thread; never blocks."""
+        """Ask a member which feature level it supports. Safe in any thread; never blocks."""
         link = self._links.get(member)
         if link is not None:
             link.request_feature_level()
 
     def request_progress(self, leader_id: str, on_answer: Callable[[int, int], None]) -> None:
-        """Ask the leader for the indexes of its last applied entry and of its last entry. Any thread; never blocks.
+        """Ask the leader for the indexes of its last applied entry and of its last entry. Safe in any thread; never
+        blocks.
 
         on_answer is called only if that member answers as the leader.
         """
@@ -306,7 +310,7 @@ class Transport:
             link.request_status(take)
 
     def fetch_snapshot(self, leader_id: str, sink: SnapshotSink) -> None:
-        """Fetch a snapshot from a member into the sink. Any thread; never blocks."""
+        """Fetch a snapshot from a member into the sink. Safe in any thread; never blocks."""
         link = self._links.get(leader_id)
         if link is None:
             sink.fail(f"{leader_id} is not a peer of this node")
@@ -321,18 +325,18 @@ class Transport:
         return link.keepalive if link is not None and link.up else None
 
     def offer_quiesce(self, peer: str, term: int, last_entry: EntryId, number: int) -> None:
-        """Ask a follower to become quiescent. The number 0 reports instead that this leader is no longer quiescent. Any
-        thread; never blocks."""
+        """Ask a follower to become quiescent. The number 0 reports instead that this leader is no longer quiescent.
+        Safe in any thread; never blocks."""
         link = self._links.get(peer)
         if link is not None:
             link.offer_quiesce(term, last_entry, number)
 
     def answer_quiesce(self, leader_id: str, term: int, number: int, quiescent: bool) -> None:
-        """Answer a leader's offer. Any thread; never blocks."""
+        """Answer a leader's offer. Safe in any thread; never blocks."""
         self.handlers.inbound.answer_quiesce(leader_id, term, number, quiescent)
 
     def report_unhealthy(self) -> None:
-        """Report NOT_SERVING to health checks, before anything is closed. Any thread."""
+        """Report NOT_SERVING to health checks, before anything is closed. Safe in any thread."""
         self.health.set_running(False)
 
     def connected_peers(self) -> frozenset[str]:

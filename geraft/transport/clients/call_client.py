@@ -143,7 +143,7 @@ class CallStream(ABC):
         return len(self._sent) + self._waiting.waiting_count + (self._next is not None)
 
     def submit(self, calls: list[Call], group: str = "", returned: ReturnUnexecuted | None = None) -> None:
-        """Send the calls. Each call is either answered once or passed to `returned`. Any thread; never blocks.
+        """Send the calls. Each call is either answered once or passed to `returned`. Safe in any thread; never blocks.
 
         group: the group on the server that the calls are for; by default the stream's group.
         returned: receives these calls if they are not executed; by default the stream's callback.
@@ -162,7 +162,7 @@ class CallStream(ABC):
 
     @abstractmethod
     def close(self) -> None:
-        """Close the stream. Calls already sent fail as if the connection had broken. Any thread."""
+        """Close the stream. Calls already sent fail as if the connection had broken. Safe in any thread."""
 
     def _break(self, error: GeraftError, taken: int | None = None) -> None:
         """End the stream, and answer or return its calls. taken: how many calls the server has received, if it reported
@@ -215,7 +215,7 @@ class CallStream(ABC):
                 self._own_returns.pop(call, None)
 
     def _take_next(self) -> Call | None:
-        """Move the first call of the queue to _next. Needs the lock."""
+        """Move the first call of the queue to _next. The caller holds the lock."""
         self._next = call = self._waiting.take_more()
         return call
 
@@ -267,7 +267,7 @@ class CallStream(ABC):
         raise NotImplementedError
 
     def _packed(self, first: Call) -> list[Call]:
-        """Take the calls for one message, beginning with the first. Needs the lock.
+        """Take the calls for one message, beginning with the first. The caller holds the lock.
 
         A signal handler may interrupt the sending thread after any step and never return to it. So at each step every
         call is in the queue, in _next or in _sent.

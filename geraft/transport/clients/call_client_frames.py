@@ -107,7 +107,7 @@ def connection_error(peer: str, failed: Exception) -> GeraftError:
 def ask_who_leads(
     hub: HubThread, dialer: Dialer, address: str, group: str, timeout_seconds: float, answered: OnClusterInfo
 ) -> None:
-    """Ask the server at the address for the leader, over a new connection. Any thread; never blocks.
+    """Ask the server at the address for the leader, over a new connection. Safe in any thread; never blocks.
 
     `answered` is called once; its error is FramesUnsupported if gRPC must be used. timeout_seconds does not include the
     TLS handshake, so the answer may come dialer.handshake_seconds later. Raises the errors of HubThread.post.
@@ -157,7 +157,7 @@ def _cluster_info_in(kind: int, encoded: bytes) -> pb.ClusterInfoRep:
 
 
 CONNECT_SECONDS = 2.0
-"""Limit for establishing a connection."""
+"""Time limit for establishing a connection."""
 LOOK_SECONDS = 0.5
 """Interval at which the hub checks for queued calls that no thread is sending."""
 RECEIVING_SECONDS = 1.0
@@ -301,7 +301,7 @@ class FramedCallStream(CallStream):
             self._hub.post(self._continue_interrupted)
 
     def _continue_interrupted(self) -> None:
-        """Finish the work of an interrupted sending thread. On the hub.
+        """Finish the work of an interrupted sending thread. Runs on the hub.
 
         If the thread was in the middle of a message, close the connection, as it is unknown how much was sent.
         Otherwise send the queued calls.
@@ -318,7 +318,7 @@ class FramedCallStream(CallStream):
 
     def ask_who_leads(self, timeout_seconds: float, answered: OnClusterInfo) -> bool:
         """Ask the server for the leader, over this connection. Returns False if the server does not support that; else
-        `answered` is called once. Any thread; never blocks."""
+        `answered` is called once. Safe in any thread; never blocks."""
         question = [answered]
         late = Unreachable(f"{self._peer}: no answer in time")
         with self._lock:

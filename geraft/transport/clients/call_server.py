@@ -184,8 +184,8 @@ class InboundCallStream:
     def end_if_idle(self) -> bool:
         """End the stream if it is idle, or if the caller has not received its answers for too long.
 
-        Returns whether the stream was ended. The server reports to the caller which calls were not submitted. Any
-        thread; never blocks.
+        Returns whether the stream was ended. The server reports to the caller which calls were not submitted. Safe in
+        any thread; never blocks.
         """
         since = self._sends_since
         if since is not None and monotonic() - since > UNTAKEN_SECONDS:

@@ -47,7 +47,7 @@ class Crowd:
         self._paused_until = 0.0
 
     def holds(self, queued_count: int) -> bool:
-        """Whether a call that is in the queue already may stay there, as it will be sent soon. Any thread."""
+        """Whether a call that is in the queue already may stay there, as it will be sent soon. Safe in any thread."""
         return self._complete_count > 0 and queued_count < CALLS_MAX and self._count_calls() < self._complete_count
 
     def expect(self, answered_count: int) -> None:

@@ -46,8 +46,8 @@ class DirectReadService:
     def serve(
         self, connection: FrameConnection, frames: Frames, encoded: bytes, identified: Callable[[], object]
     ) -> None:
-        """Start a thread that answers the reads of the connection, until the connection ends or the node stops. On the
-        hub."""
+        """Start a thread that answers the reads of the connection, until the connection ends or the node stops. Runs on
+        the hub."""
         hello = wire.parse(pb.CallerHelloReq.FromString, encoded)
         if self._count >= CONNECTIONS_MAX:
             raise NodeFull(f"the node has {CONNECTIONS_MAX} direct connections")

@@ -36,7 +36,7 @@ SERVICE_UNKNOWN = pb.HealthCheckResponse.SERVICE_UNKNOWN
 
 
 class HealthService:
-    """Health of the services of one server, and of OVERALL. Any thread."""
+    """Health of the services of one server, and of OVERALL. Safe in any thread."""
 
     def __init__(self, mode: GrpcMode, limit: ConcurrencyLimit) -> None:
         """room: the concurrency limit for health checks."""
@@ -137,7 +137,7 @@ class HealthService:
 
 
 class NodeHealth:
-    """Health of one node within the HealthService of its server. Any thread.
+    """Health of one node within the HealthService of its server. Safe in any thread.
 
     The node's Raft service is healthy when the node is ready. If the node is the only user of the server, this class
     also sets the health of the whole server.

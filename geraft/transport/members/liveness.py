@@ -71,7 +71,7 @@ DIAL_SECONDS = 0.5
 
 
 class PeerExitDetector:
-    """Reports members whose process has ended. On the hub.
+    """Reports members whose process has ended. Runs on the hub.
 
     is_connected: returns whether any connection with a member is open.
     address_of: returns the address of a member; "" if it has left the cluster.

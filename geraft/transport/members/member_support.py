@@ -44,7 +44,7 @@ def support_from_status(id: str, status: pb.StatusRep) -> MemberSupport:
 
 
 class SupportTracker:
-    """Reports each change of a member's feature levels by calling on_change. Any thread.
+    """Reports each change of a member's feature levels by calling on_change. Safe in any thread.
 
     A message that changes nothing costs one comparison.
     """

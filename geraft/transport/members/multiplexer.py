@@ -99,8 +99,8 @@ class ProcessStream(GrpcPeerStream):
         self._tracks_keepalive = not big
 
     def put_item(self, kind: int, encoded: bytes) -> None:
-        """Queue a message. Dropped if the stream is neither up nor being opened, or if its queue is full. Any thread;
-        never blocks."""
+        """Queue a message. Dropped if the stream is neither up nor being opened, or if its queue is full. Safe in any
+        thread; never blocks."""
         if kind == pb.ITEM_KIND_QUIESCE_REQ:
             # Never dropped while the stream is up. Otherwise the follower would take signs of life for heartbeats of a
             # leader that is not quiescent any more.
@@ -175,11 +175,11 @@ class ProcessLink:
 
     @property
     def members(self) -> list[tuple[str, str]]:
-        """The peers in that process, as (group, member id). Any thread."""
+        """The peers in that process, as (group, member id). Safe in any thread."""
         return list(self._links)
 
     def put(self, kind: int, encoded: bytes) -> None:
-        """Send a message of any group. Any thread; never blocks."""
+        """Send a message of any group. Safe in any thread; never blocks."""
         (self._big if kind in APPEND_KINDS else self._small).put_item(kind, encoded)
 
     def connection_for(self, group: str, link: PeerConnectionOwner) -> GroupConnection:
@@ -201,7 +201,8 @@ class ProcessLink:
         self._released(self)
 
     def forward(self, calls: list[Call], group: str, returned: ReturnUnexecuted) -> None:
-        """Forward client calls of a group. Each call is answered or returned unexecuted. Any thread; never blocks."""
+        """Forward client calls of a group. Each call is answered or returned unexecuted. Safe in any thread; never
+        blocks."""
         with self._lock:
             if self._calls is None or self._calls.broken:
                 self._calls = GrpcCallStream(self.patient_channel, self.mode, self.address, forwarded=True)
@@ -236,7 +237,7 @@ class ProcessLink:
             calls.give_up()
 
     def send_sign_of_life(self) -> None:
-        """Send a sign of life to the process. On the hub."""
+        """Send a sign of life to the process. Runs on the hub."""
         if self._small.up:
             self._small.put_item(pb.ITEM_KIND_KEEPALIVE_REQ, b"")
 
@@ -380,7 +381,7 @@ class InboundProcessStream:
         """The stream's concurrency slot. Another stream may take it over until a member's message has been accepted."""
 
     def put(self, kind: int, encoded: bytes) -> None:
-        """Send a reply. The stream is closed if the other process does not read its replies. Any thread; never
+        """Send a reply. The stream is closed if the other process does not read its replies. Safe in any thread; never
         blocks."""
         self._limit.put((kind, encoded), len(encoded), "a process")
 
@@ -569,7 +570,7 @@ class Multiplexer(grpc.GenericRpcHandler):
             failures.abort(context, inbound.error)
 
     def ended(self, inbound: InboundProcessStream) -> None:
-        """Clean up after a stream from another process. Any thread."""
+        """Clean up after a stream from another process. Safe in any thread."""
         with self._lock:
             self._inbound.discard(inbound)
         senders: set[tuple[str, str]] = set()
@@ -614,7 +615,7 @@ class Multiplexer(grpc.GenericRpcHandler):
     # Links to other processes
 
     def link_to(self, address: str, id: str) -> ProcessLink:
-        """Return the link to the process at this address. Call `release` after use. Any thread.
+        """Return the link to the process at this address. Call `release` after use. Safe in any thread.
 
         id: id of the member that is expected at the address.
         """

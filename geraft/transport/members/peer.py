@@ -139,19 +139,19 @@ class PeerLink:
         return (*self._metadata, *store_metadata(self.store()))
 
     def tune(self, config: Config) -> None:
-        """Apply another config. Any thread."""
+        """Apply another config. Safe in any thread."""
         self._config = config
         self._connection.tune(config)
 
     def send(self, message: PeerMessage) -> None:
-        """Send a request, which may be lost. Any thread; never blocks."""
+        """Send a request, which may be lost. Safe in any thread; never blocks."""
         if self._refused_until and isinstance(message, AppendEntries | Heartbeat) and monotonic() < self._refused_until:
             return
         encoded = wire.encode_in_pieces(message, self._services.cluster_id, self.peer, self._services.group)
         self._connection.put(wire.ITEM_KINDS[type(message)], encoded)
 
     def offer_quiesce(self, term: int, last_entry: EntryId, number: int) -> None:
-        """Ask the peer to be quiescent. Any thread; never blocks."""
+        """Ask the peer to be quiescent. Safe in any thread; never blocks."""
         offer = pb.QuiesceReq(
             header=wire.header_for(self.peer, self._services, term),
             last_entry=pb.EntryId(term=last_entry.term, index=last_entry.index),
@@ -161,15 +161,16 @@ class PeerLink:
 
     def fetch_snapshot(self, sink: SnapshotSink) -> None:
         """Fetch a snapshot from the peer into the sink. If the stream breaks, the transfer resumes at the same offset.
-        Any thread."""
+        Safe in any thread."""
         self._fetches.start(sink)
 
     def forward(self, calls: list[Call]) -> None:
-        """Forward client calls to the peer, the presumed leader. Any thread; never blocks."""
+        """Forward client calls to the peer, the presumed leader. Safe in any thread; never blocks."""
         self._connection.forward(calls, self._resubmit)
 
     def keep_connected(self) -> bool:
-        """Open a connection if there is none. Returns whether calls can reach the peer. Any thread; never blocks."""
+        """Open a connection if there is none. Returns whether calls can reach the peer. Safe in any thread; never
+        blocks."""
         return self._connection.keep_connected(self._resubmit)
 
     def _resubmit(self, calls: list[Call], error: GeraftError) -> None:
@@ -185,7 +186,7 @@ class PeerLink:
     # Unary calls
 
     def ask(self, method: str, encoded: bytes, kind: int | None) -> None:
-        """Send a request as a unary call. Any thread; never blocks.
+        """Send a request as a unary call. Safe in any thread; never blocks.
 
         The reply is delivered as an event if it arrives in time.
 
@@ -227,11 +228,11 @@ class PeerLink:
 
     def request_feature_level(self) -> None:
         """Ask a peer of a release before 0.2.0 for its feature level. The answer is delivered as a note, if it arrives.
-        Any thread; never blocks."""
+        Safe in any thread; never blocks."""
         self.request_status(lambda status: self._services.deliver_note(support_from_status(self.peer, status)))
 
     def request_status(self, on_answer: Callable[[pb.StatusRep], None]) -> None:
-        """Ask the peer for its status. on_answer is called if an answer arrives. Any thread; never blocks."""
+        """Ask the peer for its status. on_answer is called if an answer arrives. Safe in any thread; never blocks."""
         self._mode.enter(self._ask_status, on_answer, name="geraft question")
 
     def _ask_status(self, on_answer: Callable[[pb.StatusRep], None]) -> None:
@@ -256,7 +257,7 @@ class PeerLink:
         )
 
     def forward_admin_request(self, admin_request: AdminRequest) -> None:
-        """Forward an admin request to the peer, the presumed leader. Any thread; never blocks."""
+        """Forward an admin request to the peer, the presumed leader. Safe in any thread; never blocks."""
         self._admin_requests.add(admin_request)
         self._mode.enter(self._ask_for, admin_request, name="geraft admin request")
 

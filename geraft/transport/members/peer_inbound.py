@@ -99,7 +99,7 @@ def check_admitted(header: pb.Header, services: Services) -> None:
 
 
 class ReplyStream(Protocol):
-    """A stream for the replies to one member. Several nodes may share it. Any thread; never blocks."""
+    """A stream for the replies to one member. Several nodes may share it. Safe in any thread; never blocks."""
 
     def put(self, kind: int, encoded: bytes) -> None:
         """Send a reply of this pb.ItemKind."""
@@ -118,7 +118,7 @@ class UnreadReplyLimit:
         self._waiting_max = waiting_max
 
     def put(self, item: Any, size_bytes: int, who: str) -> None:
-        """Queue a reply, or close the stream if too many wait. Any thread; never blocks."""
+        """Queue a reply, or close the stream if too many wait. Safe in any thread; never blocks."""
         outbox = self._outbox
         if outbox.waiting_count < self._waiting_max:
             outbox.put(item, size_bytes)
@@ -129,7 +129,7 @@ class UnreadReplyLimit:
 
 
 class PeerInbox:
-    """Accepts messages from members for one node, and sends the replies. Any thread; never blocks."""
+    """Accepts messages from members for one node, and sends the replies. Safe in any thread; never blocks."""
 
     def __init__(self, services: Services) -> None:
         self._services = services
@@ -222,7 +222,7 @@ class PeerInbox:
 
 
 class PendingVotes:
-    """Matches replies to requests for votes that arrived as unary calls. Any thread; never blocks."""
+    """Matches replies to requests for votes that arrived as unary calls. Safe in any thread; never blocks."""
 
     def __init__(self) -> None:
         self._lock = native_lock()
@@ -593,7 +593,7 @@ class FramedPeerService:
         return any(stream.opener == member for stream in self._open)
 
     def close(self) -> None:
-        """Close all connections and accept no more. Any thread."""
+        """Close all connections and accept no more. Safe in any thread."""
         self._closed = True
         for stream in list(self._open):
             stream.close()

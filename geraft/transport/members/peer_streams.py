@@ -205,19 +205,19 @@ class ReconnectingStream(ABC):
         return self._up
 
     def put(self, item: Any, size_bytes: int) -> None:
-        """Send the item if the stream is up or being opened; else open the stream. Any thread."""
+        """Send the item if the stream is up or being opened; else open the stream. Safe in any thread."""
         self.open()
         if not self._put(item, size_bytes, self._wanted_at) and self._newest_waits:
             self._newest = item, size_bytes
 
     def open(self) -> None:
-        """Open the stream unless it is open. Any thread."""
+        """Open the stream unless it is open. Safe in any thread."""
         self._wanted_at = monotonic()
         if not self._running:
             self._start()
 
     def stop_reopening(self) -> None:
-        """Do not reopen the stream after a break until there is something to send. Any thread."""
+        """Do not reopen the stream after a break until there is something to send. Safe in any thread."""
         self._wanted_at = -WANTED_SECONDS
 
     def _put(self, item: Any, size_bytes: int, now: float) -> bool:
@@ -366,7 +366,7 @@ class GrpcPeerStream(ReconnectingStream):
             self._rpc = None
 
     def give_up(self) -> None:
-        """End the current stream, as the peer has gone and gRPC has not noticed. Any thread."""
+        """End the current stream, as the peer has gone and gRPC has not noticed. Safe in any thread."""
         self._link.mode.enter(self._end_current, name="geraft stream end")
 
     def _end_current(self) -> None:

@@ -41,9 +41,9 @@ from geraft.transport.protocol.tls_socket import frame_connection
 from geraft.transport.protocol.wire import BadMessage
 
 CONNECT_SECONDS = 1.0
-"""Limit for establishing a connection."""
+"""Time limit for establishing a connection."""
 ANSWER_SECONDS = 2.0
-"""Limit for the answer to a hello."""
+"""Time limit for the answer to a hello."""
 REPLY_BYTES_MAX = 64 * 1024
 """Size limit for a member's reply."""
 UNANSWERED_MAX = 3
@@ -146,7 +146,7 @@ class FramedPeerConnection:
         self.disconnected(reason)
 
     def fall_back_to_grpc(self, *, sure: bool) -> None:
-        """Continue over gRPC, as the member does not support frames. sure: it answered in another protocol. On the
+        """Continue over gRPC, as the member does not support frames. sure: it answered in another protocol. Runs on the
         hub."""
         self._grpc_since, self._certainly_grpc = monotonic(), sure and self._grpc.up
         encoded, asked_at = self._vote
@@ -198,7 +198,7 @@ class FramedPeerConnection:
 
     @property
     def read_questions(self) -> ReadQuestions | None:
-        """The channel for read index requests; None while the member can't be asked. Any thread."""
+        """The channel for read index requests; None while the member can't be asked. Safe in any thread."""
         return self._others.read_questions
 
     def _not_forwarded(self, returned: ReturnUnexecuted, calls: list[Call], error: GeraftError) -> None:
@@ -265,7 +265,7 @@ class FramedPeerStream(ReconnectingStream):
         return super()._is_wanted and self._streams.takes_frames
 
     def give_up(self, why: str) -> None:
-        """Close the connection for this reason. On the hub."""
+        """Close the connection for this reason. Runs on the hub."""
         outbox = self._outbox
         if self._up and outbox is not None:
             self._close_reason = why

@@ -35,7 +35,7 @@ class ReadQuestions:
         self._has_ended = False
 
     def ask(self, term: int, answered: OnReadIndex) -> None:
-        """Send a read index request for this term. Any thread; never blocks."""
+        """Send a read index request for this term. Safe in any thread; never blocks."""
         number = next(self._numbers)
         self._open[number] = term, answered
         self._outbox.put((pb.ITEM_KIND_READ_INDEX_REQ, pb.ReadIndexReq(number=number, term=term).SerializeToString()))
@@ -43,7 +43,7 @@ class ReadQuestions:
             self.end()
 
     def take_answer(self, encoded: bytes) -> None:
-        """Pass an answer to the function that waits for it. On the hub. Raises BadMessage."""
+        """Pass an answer to the function that waits for it. Runs on the hub. Raises BadMessage."""
         record = wire.parse(pb.ReadIndexRep.FromString, encoded)
         is_accepted = self._accepts(record.header)
         if (question := self._open.pop(record.number, None)) is not None:
@@ -51,7 +51,7 @@ class ReadQuestions:
             answered(ReadIndexAnswer(term, record.commit_index, record.read_index) if is_accepted else None)
 
     def end(self) -> None:
-        """End all open and future questions without an answer. Any thread."""
+        """End all open and future questions without an answer. Safe in any thread."""
         self._has_ended = True
         for number in list(self._open):
             if (question := self._open.pop(number, None)) is not None:
@@ -59,7 +59,7 @@ class ReadQuestions:
 
 
 def answer_question(services: Services, header: pb.Header, encoded: bytes) -> bytes:
-    """Answer a read index request, and return the encoded answer. On the hub. Raises BadMessage.
+    """Answer a read index request, and return the encoded answer. Runs on the hub. Raises BadMessage.
 
     header: the header with which the connection was admitted.
     """

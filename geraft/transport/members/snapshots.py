@@ -264,7 +264,7 @@ class SnapshotFetcher:
         self._closed = False
 
     def start(self, sink: SnapshotSink) -> None:
-        """Fetch the data until the sink is complete or the rest is unavailable. Any thread; never blocks."""
+        """Fetch the data until the sink is complete or the rest is unavailable. Safe in any thread; never blocks."""
         self._mode.spawn(self._fetch, sink, name="geraft snapshot fetcher")
 
     def close(self) -> None:

@@ -55,7 +55,7 @@ def _dial(address: str, options: Sequence[tuple[str, Any]], credentials: TlsCred
 
 
 def connect(address: str, timeout_seconds: float) -> native_socket:
-    """Open a TCP connection for frames. In a greenlet of a hub. Raises OSError."""
+    """Open a TCP connection for frames. Call this in a greenlet of a hub. Raises OSError."""
     host, port = split_address(address)
     try:
         found: Any = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
@@ -279,7 +279,7 @@ class Dialer:
 
     def close_expired(self) -> None:
         """Close connections in frames whose server's certificate has expired, or was issued by an authority that is not
-        trusted any more. On the hub."""
+        trusted any more. Runs on the hub."""
         if self._tls is not None:
             for sock in [each for each in self._dialled if each.is_expired(self._tls.credentials)]:
                 self._dialled.discard(sock)

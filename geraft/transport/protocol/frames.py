@@ -154,7 +154,7 @@ class FrameOutbox:
         self._write()
 
     def _take_piece(self) -> None:
-        """Queue the next piece of a large message. Needs the lock."""
+        """Queue the next piece of a large message. The caller holds the lock."""
         kind, rest = self._large.popleft()
         piece, rest = rest[:PIECE_BYTES_MAX], rest[PIECE_BYTES_MAX:]
         if rest:
@@ -164,7 +164,7 @@ class FrameOutbox:
         self.waiting_bytes += len(head)
 
     def begin(self, sock: socket) -> None:
-        """Use this socket from now on, and send what is queued. On the hub."""
+        """Use this socket from now on, and send what is queued. Runs on the hub."""
         self._writable = self._hub.hub.loop.io(sock.fileno(), WRITE)
         with self._lock:
             self._socket = sock
@@ -218,7 +218,7 @@ class FrameOutbox:
             self.close()  # the hub has ended, and the reader with it
 
     def _forget(self, sent: int) -> None:
-        """Remove this many sent bytes from the queue. Needs the lock."""
+        """Remove this many sent bytes from the queue. The caller holds the lock."""
         if self.closed:
             return  # close() has emptied the queue
         pieces = self._pieces
@@ -256,7 +256,7 @@ class FrameOutbox:
                 shut(self._socket)  # the reader notices that
 
     def close_soon(self) -> None:
-        """Close the connection after the other end had time to read the last message and to close it first. Any
+        """Close the connection after the other end had time to read the last message and to close it first. Safe in any
         thread."""
         try:
             self._hub.post(gevent.spawn_later, CLOSE_GRACE_SECONDS, self.close)
@@ -265,7 +265,7 @@ class FrameOutbox:
 
     def release(self) -> None:
         """Close the connection and the socket's descriptor. If a thread is writing to the socket, that thread closes
-        the descriptor. On the hub."""
+        the descriptor. Runs on the hub."""
         self.close()
         if self._writable is not None:
             self._writable.stop()

@@ -37,14 +37,14 @@ class GrpcMode(Protocol):
     def outbox(self) -> Outbox: ...
 
     def spawn(self, run: Callable[..., object], *args: Any, name: str) -> None:
-        """Run the function in the background, where it may block. Any thread."""
+        """Run the function in the background, where it may block. Safe in any thread."""
 
     def enter(self, run: Callable[..., object], *args: Any, name: str) -> None:
-        """Run the function where gRPC may be used: at once in native mode, soon in gevent mode. It must not block. Any
-        thread."""
+        """Run the function where gRPC may be used: at once in native mode, soon in gevent mode. It must not block. Safe
+        in any thread."""
 
     def call(self, run: Callable[..., T], *args: Any, timeout_seconds: float | None = None) -> T:
-        """Run the function where gRPC may be used and return its result. Any thread.
+        """Run the function where gRPC may be used and return its result. Safe in any thread.
 
         In native mode without a timeout the function runs in the calling thread. Raises GeraftError after the timeout,
         but the function keeps running.

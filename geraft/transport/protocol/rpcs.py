@@ -52,7 +52,7 @@ def limited_by_deadline(context: Context, seconds: float) -> float:
 
 
 class OpenStreams:
-    """The set of streams that a server is serving, each represented by its outbox. Any thread."""
+    """The set of streams that a server is serving, each represented by its outbox. Safe in any thread."""
 
     def __init__(self, mode: GrpcMode) -> None:
         self._mode = mode

@@ -68,7 +68,7 @@ class TlsSocket(socket):
     # Authentication
 
     def shake_hands(self, hub: HubThread) -> None:
-        """Do the TLS handshake. In a greenlet of the hub. Raises OSError, of which ssl.SSLError is one."""
+        """Do the TLS handshake. Call this in a greenlet of the hub. Raises OSError, of which ssl.SSLError is one."""
         readable, limit = hub.hub.loop.io(self.fileno(), READ), hub.hub.loop.io(self.fileno(), WRITE)
         try:
             while True:

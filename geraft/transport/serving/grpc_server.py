@@ -35,7 +35,7 @@ def check_socket_directory() -> None:
 
 CONNECTIONS_MAX = 10_000
 START_SECONDS = 30.0
-"""Limit for starting to listen."""
+"""Time limit for starting to listen."""
 PING_SECONDS = 90
 """Time limit for the answer to a ping. The answer may wait behind a caller's whole window of 2.5 MiB, so this limit is
 enough for a link of 32 KiB a second.
@@ -135,7 +135,7 @@ def start_server(server: grpc.Server) -> None:
 
 
 class LazyGrpcServer:
-    """A gRPC server behind the node's port, which starts when the first caller needs it. Any thread.
+    """A gRPC server behind the node's port, which starts when the first caller needs it. Safe in any thread.
 
     If all peers and clients of a node use frames, neither the server nor its threads are created.
 

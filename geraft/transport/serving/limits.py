@@ -34,7 +34,7 @@ from geraft.transport.protocol.lazy_grpc import grpc
 from geraft.transport.protocol.rpcs import Context
 
 REQUEST_SECONDS = 15.0
-"""Limit for the arrival of a request."""
+"""Time limit for the arrival of a request."""
 SMALL_REQUEST_SECONDS = 5.0
 """Time limit for the arrival of a request that fits into one packet."""
 IDLE_SECONDS = 10.0
@@ -344,7 +344,7 @@ LARGE_BYTES = 1024 * 1024
 
 
 class MemoryBudget:
-    """Memory for the calls and answers of all callers of one server. Any thread."""
+    """Memory for the calls and answers of all callers of one server. Safe in any thread."""
 
     def __init__(self, bytes_max: int) -> None:
         self.bytes_max = bytes_max
@@ -371,7 +371,8 @@ class MemoryBudget:
         return self._held_bytes
 
     def note_forwarding(self) -> None:
-        """Note that calls are being forwarded to another server, where other clients may be active, too. Any thread."""
+        """Note that calls are being forwarded to another server, where other clients may be active, too. Safe in any
+        thread."""
         self._forwarded_at = monotonic()
 
     def _are_others_active(self, account: ClientUsage, now: float) -> bool:
@@ -392,7 +393,7 @@ class MemoryBudget:
 
 
 class BudgetShare:
-    """Memory that one stream has reserved. All of it must be released again. Any thread."""
+    """Memory that one stream has reserved. All of it must be released again. Safe in any thread."""
 
     __slots__ = ("_budget", "account", "held_bytes")
 
@@ -518,7 +519,7 @@ class ClientUsage:
         """Queue of the connections that wait for the client's turn."""
 
     def is_others_turn(self) -> bool:
-        """Return whether this client has to wait, because it is the turn of other clients. Any thread."""
+        """Return whether this client has to wait, because it is the turn of other clients. Safe in any thread."""
         now = monotonic()
         if self._are_others_active(self, now):
             self._others_at = now
@@ -564,7 +565,7 @@ class ClientUsage:
         return self.reads > 0 and (self.reads * self._read_seconds >= READS_SECONDS or self.reads >= READS_MAX)
 
     def took(self, seconds: float) -> None:
-        """Record how long the app took for a read, or the server for sending an answer. Any thread."""
+        """Record how long the app took for a read, or the server for sending an answer. Safe in any thread."""
         self._read_seconds = max(seconds, 0.9 * self._read_seconds)  # a slow read is seldom the only one
         if seconds > LONG_SECONDS:
             now = monotonic()

@@ -65,7 +65,7 @@ NO_DESCRIPTOR_SECONDS = 0.1
 
 ServeConnection = Callable[[socket, Callable[[], object]], None]
 """Function that serves a connection from its first byte, and closes it at the end. It calls its second argument once
-the other end is identified. On the hub."""
+the other end is identified. Runs on the hub."""
 ServeHttp = Callable[[socket, Callable[[], object], TlsSocket | None], None]
 """Like ServeConnection, for HTTP/1. It also gets the TLS connection that the socket is relayed from, if there is
 one."""
@@ -109,14 +109,14 @@ class Port:
             register_private_descriptor(listener.fileno())
 
     def begin(self) -> None:
-        """Start to accept connections. On the hub."""
+        """Start to accept connections. Runs on the hub."""
         for listener in self._listeners:
             self._listening.spawn(self._accept, listener)
         if self._terminator is not None:
             self._listening.spawn(self._terminator.run)
 
     def listen_unix(self, path: str, serve: ServeConnection) -> None:
-        """Also listen at this path for processes of the same user, for frames only. On the hub. Raises OSError."""
+        """Also listen at this path for processes of the same user, for frames only. Runs on the hub. Raises OSError."""
         listener = listen_unix(path)
         register_private_descriptor(listener.fileno())
         self._listeners = (*self._listeners, listener)
@@ -245,7 +245,7 @@ class Port:
         carry(self._hub, sock, ours, self._connections, sock.recv(PIECE_BYTES_MAX))
 
     def close(self) -> None:
-        """Stop listening; open connections continue. Idempotent. On the hub."""
+        """Stop listening; open connections continue. Idempotent. Runs on the hub."""
         self._listening.kill()
         for listener in self._listeners:
             unregister_private_descriptor(listener.fileno())
@@ -256,7 +256,8 @@ class Port:
                 os.unlink(self._unix_path)
 
     def end(self, timeout_seconds: float) -> None:
-        """End the connections that are still open, after close() and after the end of the gRPC server. On the hub."""
+        """End the connections that are still open, after close() and after the end of the gRPC server. Runs on the
+        hub."""
         self._connections.kill(timeout=timeout_seconds)
         self._grpc_server.close()
 

@@ -167,11 +167,11 @@ class RaftHandlers:
         return len(self.calls.open)
 
     def tune(self, config: Config) -> None:
-        """Apply another config. Any thread."""
+        """Apply another config. Safe in any thread."""
         self._member_rpcs.config = config
 
     def close(self) -> None:
-        """End all open streams. Any thread."""
+        """End all open streams. Safe in any thread."""
         self.calls.open.close()
         self._streams.close()
 

@@ -212,7 +212,7 @@ ADDRESSES_MAX = 1000
 
 class HandshakeLimiter:
     """Slows down clients that connect and disconnect repeatedly, so that most of the CPU time remains for other
-    clients. On the hub.
+    clients. Runs on the hub.
 
     A handshake takes longer than hundreds of calls, and the client is not authenticated before it. So each short-lived
     connection delays the next one from the same address. Long-lived connections cause no delay, as all clients connect
