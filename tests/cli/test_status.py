@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import socket
 import subprocess
 from pathlib import Path
 
@@ -12,7 +13,9 @@ from rich.console import Console
 
 from geraft.cli.monitor import Sample, frame
 from geraft.client import Client
+from geraft.errors import Unreachable
 from geraft.testing.cluster import PATIENT, wait_until, write_surely
+from geraft.testing.ports import free_addresses
 
 pytestmark = pytest.mark.slow  # real nodes are started and asked from the command line
 
@@ -108,3 +111,13 @@ def test_narrow_monitor_leaves_out_rates_first() -> None:
     narrow = drawn(70)
     assert "a-node-of-some-length" in narrow and "lag" in narrow and "/s" not in narrow
     assert max(map(len, narrow.splitlines())) <= 70
+
+
+@pytest.mark.slow
+def test_only_a_server_that_accepts_and_stays_silent_is_unresponsive() -> None:
+    silent, closed = free_addresses(2)
+    with socket.create_server(("127.0.0.1", int(silent.rpartition(":")[2]))):
+        for address in (silent, closed):
+            with Client([address]) as client, pytest.raises(Unreachable) as raised:
+                client.status(address, timeout_seconds=20)
+            assert raised.value.is_unresponsive == (address == silent), raised.value
