@@ -81,4 +81,4 @@ def test_kv_watch_continues_after_an_entry(node: RaftNode) -> None:
         "the last entry may contain several changes, so it is read again"
     )
     behind = watched("--after", "1")
-    assert behind.exit_code == 1 and "too much has changed" in behind.output
+    assert behind.exit_code == 1 and "no longer available" in behind.output
