@@ -40,5 +40,5 @@ def test_lost_session_table_is_detected(monkeypatch: pytest.MonkeyPatch) -> None
 
 @pytest.mark.slow
 def test_state_of_another_log_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("geraft.runtime.applying.app_disk._why_not", lambda reached, held, state: "")
+    monkeypatch.setattr("geraft.runtime.applying.app_disk._why_log_does_not_continue", lambda reached, held, state: "")
     one_of_them_fails()
