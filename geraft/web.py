@@ -62,6 +62,11 @@ class Answer(NamedTuple):
     sentence: str
     needs_repair: bool = False
 
+    @property
+    def message(self) -> str:
+        """The message for the visitor."""
+        return self.sentence
+
     def body(self, accept: str = "") -> tuple[str, str]:
         """Return content type and text: an HTML page for browsers, else a problem in JSON (RFC 9457).
 
@@ -70,9 +75,9 @@ class Answer(NamedTuple):
         title = HTTPStatus(self.status).phrase
         first = re.search(r"text/html|[/+]json", accept.lower())  # clients list their preferred type first
         if first is not None and first[0] == "text/html":
-            page = f"<!doctype html>\n<title>{title}</title>\n<h1>{title}</h1>\n<p>{escape(self.sentence)}</p>\n"
+            page = f"<!doctype html>\n<title>{title}</title>\n<h1>{title}</h1>\n<p>{escape(self.message)}</p>\n"
             return "text/html; charset=utf-8", page
-        problem = {"title": title, "status": self.status, "detail": self.sentence}
+        problem = {"title": title, "status": self.status, "detail": self.message}
         return "application/problem+json", json.dumps(problem) + "\n"
 
 
@@ -99,13 +104,13 @@ def answer_to(error: BaseException) -> Answer | None:
     """
     if isinstance(error, Refused):
         return None if isinstance(error, WrongKind | FeatureLevelTooLow) else Answer(409, {}, str(error))
-    for kind, status, seconds, sentence in ANSWERS:
+    for kind, status, seconds, message in ANSWERS:
         if isinstance(error, kind):
             needs_repair = isinstance(error, WrongCluster) or issubclass(kind, StartRefused | StorageError)
             if status == HTTPStatus.SERVICE_UNAVAILABLE and may_have_committed():
                 return Answer(409, {}, PARTLY_DONE, needs_repair=needs_repair)
             headers = {"Retry-After": str(seconds)} if seconds else {}
-            return Answer(status, headers, sentence, needs_repair=needs_repair)
+            return Answer(status, headers, message, needs_repair=needs_repair)
     return None
 
 
@@ -116,7 +121,7 @@ class Node(Protocol):
 
 
 def readiness(
-    node: Node | Callable[[], Node], log: Callable[[str, object], object] = lambda sentence, reason: None
+    node: Node | Callable[[], Node], log: Callable[[str, object], object] = lambda message, reason: None
 ) -> tuple[int, dict[str, Any]]:
     """Return whether the node can serve requests, for a load balancer: status 200 or 503, and the JSON body.
 

@@ -36,15 +36,15 @@ PLUGIN = """
 import click
 from geraft import MemoryRepository, MemoryStorage, signals
 
-heard = []
+received = []
 calls = []
 
 def connect():
     calls.append(1)
-    signals.leader_changed.connect(hear)
+    signals.leader_changed.connect(receive)
 
-def hear(node, **arguments):
-    heard.append((node, arguments))
+def receive(node, **arguments):
+    received.append((node, arguments))
 
 def broken():
     raise RuntimeError("not today")
@@ -87,7 +87,7 @@ leaves = a_geraft_plugin:leaves
 does = a_geraft_plugin:verb
 absent = nowhere:verb
 status = a_geraft_plugin:verb
-wrong = a_geraft_plugin:heard
+wrong = a_geraft_plugin:received
 [geraft.stores]
 own = a_geraft_plugin:Store
 absent = nowhere:Store
@@ -129,14 +129,14 @@ def test_process_signal_during_plugin_loading_ends_the_process(
     """As of SIGTERM with a handler that calls sys.exit(). The plugin does not count as failed."""
 
     def leave(*_: object) -> None:
-        raise SystemExit("told to end")
+        raise SystemExit("asked to end")
 
     point = SimpleNamespace(name="slow", value="slow:connect", group=plugins.GROUP, dist=None)
     point.load = lambda: lambda: signal.raise_signal(signal.SIGUSR1)
     monkeypatch.setattr(plugins, "_points", lambda group: [point])
     before = signal.signal(signal.SIGUSR1, leave)
     try:
-        with pytest.raises(SystemExit, match="told to end"):
+        with pytest.raises(SystemExit, match="asked to end"):
             load_plugins()
     finally:
         signal.signal(signal.SIGUSR1, before)
@@ -156,7 +156,7 @@ def test_plugins_are_loaded_and_broken_ones_skipped(installed: None, caplog: pyt
     assert "raises" in caplog.text and "not today" in caplog.text
 
     signals.leader_changed.send("a node", leader_id="n2", term=7)
-    assert sys.modules["a_geraft_plugin"].heard == [("a node", {"leader_id": "n2", "term": 7})]
+    assert sys.modules["a_geraft_plugin"].received == [("a node", {"leader_id": "n2", "term": 7})]
 
 
 def test_a_plugin_is_called_once_in_a_process(installed: None) -> None:
@@ -172,7 +172,7 @@ def test_first_node_of_a_process_loads_the_plugins(installed: None) -> None:
             node.wait_for_leader(30)
             wait_until(
                 "the plugin got the signal",
-                lambda node=node: node in [who for who, _ in sys.modules["a_geraft_plugin"].heard],
+                lambda node=node: node in [who for who, _ in sys.modules["a_geraft_plugin"].received],
             )
     assert sys.modules["a_geraft_plugin"].calls == [1]
 
@@ -274,9 +274,9 @@ def test_node_is_not_ready_while_a_health_check_fails(installed: None, caplog: p
 
 
 def ask_page(pages: Any, path: str, role: str = "read") -> tuple[str, str]:
-    told: list[str] = []
-    body = b"".join(pages({"PATH_INFO": path, "geraft.role": role}, lambda status, headers: told.append(status)))
-    return told[0].partition(" ")[0], body.decode()
+    reported: list[str] = []
+    body = b"".join(pages({"PATH_INFO": path, "geraft.role": role}, lambda status, headers: reported.append(status)))
+    return reported[0].partition(" ")[0], body.decode()
 
 
 def test_node_serves_plugin_pages_and_a_broken_page_affects_no_other(
@@ -294,8 +294,8 @@ def test_node_serves_plugin_pages_and_a_broken_page_affects_no_other(
     assert ask_page(several, "/")[0] == "200" and 'href="/groups/orders/"' in ask_page(several, "/")[1]
     assert ask_page(several, "/groups/none/")[0] == "404"
     for path in ("/", "/groups/none/"):
-        status, told = ask_page(several, path, role="")
-        assert status == "403" and "orders" not in told
+        status, reported = ask_page(several, path, role="")
+        assert status == "403" and "orders" not in reported
 
 
 @pytest.mark.parametrize(

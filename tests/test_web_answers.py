@@ -32,7 +32,7 @@ def test_only_errors_that_changed_nothing_have_retry_after(kind: type[GeraftErro
     answer = answer_to(kind("n1 at 10.0.0.1:7001"))
     again = answer is not None and answer.headers.get("Retry-After") == str(web.RETRY_SECONDS)
     assert again == issubclass(kind, NothingHappened)
-    assert answer is None or kind is Refused or "10.0.0.1" not in answer.sentence
+    assert answer is None or kind is Refused or "10.0.0.1" not in answer.message
 
 
 def test_refusal_is_answered_with_the_message_of_the_app() -> None:
@@ -52,7 +52,7 @@ def test_bug_in_the_program_has_no_http_answer() -> None:
 
 
 @pytest.mark.parametrize(
-    ("sentence", "told"),
+    ("message", "expected"),
     [
         ("can't open /srv/site/n1/log.db: it is locked", "can't open ...: it is locked"),
         ("[Errno 2] No such file: '/srv/my site/n1'", "[Errno 2] No such file: ..."),
@@ -64,8 +64,8 @@ def test_bug_in_the_program_has_no_http_answer() -> None:
         ("lag: it lags since 12:30; 3 entries wait", "lag: it lags since 12:30; 3 entries wait"),
     ],
 )
-def test_paths_and_addresses_are_removed_from_messages(sentence: str, told: str) -> None:
-    assert web.without_places(sentence) == told
+def test_paths_and_addresses_are_removed_from_messages(message: str, expected: str) -> None:
+    assert web.without_places(message) == expected
 
 
 def test_a_node_is_ready_once_it_knows_a_leader() -> None:

@@ -33,7 +33,7 @@ from gevent import monkey
 from geraft.db import vfs
 from geraft.db.adapter import LEGACY_TRANSACTION_CONTROL, SqliteConnection, callbacks
 from geraft.db.errors import ClusterError, CommitUnknown, Locked, TransactionAborted, Unavailable
-from geraft.db.keeper import Lease
+from geraft.db.keeper import WriteLease
 from geraft.db.link import DatabaseLink, Progress
 from geraft.db.spill import WrittenPages
 from geraft.db.vfs import VFS_NAME, CannotStart, DatabaseFile, Need
@@ -100,7 +100,7 @@ class Connection(SqliteConnection):
         self._timeout_seconds = min(timeout, SECONDS_MAX)
         self._idle_seconds = idle_seconds
         self._is_stale = consistency == "stale"
-        self._lease: Lease | None = None
+        self._lease: WriteLease | None = None
         self._failure: Failure | None = None
         self._is_abandoned = False
         """Whether SQLite still holds a transaction, pages or a schema that were not committed to the cluster."""
@@ -349,7 +349,7 @@ class Connection(SqliteConnection):
         if read_version is not None and link.seen_version > read_version:
             raise _outdated()
         link.check_writable()
-        lease = self._lease = Lease(link.name)
+        lease = self._lease = WriteLease(link.name)
         try:
             link.keeper.keep(lease, self)
             granted = link.acquire(lease, self._timeout_seconds)

@@ -19,7 +19,7 @@ LINGER_SECONDS = 2.0
 """The thread ends after this time without a transaction."""
 
 
-class Lease:
+class WriteLease:
     """A transaction's place in the queue for the write lease."""
 
     def __init__(self, name: str) -> None:
@@ -32,7 +32,7 @@ class Lease:
 class Owner(Protocol):
     """The interface of a connection that the keeper uses."""
 
-    _lease: Lease | None
+    _lease: WriteLease | None
     """The lease in use. This is its only record, so after an exception at any point the keeper either renews or
     releases it.
     """
@@ -53,18 +53,18 @@ class Keeper:
 
     def __init__(self, send: Callable[[list[bytes], float], object], commit: Callable[[bytes, float], object]) -> None:
         self._send, self._commit = send, commit
-        self._leases: dict[Lease, weakref.ref[Owner]] = {}
+        self._leases: dict[WriteLease, weakref.ref[Owner]] = {}
         self._transactions: dict[object, weakref.ref[Owner]] = {}
         self._running = native_lock()
         """Held by the thread."""
         self._is_started = False
 
-    def keep(self, lease: Lease, owner: Owner) -> None:
+    def keep(self, lease: WriteLease, owner: Owner) -> None:
         """Renew the lease while the owner refers to it, and then release it."""
         self._leases[lease] = weakref.ref(owner)
         self._start()
 
-    def forget(self, lease: Lease) -> None:
+    def forget(self, lease: WriteLease) -> None:
         """Note that the cluster has ended the lease."""
         self._leases.pop(lease, None)
 
@@ -118,7 +118,7 @@ class Keeper:
                 self._send(commands, RENEW_SECONDS)
 
 
-def _is_in_use(lease: Lease, owner: Owner | None) -> bool:
+def _is_in_use(lease: WriteLease, owner: Owner | None) -> bool:
     return owner is not None and owner._lease is lease and not owner._is_closed
 
 

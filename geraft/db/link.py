@@ -11,7 +11,7 @@ from itertools import islice
 from typing import Any
 
 from geraft.db.errors import CommitUnknown, Locked, TransactionAborted, Unavailable
-from geraft.db.keeper import Keeper, Lease
+from geraft.db.keeper import Keeper, WriteLease
 from geraft.db.vfs import DatabaseFile
 from geraft.errors import (
     AnswerLost,
@@ -34,7 +34,7 @@ from geraft.pages.commands import (
     DESCRIPTION_BYTES_MAX,
     NO_TOKEN,
     Kind,
-    Place,
+    QueuePlace,
     Reply,
     encode_request,
     turn_topic,
@@ -177,22 +177,22 @@ class DatabaseLink:
 
     # Writing
 
-    def _write(self, kind: Kind, lease: Lease, body: bytes = b"", seconds: float = CALL_SECONDS) -> Reply:
+    def _write(self, kind: Kind, lease: WriteLease, body: bytes = b"", seconds: float = CALL_SECONDS) -> Reply:
         return self._take(self._session.apply(encode_request(kind, self.name, lease.token, body), seconds))
 
-    def acquire(self, lease: Lease, timeout_seconds: float) -> Reply:
+    def acquire(self, lease: WriteLease, timeout_seconds: float) -> Reply:
         """Wait in the queue until the lease is granted."""
         deadline = monotonic() + timeout_seconds
 
         def look() -> Reply | None:
             reply = self._query(lease.token)
-            if reply.place is Place.ABSENT:  # the process was stopped for longer than a lease
+            if reply.place is QueuePlace.ABSENT:  # the process was stopped for longer than a lease
                 reply = self._write(Kind.ACQUIRE, lease, self._description)
-            return reply if reply.place is Place.HOLDER else None
+            return reply if reply.place is QueuePlace.HOLDER else None
 
         with _translating_errors():
             reply: Reply | None = self._write(Kind.ACQUIRE, lease, self._description)
-            if reply is not None and reply.place is not Place.HOLDER:
+            if reply is not None and reply.place is not QueuePlace.HOLDER:
                 topic = turn_topic(self.name, lease.token)
                 reply = wait_for(look, topic, deadline, self._structures, answered=False) if timeout_seconds else None
         if reply is None:
@@ -215,13 +215,15 @@ class DatabaseLink:
             reason = why_level_too_low(DATABASES_LEVEL, self._feature_level)
             raise sqlite3.NotSupportedError(f"the database was not written: {reason}")
 
-    def release(self, lease: Lease) -> None:
+    def release(self, lease: WriteLease) -> None:
         """Pass the lease on. If that fails, the keeper tries again."""
         with contextlib.suppress(GeraftError):
             self._write(Kind.RELEASE, lease, seconds=RELEASE_SECONDS)
             self.keeper.forget(lease)
 
-    def commit(self, lease: Lease, file: DatabaseFile, timeout_seconds: float, on_progress: Progress | None) -> None:
+    def commit(
+        self, lease: WriteLease, file: DatabaseFile, timeout_seconds: float, on_progress: Progress | None
+    ) -> None:
         """Make the pages of the file the next version, durably on a majority, and end the lease."""
         base, written = file.head, file.written
         assert base is not None and written is not None, "the transaction holds the lease"
@@ -261,7 +263,7 @@ class DatabaseLink:
             raise _lease_lost()
 
     def _stage(
-        self, lease: Lease, pages: Iterator[tuple[int, bytes]], count: int, on_progress: Progress | None
+        self, lease: WriteLease, pages: Iterator[tuple[int, bytes]], count: int, on_progress: Progress | None
     ) -> None:
         waiting: list[bytes] = []
         sent_count = 0

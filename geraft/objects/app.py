@@ -45,7 +45,7 @@ from geraft.objects.calls import (
 from geraft.objects.context import QUERY, TIME, Context
 from geraft.objects.default_hash import hash_attributes
 from geraft.objects.methods import Method
-from geraft.objects.omitted import OmittedEntries, explain, way_out
+from geraft.objects.omitted import OmittedEntries, add_omit_hint, omit_instructions
 from geraft.objects.replicated import RESERVED_NAMES, ReplicatedObject
 from geraft.objects.snapshots import (
     GradualSnapshot,
@@ -167,11 +167,11 @@ class ObjectApp(SimpleRaftApp):
         self._is_hashing = False  # whether a hash is being computed beside commands
         # A patched lock in a patched process, where all its users run in one hub.
         self._lock = threading.Lock()
-        self._become(state, None)
+        self._reset_state(state, None)
 
-    def _become(self, state: Any, copy: bytes | None) -> None:
-        self._go_on_with(state)
-        self._user_code.begin_anew()
+    def _reset_state(self, state: Any, copy: bytes | None) -> None:
+        self._use_state(state)
+        self._user_code.reset_uses()
         self._user_code.is_initial = copy is None
         self._knows_any = copy is not None
         """Whether the state contains anything from the log."""
@@ -195,7 +195,7 @@ class ObjectApp(SimpleRaftApp):
         self._copy_level = 1
         """The feature level at the time of the copy."""
 
-    def _go_on_with(self, state: Any) -> None:
+    def _use_state(self, state: Any) -> None:
         self._state = state
         self._context = state.context
         self._context.follow_log()
@@ -237,12 +237,12 @@ class ObjectApp(SimpleRaftApp):
                     reader = BoundedReader() if self._context.feature_level > 1 else None
                     call = read_call(request, reader.unpack) if reader else read_call(request)
                     if call[0] == BATCH:
-                        return self._run_at_once(entry_index, request, call[1:], self._read_at_once(call, reader))
+                        return self._run_batch(entry_index, request, call[1:], self._read_batch(call, reader))
                     method = self._find("command", call)
                 except TooCostly as error:
                     raise Refused(f"a call can't have {error}") from None
                 except MemoryError as error:
-                    explain(error, entry_index, request)
+                    add_omit_hint(error, entry_index, request)
                     raise
                 except Malformed as error:
                     self._leave_out(error)
@@ -257,22 +257,24 @@ class ObjectApp(SimpleRaftApp):
             except Refused:
                 self._rejected_index = entry_index
                 self._record(method, entry_index)
-                self._done(entry_index, request)  # it should have changed nothing; if it did, replay has to repeat that
+                self._keep_for_replay(
+                    entry_index, request
+                )  # it should have changed nothing; if it did, replay has to repeat that
                 raise
             except BaseException as error:
-                explain(error, entry_index, request)
-                failure = self._failed(method, error)
+                add_omit_hint(error, entry_index, request)
+                failure = self._answer_failure(method, error)
                 self._record(method, entry_index, has_failed=True)
                 return failure
             if method in self._unrecorded:
                 self._record(method, entry_index)
             answer = NONE_RESULT if result is None else pack_result(method, result)
             self._knows_any = True
-            self._done(entry_index, request)
+            self._keep_for_replay(entry_index, request)
             return answer
 
     def _geraft_way_out(self) -> str:
-        return way_out(*self._newest)
+        return omit_instructions(*self._newest)
 
     def _leave_out(self, error: Malformed) -> None:
         """Record an unknown command. Callers check that a command exists before they write it, so most often the class
@@ -286,14 +288,14 @@ class ObjectApp(SimpleRaftApp):
             knows_any=self._knows_any,
         )
 
-    def _read_at_once(
+    def _read_batch(
         self, calls: list[Any], reader: BoundedReader | None = None
     ) -> list[tuple[Method[..., Any], list[Any]]]:
         """Decode all calls of a batch before the first one runs: if one can't run here, none does."""
         read = [read_call(call, reader.unpack) if reader else read_call(call) for call in calls[1:]]
         return [(self._find("command", call), call) for call in read]
 
-    def _run_at_once(
+    def _run_batch(
         self, index: int, request: bytes, packed: list[bytes], calls: list[tuple[Method[..., Any], list[Any]]]
     ) -> bytes:
         """Apply the calls of a batch. packed: the bytes of each call."""
@@ -320,14 +322,14 @@ class ObjectApp(SimpleRaftApp):
                 self._rejected_index = index
                 answers.append(pack_failure(REFUSED, _shorten(str(refused))))
             except BaseException as error:
-                explain(error, index, request)
-                failure = self._failed(method, error, place)
+                add_omit_hint(error, index, request)
+                failure = self._answer_failure(method, error, place)
                 self._record_all(calls, index)
                 self._record(method, index, has_failed=True)
                 return failure
         self._record_all(calls, index)
         self._knows_any = True
-        self._done(index, request if len(ran) == len(calls) else pack_batch(ran))
+        self._keep_for_replay(index, request if len(ran) == len(calls) else pack_batch(ran))
         return pack_batch_result(answers)
 
     def process_read(self, request: bytes) -> bytes:
@@ -440,20 +442,20 @@ class ObjectApp(SimpleRaftApp):
                 try:
                     time_passed(self._state)
                 except BaseException as error:
-                    sentence, seconds = self._undone("time_passed", error)
+                    message, seconds = self._undo_failure("time_passed", error)
                     self._record(time_passed, entry_index, has_failed=True)
                     log.error(
                         "%s: %s. It was undone, which took %.3f s, and is called again with the next entry: until then"
                         " nothing expires",
                         self._name,
-                        sentence,
+                        message,
                         seconds,
                         exc_info=error,
                     )
                 else:
                     if time_passed in self._unrecorded:
                         self._record(time_passed, entry_index)
-                    self._done(entry_index, time)
+                    self._keep_for_replay(entry_index, time)
                     return
             self._context.time = time
             self._context.index = self._context.index or entry_index  # a snapshot does not contain the index
@@ -471,17 +473,17 @@ class ObjectApp(SimpleRaftApp):
                 self._undo()
             return self._next_deadline(self._state)
 
-    def _hash_state(self, entry_index: int, anew: bool) -> bytes | Callable[[], bytes] | None:
+    def _hash_state(self, entry_index: int, full: bool) -> bytes | Callable[[], bytes] | None:
         assert self._state_hash is not None
         self._is_compared = True
-        if self._is_hashing and not anew:
+        if self._is_hashing and not full:
             return None
         with self._lock:
             if self._half_changed:
                 self._undo()
-            gradual: GradualStateHash | None = self._state._geraft_begin_hash(anew)
+            gradual: GradualStateHash | None = self._state._geraft_begin_hash(full)
             if gradual is None:
-                return self._state_hash(self._state, anew)
+                return self._state_hash(self._state, full)
         self._is_hashing = True
 
         def complete() -> bytes:
@@ -517,7 +519,7 @@ class ObjectApp(SimpleRaftApp):
 
     def _geraft_expect_snapshot(self, index: int) -> None:
         self._user_code.record.expect_snapshot(index)
-        self._user_code.begin_anew()
+        self._user_code.reset_uses()
 
     def _geraft_wants_last_snapshot(self, snapshot_index: int, feed_indexes: Iterable[int]) -> bool:
         if self._user_code.record.last_index <= snapshot_index:
@@ -534,23 +536,23 @@ class ObjectApp(SimpleRaftApp):
 
     # Undoing failed commands
 
-    def _failed(self, method: Method[..., Any], error: BaseException, place: int = 0) -> bytes:
+    def _answer_failure(self, method: Method[..., Any], error: BaseException, place: int = 0) -> bytes:
         """Undo a method that raised an exception, and return the answer for its caller. The answer is the same on every
         node.
         """
-        sentence, seconds = self._undone(method.attribute, error)
+        message, seconds = self._undo_failure(method.attribute, error)
         self._rejected_index = self._newest[0]
         log.warning(
             "%s: %s. It was undone, which took %.3f s; raise geraft.Refused for what callers may do wrong, before"
             " anything is changed: that costs nothing",
             self._name,
-            sentence,
+            message,
             seconds,
             exc_info=error,
         )
-        return pack_failure(FAILED, sentence, place)
+        return pack_failure(FAILED, message, place)
 
-    def _undone(self, attribute: str, error: BaseException) -> tuple[str, float]:
+    def _undo_failure(self, attribute: str, error: BaseException) -> tuple[str, float]:
         """Undo a method that raised; return a description of the error, and the duration in seconds.
 
         Raises the error itself if the method may succeed when it is called again.
@@ -561,10 +563,10 @@ class ObjectApp(SimpleRaftApp):
         seconds = self._undo()
         try:
             has_set = has_part(error.args, lambda part: type(part) in (set, frozenset))
-            said = f"{type(error).__name__} about a set" if has_set else repr(error)  # its order differs by node
+            description = f"{type(error).__name__} about a set" if has_set else repr(error)  # its order differs by node
         except Exception:
-            said = type(error).__name__
-        return _shorten(f"{attribute} raised {said}"), seconds
+            description = type(error).__name__
+        return _shorten(f"{attribute} raised {description}"), seconds
 
     def _undo(self) -> float:
         """Rebuild the state as it was after the last applied command. Returns the duration in seconds."""
@@ -586,7 +588,7 @@ class ObjectApp(SimpleRaftApp):
                 continue
             context.begin(index)
             one = read_call(done)
-            calls = self._read_at_once(one) if one[0] == BATCH else [(self._find("command", one), one)]
+            calls = self._read_batch(one) if one[0] == BATCH else [(self._find("command", one), one)]
             for method, call in calls:
                 call[0] = state
                 if method.version > 1:
@@ -594,10 +596,10 @@ class ObjectApp(SimpleRaftApp):
                 with contextlib.suppress(Refused):
                     method.run(*call)
         context.index = self._context.index
-        self._go_on_with(state)
+        self._use_state(state)
         return time.perf_counter() - started
 
-    def _done(self, index: int, done: bytes | LogTime) -> None:
+    def _keep_for_replay(self, index: int, done: bytes | LogTime) -> None:
         """Keep the command or log time for a replay from the last copy of the state. Renews the copy if that is due."""
         self._since.append((index, done))
         self._since_bytes += len(done) + COMMAND_OVERHEAD_BYTES
@@ -691,7 +693,7 @@ class ObjectApp(SimpleRaftApp):
 
     def snapshot(self) -> bytes:
         with self._lock:
-            self._user_code.begin_anew()
+            self._user_code.reset_uses()
             if self._half_changed:
                 self._undo()
             if self._state_hash is not None and self._is_compared:
@@ -712,7 +714,7 @@ class ObjectApp(SimpleRaftApp):
     def begin_snapshot(self) -> Callable[[], bytes | Iterable[bytes]]:
         self._left_out.check_snapshot(knows_any=self._knows_any)
         with self._lock:
-            self._user_code.begin_anew()
+            self._user_code.reset_uses()
             if self._half_changed:
                 self._undo()
             copying = self._begin_copy(check_hashes=self._is_compared)
@@ -737,12 +739,12 @@ class ObjectApp(SimpleRaftApp):
     def restore(self, snapshot: bytes | None) -> None:
         state = self._make() if snapshot is None else load(self._make, self._name, snapshot)
         with self._lock:
-            self._become(state, snapshot)
+            self._reset_state(state, snapshot)
 
     def fold(self, old_snapshot: bytes | None, requests: Sequence[bytes]) -> bytes:
         raise NotImplementedError("the commands alone don't tell their times and indexes: the state is copied instead")
 
 
-def _shorten(sentence: str) -> str:
+def _shorten(message: str) -> str:
     """Limit the length, and replace characters that can't be encoded."""
-    return sentence[:ERROR_CHARACTERS_MAX].encode(errors="replace").decode()
+    return message[:ERROR_CHARACTERS_MAX].encode(errors="replace").decode()

@@ -64,7 +64,7 @@ def pack_call(sealed: bytes, method: Method[..., Any], arguments: Sequence[Any])
             return pack_plain(parts)
         packed = pack(parts)
     except Unserializable as error:
-        raise ArgumentRefused(f"{method.attribute}: {_blame(method, arguments) or error}") from None
+        raise ArgumentRefused(f"{method.attribute}: {_describe_bad_argument(method, arguments) or error}") from None
     if may_be_deep(packed):
         if is_too_deep(parts):
             raise ArgumentRefused(f"{method.attribute}: too many lists and dicts stand within one another")
@@ -75,7 +75,7 @@ def pack_call(sealed: bytes, method: Method[..., Any], arguments: Sequence[Any])
     return packed
 
 
-def _blame(method: Method[..., Any], arguments: Sequence[Any]) -> str:
+def _describe_bad_argument(method: Method[..., Any], arguments: Sequence[Any]) -> str:
     for name, argument in zip(method.parameters, arguments, strict=False):
         try:
             pack(argument)
@@ -150,8 +150,8 @@ def pack_value(value: Any) -> bytes:
     return _RESULT + pack(value)
 
 
-def pack_failure(kind: int, sentence: str, position: int = 0) -> bytes:
-    return bytes([kind]) + pack([sentence, position])
+def pack_failure(kind: int, message: str, position: int = 0) -> bytes:
+    return bytes([kind]) + pack([message, position])
 
 
 def pack_batch_result(answers: list[bytes]) -> bytes:
@@ -168,13 +168,13 @@ def read_answer(answer: bytes) -> Any:
             return value
         if answer[0] == BATCH_RESULT:
             return _read_each(value)
-        sentence, position = value
+        message, position = value
         kind = answer[0]
     except (ClassMismatch, Malformed, ValueError, TypeError, IndexError) as error:
         raise AnswerLost(f"the call was answered, but the answer can't be read here: {error}") from None
     if kind == FAILED:
-        raise CommandFailed(sentence, position=position)
-    raise Refused(sentence) if kind == REFUSED else AnswerLost(sentence)
+        raise CommandFailed(message, position=position)
+    raise Refused(message) if kind == REFUSED else AnswerLost(message)
 
 
 def _read_each(answers: list[bytes]) -> list[Any]:

@@ -113,7 +113,7 @@ class CodeRecord:
             )
         log.warning("%s are applied again with the edited code of %s, as %s says", entries, methods, VARIABLE)
 
-    def begin_anew(self) -> None:
+    def reset_uses(self) -> None:
         """Record each method again at its next use. Call it when a snapshot begins."""
         self._noted.clear()
 

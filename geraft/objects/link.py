@@ -110,7 +110,7 @@ class ClusterLink:
 
     def __init__(
         self,
-        way: _SharedLink,
+        shared: _SharedLink,
         kind: Any,
         timeout_seconds: float | None,
         consistency: str,
@@ -121,21 +121,21 @@ class ClusterLink:
             raise ConfigError(f"consistency must be one of {', '.join(CONSISTENCIES)}, not {consistency!r}")
         if timeout_seconds is not None:
             check_timeout(timeout_seconds)
-        self._way = way
+        self._shared = shared
         self._kind = kind
         self._timeout_seconds = timeout_seconds
         self._consistency = consistency
         self._exactly_once = exactly_once
         self._freshness = freshness or {}
         """The freshness that stale queries require: min_index, max_age_seconds, or both."""
-        writer = way.session() if exactly_once else way.cluster
+        writer = shared.session() if exactly_once else shared.cluster
         limit = {} if timeout_seconds is None else {"timeout_seconds": timeout_seconds}
         self._apply = apply = writer.apply
         self.apply = apply if timeout_seconds is None else lambda command: apply(command, timeout_seconds)
         self.commit = partial(writer.commit, **limit) if limit else writer.commit
-        self.read = partial(way.cluster.read, consistency=consistency, **self._freshness, **limit)
-        self.known = way.known
-        self.kept = way.kept
+        self.read = partial(shared.cluster.read, consistency=consistency, **self._freshness, **limit)
+        self.known = shared.known
+        self.kept = shared.kept
         self._choosing = SingleFlight()
         self._has_chosen = False
         self._sender: BatchSender | None = None
@@ -175,7 +175,7 @@ class ClusterLink:
             kept = {name: value for name, value in self._freshness.items() if name != "min_index" or min_index is None}
             freshness = {**kept, **freshness}
         return ClusterLink(
-            self._way,
+            self._shared,
             self._kind,
             self._timeout_seconds if timeout_seconds is None else timeout_seconds,
             consistency,
@@ -186,25 +186,25 @@ class ClusterLink:
     def wait_until_applied(self, index: int, timeout_seconds: float | None) -> int:
         seconds = self._timeout_seconds if timeout_seconds is None else timeout_seconds
         limit = {} if seconds is None else {"timeout_seconds": seconds}
-        applied: int = self._way.cluster.wait_until_applied(index, **limit)
+        applied: int = self._shared.cluster.wait_until_applied(index, **limit)
         return applied
 
     def catch_up(self) -> None:
         """Block until the local node has applied all writes that were answered before."""
         limit = {} if self._timeout_seconds is None else {"timeout_seconds": self._timeout_seconds}
-        cluster = self._way.cluster
+        cluster = self._shared.cluster
         cluster.wait_until_applied(cluster.read_index(**limit), **limit)
 
     def node(self) -> RaftNode | OpenedNode:
-        if not is_node(self._way.cluster):
+        if not is_node(self._shared.cluster):
             raise ConfigError(
                 f"this {self._kind.__name__} is reached through a client, which has no node: ask the client"
             )
-        return cast("RaftNode | OpenedNode", self._way.cluster)
+        return cast("RaftNode | OpenedNode", self._shared.cluster)
 
     def leader_elsewhere(self) -> Any:
         """Return a client for the leader; None if the leader runs in this process, or can't be asked directly."""
-        find = getattr(self._way.cluster, "leader_elsewhere", None)
+        find = getattr(self._shared.cluster, "leader_elsewhere", None)
         return None if find is None else find()
 
     @property
@@ -217,16 +217,16 @@ class ClusterLink:
         """The time limit of a call."""
         if self._timeout_seconds is not None:
             return self._timeout_seconds
-        seconds: float = getattr(self._way.cluster, "_timeout_seconds", DEFAULT_CALL_SECONDS)
+        seconds: float = getattr(self._shared.cluster, "_timeout_seconds", DEFAULT_CALL_SECONDS)
         return seconds
 
     @property
     def reached(self) -> str:
         """A readable description of the node or client."""
-        return repr(self._way.cluster)
+        return repr(self._shared.cluster)
 
     def close(self) -> None:
-        self._way.close()
+        self._shared.close()
 
     def send(self, call: bytes, confirm: Callable[[], bytes]) -> CommandFuture[Any]:
         """Send the call in the background."""
@@ -235,14 +235,14 @@ class ClusterLink:
             if sender is None or sender.pid != os.getpid():
                 seconds = DEFAULT_CALL_SECONDS if self._timeout_seconds is None else self._timeout_seconds
                 sender = self._sender = BatchSender(self._apply, seconds)
-                self._way.senders.add(sender)
+                self._shared.senders.add(sender)
         return sender.send(call, confirm)
 
     def seal(self, method: Method[..., Any]) -> bytes:
         """Return the sealed names of the method, cached for all objects that share this link."""
-        sealed = self._way.sealed.get(method)
+        sealed = self._shared.sealed.get(method)
         if sealed is None:
-            sealed = self._way.sealed[method] = seal_method(self._kind._geraft_name, method)
+            sealed = self._shared.sealed[method] = seal_method(self._kind._geraft_name, method)
         return sealed
 
     def choose(self, method: Method[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Method[..., Any]:
@@ -251,18 +251,18 @@ class ClusterLink:
         An entry that the nodes' class lacks would block all of them, as no node may skip it. So a caller with a newer
         class must not write one by mistake. If several first calls run concurrently, only one of them asks the members.
         """
-        if monotonic() < self._way.required_until.get(method, 0.0):
+        if monotonic() < self._shared.required_until.get(method, 0.0):
             return self._choose_form(method, args, kwargs)
         self.require(method, len(method.parameters))
         chosen = self._choose_form(method, args, kwargs)
-        self._way.required_until[method] = monotonic() + AGAIN_SECONDS
+        self._shared.required_until[method] = monotonic() + AGAIN_SECONDS
         return chosen
 
     def require(self, method: Method[..., Any], count: int) -> bool:
         """Call OpenedNode.require_ability for a call with `count` arguments. Returns False if the cluster is not
         reached through an OpenedNode.
         """
-        require = getattr(self._way.cluster, "require_ability", None)
+        require = getattr(self._shared.cluster, "require_ability", None)
         return require is not None and bool(require(ability_for(method, count), self.call_seconds))
 
     def _choose_form(
@@ -286,7 +286,7 @@ class ClusterLink:
 
         Only one node is asked, as every member that gets entries supports the level. Raises FeatureLevelTooLow.
         """
-        shorter, until = self._way.shorter.get(method, (method, 0.0))
+        shorter, until = self._shared.shorter.get(method, (method, 0.0))
         if monotonic() < until and len(shorter.parameters) >= count:
             return shorter
         forms = [method.before(length) for length in range(len(method.parameters), count - 1, -1)]
@@ -295,16 +295,16 @@ class ClusterLink:
             level, *reasons = self._ask(request, "linearizable")
             why_not = dict(zip(forms, reasons, strict=True))
         except (TypeError, ValueError) as error:
-            raise self._holds_another(error) from None
+            raise self._wrong_app_error(error) from None
         needed = self._kind._geraft_level_of(forms[-1])
         if type(level) is not int:
             level = self._level_in_status(needed)
         for form in forms:
             if self._kind._geraft_level_of(form) <= level and not why_not[form]:
                 if form is method:
-                    self._way.known.add(self.seal(method))  # for good, as the level never falls
+                    self._shared.known.add(self.seal(method))  # for good, as the level never falls
                 else:
-                    self._way.shorter[method] = form, monotonic() + AGAIN_SECONDS
+                    self._shared.shorter[method] = form, monotonic() + AGAIN_SECONDS
                 return form
         if needed > level:
             call = (
@@ -317,7 +317,7 @@ class ClusterLink:
         """Read the feature level from the status. This is for nodes of releases before 0.3.0, whose app does not report
         it.
         """
-        cluster = self._way.cluster
+        cluster = self._shared.cluster
         if max(cluster.status().feature_level, 1) < needed:
             self.catch_up()  # a node that has just started may not have applied the entry that raised the level
         level: int = max(cluster.status().feature_level, 1)
@@ -327,10 +327,10 @@ class ClusterLink:
         older = self._older(method)
         if not older:
             return self._confirmed(method)
-        versions = self._way.versions.setdefault(self._kind, VersionSelector(self.seal, self._ask_members))
+        versions = self._shared.versions.setdefault(self._kind, VersionSelector(self.seal, self._ask_members))
         chosen = versions.choose([method, *older], lambda: self._ask_leader(pack_version_query(method.name)))
         if chosen is method:
-            self._way.known.add(self.seal(method))
+            self._shared.known.add(self.seal(method))
         return chosen
 
     def _older(self, method: Method[..., Any]) -> list[Method[..., Any]]:
@@ -344,21 +344,21 @@ class ClusterLink:
 
         The members are asked once for all commands. Raises Refused if the leader lacks the command.
         """
-        shorter, until = self._way.shorter.get(method, (method, 0.0))
+        shorter, until = self._shared.shorter.get(method, (method, 0.0))
         if monotonic() < until:
             return shorter
         methods = self._kind._geraft_methods.values()
         commands = [one for one in methods if one.noun == "command" and self._kind._geraft_level_of(one) == 1]
         of_leader, of_others = self._why_not(commands)
         known = (one for one in commands if not of_leader[one] and not of_others[one])
-        self._way.known.update(self.seal(one) for one in known if not self._older(one))
+        self._shared.known.update(self.seal(one) for one in known if not self._older(one))
         if not of_leader[method] and not of_others[method]:
             return method
         older = [method.before(count) for count in range(len(method.parameters) - 1, method.required - 1, -1)]
         older_of_leader, older_of_others = self._why_not(older) if older else ({}, {})
         for one in older:
             if not older_of_leader[one] and not older_of_others[one]:
-                self._way.shorter[method] = one, monotonic() + AGAIN_SECONDS
+                self._shared.shorter[method] = one, monotonic() + AGAIN_SECONDS
                 return one
         if of_leader[method]:
             with suppress(GeraftError):  # the failed read makes the leader's process look for one with a newer class
@@ -376,11 +376,11 @@ class ClusterLink:
         try:
             of_leader = dict(zip(methods, self._ask_leader(request), strict=True))
         except (TypeError, ValueError) as error:
-            raise self._holds_another(error) from None
-        told = [
+            raise self._wrong_app_error(error) from None
+        reasons = [
             read_answer(one) for one in self._ask_members(request, MEMBER_ANSWER_SECONDS).values() if type(one) is bytes
         ]
-        return of_leader, {one: max((each[place] for each in told), default="") for place, one in enumerate(methods)}
+        return of_leader, {one: max((each[place] for each in reasons), default="") for place, one in enumerate(methods)}
 
     def _ask_leader(self, request: bytes) -> Any:
         return self._ask(request, "lease")  # only the leader answers such reads
@@ -390,17 +390,17 @@ class ClusterLink:
         if self._timeout_seconds is not None:
             options["timeout_seconds"] = self._timeout_seconds
         try:
-            return read_answer(self._way.cluster.read(request, **options))
+            return read_answer(self._shared.cluster.read(request, **options))
         except (ReadFailed, AnswerLost) as error:  # another app may answer anything
-            raise self._holds_another(error) from None
+            raise self._wrong_app_error(error) from None
 
-    def _holds_another(self, error: Exception) -> Refused:
+    def _wrong_app_error(self, error: Exception) -> Refused:
         return Refused(f"the cluster holds no {self._kind._geraft_name}, so nothing was written: {error}")
 
     def _ask_members(self, request: bytes, timeout_seconds: float = 1.0) -> Mapping[str, bytes | GeraftError]:
-        ask = getattr(self._way.cluster, "read_everywhere", None)
+        ask = getattr(self._shared.cluster, "read_everywhere", None)
         if ask is None:  # a test double
-            return {"": self._way.cluster.read(request, consistency="lease")}
+            return {"": self._shared.cluster.read(request, consistency="lease")}
         answers: Mapping[str, bytes | GeraftError] = ask(request, timeout_seconds)
         return answers
 

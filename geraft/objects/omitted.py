@@ -70,13 +70,13 @@ class OmittedEntries:
                 )
 
 
-def explain(error: BaseException, index: int, command: bytes) -> None:
+def add_omit_hint(error: BaseException, index: int, command: bytes) -> None:
     """Add a note to a MemoryError that explains what to do if every node fails at this entry."""
     if isinstance(error, MemoryError | RecursionError):
-        error.add_note(way_out(index, command))
+        error.add_note(omit_instructions(index, command))
 
 
-def way_out(index: int, command: bytes) -> str:
+def omit_instructions(index: int, command: bytes) -> str:
     """Return the instructions for an operator in case every node fails or hangs at this entry."""
     return (
         f"If no node can apply this entry, stop all, and start all with {VARIABLE}={mark_of(index, command)}:"

@@ -194,7 +194,7 @@ class ReplicatedObject:
         """
         return None
 
-    def _geraft_begin_hash(self, anew: bool) -> GradualStateHash | None:
+    def _geraft_begin_hash(self, full: bool) -> GradualStateHash | None:
         """Begin a state hash that is computed while commands continue; None if state_hash is fast enough."""
         return None
 
@@ -280,22 +280,22 @@ class _StateAttribute:
     """
 
     def __init__(self, owner: str, attribute: str) -> None:
-        self._sentence = (
+        self._message = (
             f"{owner}.{attribute} belongs to the state, which is on the nodes: access it with a @query or a @command"
         )
 
     def __get__(self, instance: object, owner: type) -> Any:
-        raise AttributeError(self._sentence)
+        raise AttributeError(self._message)
 
     def __set__(self, instance: object, value: object) -> None:
-        raise AttributeError(self._sentence)
+        raise AttributeError(self._message)
 
 
 def _refuse_attribute(self: object, attribute: str, *value: object) -> Any:
     kind = type(self)
     if attribute in ("close", "stop"):
         raise AttributeError(f"{kind.__name__}.{attribute}: leave the with block, or call .node.stop()")
-    meant = [] if value or attribute[0] == "_" or hasattr(kind, attribute) else _like(kind, attribute)
+    meant = [] if value or attribute[0] == "_" or hasattr(kind, attribute) else _suggest_method(kind, attribute)
     cause = f"did you mean {meant[0]}? This" if meant else "this"
     raise AttributeError(
         f"{kind.__name__}.{attribute}: {cause} object stands for the one on the nodes, and has no state:"
@@ -303,7 +303,7 @@ def _refuse_attribute(self: object, attribute: str, *value: object) -> Any:
     )
 
 
-def _like(kind: type[Any], attribute: str) -> list[str]:
+def _suggest_method(kind: type[Any], attribute: str) -> list[str]:
     """Return a hint with the method that the caller probably meant, if there is one."""
     from difflib import get_close_matches
 

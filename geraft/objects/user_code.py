@@ -57,12 +57,12 @@ class UserCode:
         self._outer_containers = digest_outer_containers(self._kind, self._functions)
         return self.record.open(directory, store_id, snapshot_index)
 
-    def begin_anew(self) -> None:
+    def reset_uses(self) -> None:
         """Record each method again at its next use. Call it when a snapshot begins, which may cover the
         earlier calls.
         """
         self.unrecorded.update(self._names)
-        self.record.begin_anew()
+        self.record.reset_uses()
         self.is_initial &= not self.record.last_index  # else its first entry is recorded already
 
     def note(self, method: object, index: int, *, has_failed: bool = False) -> None:

@@ -365,7 +365,7 @@ def pack(value: Any) -> bytes:
     try:
         return _pack(value)
     except (ValueError, TypeError, OverflowError) as error:
-        raise Unserializable(_in_words(error)) from None
+        raise Unserializable(_describe_error(error)) from None
 
 
 def _plain_packer() -> Callable[[Any], bytes]:
@@ -426,7 +426,7 @@ def unpack_stream(file: Any) -> Iterator[Any]:
         raise Malformed(f"no value: {type(error).__name__}") from None
 
 
-def _in_words(error: Exception) -> str:
+def _describe_error(error: Exception) -> str:
     if isinstance(error, UnicodeError):
         return "text with lone surrogates, which is no Unicode: encode it to bytes yourself"
     if "recursion" in str(error):

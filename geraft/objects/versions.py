@@ -94,9 +94,9 @@ class VersionSelector:
         """
         answers = self._ask_members(pack_method_check([self._seal(one) for one in versions]))
         why_not = {id: answer for id, answer in answers.items() if isinstance(answer, GeraftError)}
-        heard = {id: read_answer(answer) for id, answer in answers.items() if not isinstance(answer, GeraftError)}
+        replies = {id: read_answer(answer) for id, answer in answers.items() if not isinstance(answer, GeraftError)}
         for place, method in enumerate(versions):
-            lacks = {id: known[place] for id, known in heard.items() if known[place]}
+            lacks = {id: known[place] for id, known in replies.items() if known[place]}
             if not lacks and (place or not why_not):
                 return method
         reasons = "; ".join(f"{id}: {reason}" for id, reason in {**why_not, **lacks}.items())

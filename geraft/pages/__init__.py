@@ -3,7 +3,7 @@
 app          DatabasesApp: the state machine of a node whose app is Structures, and which also holds databases
 commands     the bytes of commands, queries and replies
 deltas       the bytes of changed pages
-state        Database: the replicated state of one database, without its pages
+state        DatabaseState: the replicated state of one database, without its pages
 directory    PageStores: the files of all databases of a node, at its start and when it installs a snapshot
 store        PageStore: the file with the pages of one database, which only the applier writes
 checkpoints  copies the WAL into that file; a long WAL is copied in the background

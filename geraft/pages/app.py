@@ -28,7 +28,7 @@ from geraft.pages.directory import PageStores, ReadEntry
 from geraft.pages.file import databases_path
 from geraft.pages.reader import PageReader
 from geraft.pages.snapshots import decode_snapshot, encode_snapshot, encode_state
-from geraft.pages.state import Database, Head, Writer
+from geraft.pages.state import DatabaseState, Head, Writer
 from geraft.runtime.reports.status import DatabaseStatus
 from geraft.simple import SnapshotRepository, TimedAppAdapter
 from geraft.watches.notifications import notify
@@ -63,7 +63,7 @@ class DatabasesApp(TimedAppAdapter):
         self.state_hash = self._hash_state  # type: ignore[method-assign]  # the base class has set that of the app
         self._files = PageStores()
         self._read_entry: ReadEntry | None = None
-        self._databases: dict[str, Database] = {}
+        self._databases: dict[str, DatabaseState] = {}
         """The state of each database, by name. Other threads read it without a lock, as a signal handler could delay
         them while they hold one.
         """
@@ -90,7 +90,7 @@ class DatabasesApp(TimedAppAdapter):
         log.
         """
         store = self._files.stores.get(name)
-        return store is not None and store.head.version > self._databases.get(name, Database()).head.version
+        return store is not None and store.head.version > self._databases.get(name, DatabaseState()).head.version
 
     def _is_any_ahead(self) -> bool:
         return any(map(self._is_ahead, self._files.stores))
@@ -138,7 +138,7 @@ class DatabasesApp(TimedAppAdapter):
 
     def _reply(self, request: Request, *, is_accepted: bool) -> bytes:
         context = self.app.context
-        database = self._databases.get(request.name) or Database()
+        database = self._databases.get(request.name) or DatabaseState()
         place = database.place_of(request.token)
         head = database.head  # after the place: a new holder must see the commit of the last one
         level, generation = context.feature_level, context.generation
@@ -162,7 +162,7 @@ class DatabasesApp(TimedAppAdapter):
     # The write lease
 
     def _acquire(self, name: str, token: bytes, description: bytes) -> None:
-        database = self._databases.get(name) or Database()
+        database = self._databases.get(name) or DatabaseState()
         if name not in self._databases and len(self._databases) >= DATABASES_MAX:
             raise Refused(f"a cluster may have {DATABASES_MAX} databases, so {name!r} was not created")
         if token not in database.writers and len(database.writers) >= WRITERS_MAX:
@@ -244,33 +244,33 @@ class DatabasesApp(TimedAppAdapter):
 
     # The hash of the state
 
-    def _hash_state(self, entry_index: int, anew: bool) -> bytes | Callable[[], bytes] | None:
+    def _hash_state(self, entry_index: int, full: bool) -> bytes | Callable[[], bytes] | None:
         """Hash the structures, and the version, writers and sum of page checksums of each database.
 
         A cluster without databases has the hash of its structures.
         """
         if not self._databases:
-            return self._hash_structures(entry_index, anew)
+            return self._hash_structures(entry_index, full)
         if self._is_any_ahead():
             return None
         state = encode_state(self._databases)
         # Before its first commit, a database has a file on some nodes only.
         names = sorted(name for name, database in self._databases.items() if database.head.version)
         sums = [self._files.stores[name].checksum for name in names]
-        structures = self._hash_structures(entry_index, anew)
+        structures = self._hash_structures(entry_index, full)
         if structures is None:
             return None
-        readers = self._begin_reading() if anew else {}
+        readers = self._begin_reading() if full else {}
 
         def complete() -> bytes:
             try:
                 of_structures = structures() if callable(structures) else structures
-                of_pages = [readers[name].sum_checksums() for name in names] if anew else sums
+                of_pages = [readers[name].sum_checksums() for name in names] if full else sums
             finally:
                 _close_all(readers.values())
             return blake2b(of_structures + state + struct.pack(f">{len(of_pages)}Q", *of_pages)).digest()
 
-        return complete if anew or callable(structures) else complete()
+        return complete if full or callable(structures) else complete()
 
     # Snapshots
 

@@ -46,7 +46,7 @@ class Kind(IntEnum):
     COMMIT = 5
 
 
-class Place(IntEnum):
+class QueuePlace(IntEnum):
     """The place of a writer in the queue for the write lease."""
 
     ABSENT = 0
@@ -74,7 +74,7 @@ class Reply(NamedTuple):
     generation: int
     version: int
     entry_index: int
-    place: Place
+    place: QueuePlace
     is_accepted: bool
 
     def encode(self) -> bytes:
@@ -86,7 +86,7 @@ class Reply(NamedTuple):
         if len(encoded) != REPLY.size or not encoded.startswith(MARK):
             raise ValueError("the answer is none of a database")
         _, level, generation, version, entry_index, place, is_accepted = REPLY.unpack(encoded)
-        return cls(level, generation, version, entry_index, Place(place), is_accepted)
+        return cls(level, generation, version, entry_index, QueuePlace(place), is_accepted)
 
 
 def check_name(name: str) -> str:

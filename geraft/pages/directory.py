@@ -18,7 +18,7 @@ from geraft.errors import StorageError, StorageFailed
 from geraft.files import wait_for_disk
 from geraft.pages.commands import Kind, encode_request
 from geraft.pages.file import find_stores, remove_store, store_path
-from geraft.pages.snapshots import Snapshot
+from geraft.pages.snapshots import DecodedSnapshot
 from geraft.pages.state import Head
 from geraft.pages.store import NewPageStore, PageStore
 from geraft.threads.native import native_lock
@@ -64,7 +64,7 @@ class PageStores:
             with contextlib.suppress(OSError):  # the next start deletes what is left
                 self.stores.pop(name).remove()
 
-    def install(self, snapshot: Snapshot, index: int, read_entry: ReadEntry | None) -> None:
+    def install(self, snapshot: DecodedSnapshot, index: int, read_entry: ReadEntry | None) -> None:
         """Install the pages of a snapshot for each database. The index is that of the snapshot's last entry.
 
         read_entry is passed at the start of a node. A file is then kept if it has the version of the snapshot, or if
@@ -137,7 +137,7 @@ class PageStores:
             raise StorageFailed(f"{self.path} can't be used: {error}", path=self.path) from error
 
 
-def _is_of_history(name: str, head: Head, snapshot: Snapshot, index: int, read_entry: ReadEntry) -> bool:
+def _is_of_history(name: str, head: Head, snapshot: DecodedSnapshot, index: int, read_entry: ReadEntry) -> bool:
     """Return whether a version is that of the snapshot, or was made by an entry that follows it in the log."""
     if head.entry_index > index:
         return encode_request(Kind.COMMIT, name, head.token) in read_entry(head.entry_index)

@@ -110,7 +110,7 @@ class StoreFile:
                     check_same_thread=False,
                 )
             except sqlite3.Error as error:
-                raise self.explain(error) from error
+                raise self.storage_error(error) from error
             self.is_open = True
 
     def close(self) -> None:
@@ -133,9 +133,9 @@ class StoreFile:
         try:
             return wait_for_disk(locked)
         except sqlite3.Error as error:
-            raise self.explain(error) from error
+            raise self.storage_error(error) from error
 
-    def explain(self, error: sqlite3.Error) -> StorageError:
+    def storage_error(self, error: sqlite3.Error) -> StorageError:
         """Convert an error of SQLite to a StorageError."""
         if getattr(error, "sqlite_errorcode", 0) & 0xFF in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB):
             return self.mark_damaged(str(error))

@@ -36,7 +36,7 @@ class PageReader(StoreFile):
             with self.lock:
                 return self.connection.execute(sql, parameters).fetchall()
         except sqlite3.Error as error:
-            raise self.explain(error) from error
+            raise self.storage_error(error) from error
 
     def begin(self) -> Head | None:
         """Begin to read the newest version, and return it; None if the node has deleted this file."""

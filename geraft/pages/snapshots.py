@@ -24,7 +24,7 @@ import msgpack
 from geraft.errors import StorageCorrupt
 from geraft.pages.deltas import Delta, decode_deltas, encode_whole
 from geraft.pages.reader import PageReader, Pages
-from geraft.pages.state import Database
+from geraft.pages.state import DatabaseState
 
 MAGIC = b"\xc1geraft databases 1\n"
 RECORD = struct.Struct(">BI")
@@ -46,15 +46,15 @@ class SnapshotPages(NamedTuple):
     deltas: list[Delta]
 
 
-class Snapshot(NamedTuple):
+class DecodedSnapshot(NamedTuple):
     """A snapshot that is being read. pages: an iterator over the remaining records, which hold the pages."""
 
-    databases: dict[str, Database]
+    databases: dict[str, DatabaseState]
     structures: bytes
     pages: Iterator[SnapshotPages]
 
 
-def encode_state(databases: Mapping[str, Database]) -> bytes:
+def encode_state(databases: Mapping[str, DatabaseState]) -> bytes:
     encoded: bytes = msgpack.packb({name: databases[name].to_record() for name in sorted(databases)})
     return encoded
 
@@ -75,13 +75,13 @@ def encode_snapshot(state: bytes, structures: Iterable[bytes], readers: Mapping[
             yield _record(Record.PAGES, _encode_pages(pages))
 
 
-def decode_snapshot(chunks: Iterable[bytes]) -> Snapshot:
+def decode_snapshot(chunks: Iterable[bytes]) -> DecodedSnapshot:
     """Read a snapshot up to its pages. Raises StorageCorrupt, also while the pages are read."""
     chunks, start = iter(chunks), b""
     while len(start) < len(MAGIC) and (chunk := next(chunks, None)) is not None:
         start += chunk
     if not start.startswith(MAGIC):
-        return Snapshot({}, b"".join([start, *chunks]), iter(()))
+        return DecodedSnapshot({}, b"".join([start, *chunks]), iter(()))
     records = _records(chain([start[len(MAGIC) :]], chunks))
     kind, state = next(records, (None, b""))
     if kind != Record.STATE:
@@ -92,7 +92,7 @@ def decode_snapshot(chunks: Iterable[bytes]) -> Snapshot:
             records = chain([record], records)
             break
         pieces.append(record[1])
-    return Snapshot(_decode_state(state), b"".join(pieces), _decode_pages(records))
+    return DecodedSnapshot(_decode_state(state), b"".join(pieces), _decode_pages(records))
 
 
 def _record(kind: Record, content: bytes) -> bytes:
@@ -103,9 +103,9 @@ def _encode_pages(pages: Pages) -> bytes:
     return b"".join(encode_whole(*page) for page in pages)
 
 
-def _decode_state(state: bytes) -> dict[str, Database]:
+def _decode_state(state: bytes) -> dict[str, DatabaseState]:
     try:
-        return {name: Database.from_record(record) for name, record in msgpack.unpackb(state).items()}
+        return {name: DatabaseState.from_record(record) for name, record in msgpack.unpackb(state).items()}
     except (ValueError, TypeError, AttributeError) as error:
         raise StorageCorrupt(f"the state of the databases in the snapshot can't be read: {error}") from None
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from geraft.pages.commands import NO_TOKEN, Place
+from geraft.pages.commands import NO_TOKEN, QueuePlace
 
 
 class Head(NamedTuple):
@@ -29,7 +29,7 @@ class Writer(NamedTuple):
 
 
 @dataclass
-class Database:
+class DatabaseState:
     """The newest version, and the writers that want to make the next one."""
 
     head: Head = field(default_factory=Head)
@@ -46,10 +46,10 @@ class Database:
             return token
         return None
 
-    def place_of(self, token: bytes) -> Place:
+    def place_of(self, token: bytes) -> QueuePlace:
         if token not in self.writers:
-            return Place.ABSENT
-        return Place.HOLDER if token == self.holder else Place.WAITING
+            return QueuePlace.ABSENT
+        return QueuePlace.HOLDER if token == self.holder else QueuePlace.WAITING
 
     def may_commit(self, token: bytes, base_version: int, base_token: bytes, staged_count: int) -> bool:
         """Return whether the pages of a transaction may become the next version.
@@ -67,6 +67,6 @@ class Database:
         return [list(self.head), writers, self.staged_count, self.staged_last]
 
     @classmethod
-    def from_record(cls, record: list[Any]) -> Database:
+    def from_record(cls, record: list[Any]) -> DatabaseState:
         head, writers, staged_count, staged_last = record
         return cls(Head(*head), {token: Writer(*rest) for token, *rest in writers}, staged_count, staged_last)

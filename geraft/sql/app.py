@@ -22,11 +22,11 @@ from geraft.app import DiskRaftApp, LogTime, MakeSnapshot
 from geraft.common.logs import Logger
 from geraft.errors import ReadFailed, StorageCorrupt, StorageFailed
 from geraft.files import make_directory, sync, wait_for_disk, why_denied
-from geraft.objects.omitted import OmittedEntries, explain, way_out
+from geraft.objects.omitted import OmittedEntries, add_omit_hint, omit_instructions
 from geraft.replicated.costly_commands import CostlyCommand, LeaderFirst
 from geraft.simple import FileRepository
 from geraft.sql.hashes import hash_sample
-from geraft.sql.light_calls import REFUSED_ANSWER, TooCostly
+from geraft.sql.light_calls import REFUSED_ANSWER, CostlyCall
 from geraft.sql.limits import VALUE_BYTES_MAX, limit_memory
 from geraft.sql.queries import QueryRunner
 from geraft.sql.snapshots import (
@@ -240,7 +240,7 @@ class DatabaseApp(DiskRaftApp):
             if leader is None or writer.level < 2:
                 return writer.execute(request, entry_index, time), MakeSnapshot.NONE
             return writer.execute_light(request, entry_index, time, leader), MakeSnapshot.NONE
-        except TooCostly as costly:
+        except CostlyCall as costly:
             assert leader is not None, "without a leader every call is executed"
             raise CostlyCommand(
                 is_certain=costly.is_certain,
@@ -249,11 +249,11 @@ class DatabaseApp(DiskRaftApp):
                 refuse=lambda: (REFUSED_ANSWER, MakeSnapshot.NONE),
             ) from None
         except MemoryError as error:
-            explain(error, entry_index, request)
+            add_omit_hint(error, entry_index, request)
             raise
 
     def _geraft_way_out(self) -> str:
-        return way_out(*self._newest)
+        return omit_instructions(*self._newest)
 
     # Reads
 

@@ -72,7 +72,7 @@ REFUSED_ANSWER = pack_error(
 """The result of a refused costly call. It is part of the log format, as every node returns it."""
 
 
-class TooCostly(Exception):
+class CostlyCall(Exception):
     """The call is costly. It has had no effect. is_certain: whether every node is certain to classify it as costly."""
 
     def __init__(self, is_certain: bool) -> None:

@@ -394,8 +394,8 @@ def read_results(packed: bytes, name_of: Callable[[int], str] | None = None) -> 
     what, *rest = msgpack.unpackb(packed, use_list=False)
     if what == _RESULTS:
         return [Result(*one) for one in rest]
-    kind, sentence, code, name, place = rest
-    error = _ERRORS.get(kind, sqlite3.DatabaseError)(sentence)
+    kind, message, code, name, place = rest
+    error = _ERRORS.get(kind, sqlite3.DatabaseError)(message)
     if code is not None:
         error.sqlite_errorcode, error.sqlite_errorname = code, name  # type: ignore[attr-defined]
     if place or name_of is not None:

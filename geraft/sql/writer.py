@@ -29,10 +29,10 @@ from geraft.sql.light_calls import (
     LIGHT_KEYWORDS,
     REFUSED_ANSWER,
     Budget,
+    CostlyCall,
     Deadline,
     OverBudget,
     Program,
-    TooCostly,
     TrialEnded,
     deadline,
 )
@@ -191,7 +191,7 @@ class StatementWriter:
         return self._record(entry, *self._apply(entry))
 
     def execute_light(self, request: bytes, entry_index: int, time: LogTime, leader: LeaderFirst) -> bytes:
-        """Execute the statements as execute() does, if they cost little. Raises TooCostly.
+        """Execute the statements as execute() does, if they cost little. Raises CostlyCall.
 
         From feature level 2 on.
         """
@@ -209,7 +209,7 @@ class StatementWriter:
                 needs_verdict = entry.level == 2 or self._is_near_budget
                 self.ensure_transaction()
                 return self._record(entry, *self._apply(entry, None, as_leader if needs_verdict else None))
-        raise TooCostly(as_leader is not None)
+        raise CostlyCall(as_leader is not None)
 
     def attempt(self, request: bytes, entry_index: int, time: LogTime, leader: LeaderFirst) -> bytes:
         """Execute the statements as execute() does, but keep their effect only after the log has accepted them.
@@ -536,12 +536,12 @@ class StatementWriter:
                 self._missing_keys = self._find_missing_keys()
             self._defers_keys = True
         if self._budget is not None and keyword not in LIGHT_KEYWORDS:
-            raise TooCostly(is_certain=True)
+            raise CostlyCall(is_certain=True)
         if level > 1:
             self._schema_rules.check(sql, keyword)
             program = self._read_program(statement, keyword)
             if program.uses_printf and self._budget is not None:
-                raise TooCostly(is_certain=True)
+                raise CostlyCall(is_certain=True)
             self._uses_virtual_table |= program.uses_virtual_table
         else:
             self._checks = 0

@@ -26,7 +26,7 @@ import geraft.db
 from geraft import signals
 from geraft.db.link import PAGES_PER_COMMAND
 from geraft.pages.app import DatabasesApp
-from geraft.pages.state import Database, Head
+from geraft.pages.state import DatabaseState, Head
 from geraft.structures import Structures
 from geraft.testing.cluster import wait_until
 
@@ -164,7 +164,7 @@ def _ignore_base_version() -> None:
     commit = DatabasesApp._commit
 
     def broken(app: DatabasesApp, name: str, head: Head, base_token: bytes, *pages: Any) -> bool:
-        newest = app._databases.get(name, Database()).head
+        newest = app._databases.get(name, DatabaseState()).head
         return commit(app, name, head._replace(version=newest.version + 1), newest.token, *pages)
 
     DatabasesApp._commit = broken  # type: ignore[assignment, method-assign]

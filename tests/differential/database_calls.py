@@ -12,7 +12,7 @@ from differential.entries import Finding, contrast
 from differential.reference import Reference
 from differential.structure_calls import StructureCalls
 from geraft.objects.calls import read_answer
-from geraft.pages.commands import COMMIT_HEAD, DATABASES_LEVEL, MARK, NO_TOKEN, Kind, Place, Reply, encode_request
+from geraft.pages.commands import COMMIT_HEAD, DATABASES_LEVEL, MARK, NO_TOKEN, Kind, QueuePlace, Reply, encode_request
 from geraft.pages.deltas import EMPTY_PAGE, PAGE_BYTES, encode_difference, encode_whole
 from geraft.pages.file import find_stores
 from geraft.pages.reader import PageReader
@@ -101,7 +101,7 @@ class DatabaseCalls:
         self._expect(reference.level >= DATABASES_LEVEL, "a command is applied below its feature level")
         has_pages = kind in (Kind.STAGE, Kind.COMMIT)
         reference.count(kind.name.lower(), reply.is_accepted if has_pages else None)
-        if reply.place is Place.ABSENT and (kind in (Kind.COMMIT, Kind.RELEASE) or self.random.random() < 0.5):
+        if reply.place is QueuePlace.ABSENT and (kind in (Kind.COMMIT, Kind.RELEASE) or self.random.random() < 0.5):
             self._transactions[name].remove(transaction)
         return reply.is_accepted
 

@@ -443,8 +443,8 @@ def test_call_of_another_class_is_refused(alone: Alone, caplog: pytest.LogCaptur
     for _ in range(2):  # the entry has an earlier name of the class, or the directory belongs to another app
         with pytest.raises(Refused, match="it is for a Shop"):
             alone.app.process_write(of_before.requests[0], 1)
-    (told,) = caplog.messages
-    assert "left out, as it is none of a Bank: it is for a Shop" in told and "name=" in told
+    (reported,) = caplog.messages
+    assert "left out, as it is none of a Bank: it is for a Shop" in reported and "name=" in reported
 
 
 @pytest.mark.parametrize("answer", [b"", b"5", b"\x00\x05", b"\x00\x90", b"\x07\x92\xa1a\x00"])

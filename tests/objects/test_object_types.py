@@ -125,7 +125,7 @@ current_geraft.dcit("notes")
 
 
 @pytest.fixture(scope="module")
-def told(tmp_path_factory: pytest.TempPathFactory) -> str:
+def reported(tmp_path_factory: pytest.TempPathFactory) -> str:
     """Output of mypy for the files of a user, checked together because mypy reads all of geraft for them."""
     directory = tmp_path_factory.mktemp("project")
     (directory / "bank.py").write_text(USER)
@@ -147,33 +147,33 @@ def told(tmp_path_factory: pytest.TempPathFactory) -> str:
 
 
 @pytest.mark.slow
-def test_type_checker_knows_exactly_the_existing_names(told: str) -> None:
-    lines = [line.partition("names.py:")[2] for line in told.splitlines() if line.startswith("names.py:")]
+def test_type_checker_knows_exactly_the_existing_names(reported: str) -> None:
+    lines = [line.partition("names.py:")[2] for line in reported.splitlines() if line.startswith("names.py:")]
     assert len([line for line in lines if "Revealed type" in line and line.split('"')[1] != "Any"]) == len(NAMES) - 1
     (error,) = [line for line in lines if ": error: " in line]
     assert 'has no attribute "RaftNoed"' in error
 
 
 @pytest.mark.slow
-def test_type_checker_knows_the_methods_of_current_geraft(told: str) -> None:
-    revealed, error = [line for line in told.splitlines() if line.startswith("views.py:")]
+def test_type_checker_knows_the_methods_of_current_geraft(reported: str) -> None:
+    revealed, error = [line for line in reported.splitlines() if line.startswith("views.py:")]
     assert revealed.endswith('bool"')
     assert '"Structures" has no attribute "dcit"' in error
 
 
 @pytest.mark.slow
-def test_type_checker_uses_the_signatures_of_the_methods(told: str) -> None:
-    said: dict[int, str] = {}
-    for line in told.splitlines():
+def test_type_checker_uses_the_signatures_of_the_methods(reported: str) -> None:
+    printed: dict[int, str] = {}
+    for line in reported.splitlines():
         found = re.match(r"bank\.py:(\d+): (?:error|note): (.*)", line)
         if found:  # messages about geraft itself, which mypy does not show for an installed package
-            said[int(found[1])] = said.get(int(found[1]), "") + found[2]
+            printed[int(found[1])] = printed.get(int(found[1]), "") + found[2]
     for number, line in enumerate(USER.splitlines(), start=1):
         code, _, expected = line.partition("  # ")
         if not expected:
-            assert number not in said, f"{line}: {said[number]}"
+            assert number not in printed, f"{line}: {printed[number]}"
         elif expected.startswith("error: "):
-            assert expected.removeprefix("error: ") in said[number], said[number]
+            assert expected.removeprefix("error: ") in printed[number], printed[number]
         else:
-            revealed = re.sub(r"(\w+\.)+", "", said.get(number, "nothing"))
+            revealed = re.sub(r"(\w+\.)+", "", printed.get(number, "nothing"))
             assert revealed == f'Revealed type is "{expected}"', f"{code}: {revealed}"

@@ -91,8 +91,8 @@ class SingleApp:
         self.app.copy_snapshot(len(self.log))()
         return len(self.log)
 
-    def hash(self, *, anew: bool) -> bytes | None:
-        made = self.app.state_hash(len(self.log), anew)
+    def hash(self, *, full: bool) -> bytes | None:
+        made = self.app.state_hash(len(self.log), full)
         return made() if callable(made) else made
 
     @property

@@ -90,12 +90,12 @@ def test_rule_26_page_store_behind_the_snapshot_is_rebuilt() -> None:
 def test_rule_26_page_store_of_this_log_is_kept_and_gets_no_commit_twice() -> None:
     with single_app() as node:
         node.commit_in_turn("abc")
-        path, log, hash_before = store_path(node.directory), node.log, node.hash(anew=False)
+        path, log, hash_before = store_path(node.directory), node.log, node.hash(full=False)
         node.restart(replays=False)
         for index, command in enumerate(log, 1):
             node.app.process_write(command, index)
             assert node.pages == {1: page("c")}
-        assert (store_path(node.directory), node.hash(anew=False)) == (path, hash_before)
+        assert (store_path(node.directory), node.hash(full=False)) == (path, hash_before)
 
 
 def test_rule_26_page_store_that_is_ahead_gives_no_snapshot_and_no_hash() -> None:
@@ -104,7 +104,7 @@ def test_rule_26_page_store_that_is_ahead_gives_no_snapshot_and_no_hash() -> Non
         node.restart(replays=False)
         for index in (1, 2):
             node.app.process_write(node.log[index - 1], index)
-        assert node.hash(anew=False) is None
+        assert node.hash(full=False) is None
         with pytest.raises(SnapshotFailed, match="has not applied all commits"):
             node.app.copy_snapshot(2)
 
@@ -146,7 +146,7 @@ def test_rule_27_no_snapshot_is_made_of_damaged_pages(damage: str) -> None:
 def test_rule_27_hash_of_the_whole_state_reads_the_pages_from_the_disk() -> None:
     with single_app() as node:
         node.commit_in_turn("a")
-        before = node.hash(anew=True)
-        assert before == node.hash(anew=False)
+        before = node.hash(full=True)
+        assert before == node.hash(full=False)
         change_store(node.directory, DAMAGE)
-        assert node.hash(anew=True) != before
+        assert node.hash(full=True) != before

@@ -1,4 +1,4 @@
-"""Calls that may exhaust a node: the leader executes them first, and the log tells the others what to do."""
+"""Calls that may exhaust a node: the leader executes them first, and the log records its verdict."""
 
 from __future__ import annotations
 

@@ -163,10 +163,12 @@ def test_order_of_rows_is_the_same_after_changed_statistics(tmp_path: Path) -> N
     copy = "INSERT INTO found SELECT a FROM t WHERE a IN (1, 2, 3) AND b IN (-1, -2, -3)"
     orders = set()
     for few, many in (("by_a", "by_b"), ("by_b", "by_a")):
-        told = [f"UPDATE sqlite_stat1 SET stat = '100000 {n}' WHERE idx = '{i}'" for i, n in ((few, 1), (many, 50000))]
+        reported = [
+            f"UPDATE sqlite_stat1 SET stat = '100000 {n}' WHERE idx = '{i}'" for i, n in ((few, 1), (many, 50000))
+        ]
         if "sqlite_stat4" in pair.nodes[0].content():  # the planner prefers these samples, which some builds take
-            told.append("DELETE FROM sqlite_stat4")
-        assert pair.write(*told) == "done"
+            reported.append("DELETE FROM sqlite_stat4")
+        assert pair.write(*reported) == "done"
         assert pair.write("DELETE FROM found", copy) == "done"
         orders.add(str(pair.nodes[0].ask("SELECT a FROM found")))
         assert "no such table" in pair.write("DELETE FROM sqlite_stat1", "ANALYZE", "INSERT INTO missing VALUES (1)")

@@ -46,13 +46,13 @@ for n in range(1, 1_000_000):
 def test_databases_are_equal_after_random_kills(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
     members = dict(zip(IDS, free_addresses(3), strict=True))
-    told: list[Path] = []
+    reported: list[Path] = []
     writers: dict[str, subprocess.Popen[bytes]] = {}
 
     def start(id: str) -> None:
-        told.append(tmp_path / f"told-{len(told)}")
+        reported.append(tmp_path / f"reported-{len(reported)}")
         command = [sys.executable, "-c", WRITER, str(tmp_path / id), id, json.dumps(members)]
-        with told[-1].open("wb") as output, (tmp_path / f"{id}.log").open("ab") as errors:
+        with reported[-1].open("wb") as output, (tmp_path / f"{id}.log").open("ab") as errors:
             writers[id] = subprocess.Popen(command, stdout=output, stderr=errors)
 
     def kill(id: str) -> None:
@@ -92,5 +92,5 @@ def test_databases_are_equal_after_random_kills(tmp_path: Path, seed: int) -> No
     assert written == dict(totals)
     assert len({(who, n) for _, who, n, *_ in rows}) == len(rows), "no write was applied twice"
     # A killed writer may leave an incomplete last line.
-    acknowledged = dict(line.split() for path in told for line in path.read_text().split("\n")[:-1])
+    acknowledged = dict(line.split() for path in reported for line in path.read_text().split("\n")[:-1])
     assert acknowledged and all(written[who] >= int(n) for who, n in acknowledged.items()), "no write is lost"

@@ -70,18 +70,18 @@ def test_time_and_random_numbers_come_from_the_log(nodes: Nodes) -> None:
     nodes.write(
         "CREATE TABLE t (id INTEGER PRIMARY KEY, at TEXT DEFAULT CURRENT_TIMESTAMP, day DEFAULT (date('now')),"
         " chance INT DEFAULT (random()))",
-        "CREATE TABLE told (at, chance, bytes)",
+        "CREATE TABLE noted (at, chance, bytes)",
         "CREATE VIEW moment AS SELECT datetime('NOW', '+1 day') AS at, CURRENT_TIME AS time, random() AS chance",
         "CREATE TRIGGER t_new AFTER INSERT ON t BEGIN"
-        " INSERT INTO told VALUES (strftime('%Y', 'now'), random(), randomblob(8)); END",
+        " INSERT INTO noted VALUES (strftime('%Y', 'now'), random(), randomblob(8)); END",
     )
     nodes.write("INSERT INTO t DEFAULT VALUES", "INSERT INTO t (id) VALUES (10), (11)")
     rows = nodes.rows("SELECT at, day, chance FROM t")
     assert {row[:2] for row in map(tuple, rows)} == {(NOW + "2", "2027-01-15")}
     assert len({row[2] for row in rows}) == 3, "each row has its own random number"
-    assert len({(row[1], row[2]) for row in nodes.rows("SELECT * FROM told")}) == 3
-    nodes.write("INSERT INTO told SELECT at, chance, time FROM moment")
-    (row,) = nodes.rows("SELECT at, bytes FROM told WHERE rowid = 4")
+    assert len({(row[1], row[2]) for row in nodes.rows("SELECT * FROM noted")}) == 3
+    nodes.write("INSERT INTO noted SELECT at, chance, time FROM moment")
+    (row,) = nodes.rows("SELECT at, bytes FROM noted WHERE rowid = 4")
     assert list(row) == ["2027-01-16 08:00:03", "08:00:03"]
 
 
@@ -434,12 +434,12 @@ def test_names_like_those_of_virtual_tables_are_imported() -> None:
         "CREATE TABLE authors_data (a);",
     ]
     assert split_script(f"BEGIN;{''.join(own)}COMMIT;") == own
-    told = [
+    reported = [
         "CREATE TABLE writable_schema (a);",
         "CREATE TABLE notes (a);",
         "INSERT INTO \"notes\" VALUES('PRAGMA writable_schema=ON');",
     ]
-    assert split_script(f"BEGIN;{''.join(told)}COMMIT;") == told
+    assert split_script(f"BEGIN;{''.join(reported)}COMMIT;") == reported
 
 
 def test_dump_of_another_cluster_loses_the_internal_table(nodes: Nodes) -> None:

@@ -32,13 +32,13 @@ class Nodes:
         self.log += [pack_statements([Statement(WRITES[n % len(WRITES)], [n])]) for n in range(120)]
         self.one, self.other = (Replica(directory / name, self.log) for name in ("n1", "n2"))
 
-    def hashes(self, node: Replica, *, anew: bool = False, entries: int = 10) -> bytes | None:
+    def hashes(self, node: Replica, *, full: bool = False, entries: int = 10) -> bytes | None:
         """Apply the next entries and return the state hash."""
         for _ in range(entries):
             node.apply()
-        if anew:
+        if full:
             node.commit()
-        made = node.app.state_hash(node.applied, anew)
+        made = node.app.state_hash(node.applied, full)
         return made() if callable(made) else made
 
 
@@ -61,9 +61,9 @@ def test_equal_databases_have_equal_hashes(nodes: Nodes) -> None:
     nodes.other.restart(commit=True)
     assert nodes.hashes(nodes.one) is not None
     assert nodes.hashes(nodes.other) is None
-    assert nodes.hashes(nodes.one, anew=True) == nodes.hashes(nodes.other, anew=True) is not None
+    assert nodes.hashes(nodes.one, full=True) == nodes.hashes(nodes.other, full=True) is not None
     nodes.one.send_snapshot_to(nodes.other)
-    assert nodes.hashes(nodes.one, anew=True) == nodes.hashes(nodes.other, anew=True)
+    assert nodes.hashes(nodes.one, full=True) == nodes.hashes(nodes.other, full=True)
 
 
 def test_hash_includes_entries_that_are_executed_again(nodes: Nodes) -> None:
@@ -82,7 +82,7 @@ def test_hash_finds_a_change_on_one_node(nodes: Nodes) -> None:
     writer.execute("UPDATE t SET name = 'another' WHERE id = (SELECT max(id) FROM t)")
     found = [nodes.hashes(nodes.one, entries=3) != nodes.hashes(nodes.other, entries=3) for _ in range(30)]
     assert any(found), "the samples cover all tables in time"
-    assert nodes.hashes(nodes.one, anew=True) != nodes.hashes(nodes.other, anew=True)
+    assert nodes.hashes(nodes.one, full=True) != nodes.hashes(nodes.other, full=True)
 
 
 def test_table_with_a_failing_generated_column_is_hashed(tmp_path: Path) -> None:

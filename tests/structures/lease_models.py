@@ -32,18 +32,18 @@ class LeaseModel(Model):
     def end(self, claim: bytes, why: str) -> None:
         raise NotImplementedError
 
-    def standing(self, claim: bytes) -> Any:
+    def claim_status(self, claim: bytes) -> Any:
         """Return the status of a claim, with TOKEN in place of its token."""
         raise NotImplementedError
 
     def claims_renew(self, claims: list[tuple[str, bytes, float]]) -> list[Any]:
         for _, claim, seconds in claims:
-            if self.standing(claim) not in ([], [-1]):
+            if self.claim_status(claim) not in ([], [-1]):
                 self.until[claim] = max(self.now + seconds, self.until[claim] if self.feature_level > 2 else 0)
-        return [self.standing(claim) for _, claim, _ in claims]
+        return [self.claim_status(claim) for _, claim, _ in claims]
 
     def claim_end(self, name: str, claim: bytes, if_waiting: bool) -> Any:
-        standing = self.standing(claim)
+        standing = self.claim_status(claim)
         if standing == [0] or (standing == TOKEN and not if_waiting):
             self.end(claim, "")
         return standing
@@ -51,9 +51,9 @@ class LeaseModel(Model):
     def see(self, store: Structures) -> None:
         """Check that each held claim has its earlier token, or a higher one than all others had."""
         standings = {claim: store.claim_standing("x", claim) for claim in CLAIMS}
-        held = [claim for claim in CLAIMS if self.standing(claim) == TOKEN]
+        held = [claim for claim in CLAIMS if self.claim_status(claim) == TOKEN]
         assert [standings[claim] for claim in CLAIMS if claim not in held] == [
-            self.standing(claim) for claim in CLAIMS if claim not in held
+            self.claim_status(claim) for claim in CLAIMS if claim not in held
         ]
         for claim in sorted(held, key=lambda claim: standings[claim]):
             if claim not in self.tokens:
@@ -83,7 +83,7 @@ class ClaimModel(LeaseModel):
             [claims, claims, ("claims_renew", [("x", claim, seconds)]), ("claim_end", "x", claim, seconds > 1)]
         )
 
-    def standing(self, claim: bytes) -> Any:
+    def claim_status(self, claim: bytes) -> Any:
         if claim in dict(self.held):
             return TOKEN
         return [0] if claim in dict(self.waiting) else [-1] if self.broken else []
@@ -91,16 +91,16 @@ class ClaimModel(LeaseModel):
     def claim(
         self, kind: str, name: str, claim: bytes, seconds: float, exclusive: bool, limit: int, wait: bool, about: bytes
     ) -> Any:
-        if self.standing(claim) == []:
+        if self.claim_status(claim) == []:
             self.waiting.append((claim, exclusive))
             self.admit()
-        if self.standing(claim) == [0] and not wait:
+        if self.claim_status(claim) == [0] and not wait:
             self.waiting = [one for one in self.waiting if one[0] != claim]
             self.until.pop(claim, None)
             return []
-        if self.standing(claim) != [-1]:
+        if self.claim_status(claim) != [-1]:
             self.until[claim] = self.now + seconds
-        return self.standing(claim)
+        return self.claim_status(claim)
 
     def end(self, claim: bytes, why: str) -> None:
         del self.until[claim]
@@ -227,7 +227,7 @@ class QueueModel(LeaseModel):
     def of(self, claim: bytes) -> dict[str, Any] | None:
         return next((one for one in self.messages if one["claim"] == claim), None)
 
-    def standing(self, claim: bytes) -> Any:
+    def claim_status(self, claim: bytes) -> Any:
         return TOKEN if self.of(claim) else [0] if self.waits(claim) else []
 
     def waits(self, claim: bytes) -> bool:
@@ -264,7 +264,7 @@ class QueueModel(LeaseModel):
             else:
                 self.assign(message)
 
-    def begin_anew(self) -> None:
+    def restart_run(self) -> None:
         """An empty queue is dropped, and the next one of the name counts from 1."""
         if not self.messages and not self.dead and not self.got and not self.waiting:
             self.count = 0
@@ -272,7 +272,7 @@ class QueueModel(LeaseModel):
     def queue_put(self, name: str, values: list[Any], priority: float, delay: float, size_max: int) -> bool:
         if 0 < size_max < len([one for one in self.messages if not one["claim"]]) + len(values):
             return False
-        self.begin_anew()
+        self.restart_run()
         for value in values:
             self.count += 1
             self.add(self.count, value, priority, self.now + delay)
@@ -293,7 +293,7 @@ class QueueModel(LeaseModel):
             if not self.ready():
                 if not wait_seconds or attempts_max == 1:
                     return []
-                self.begin_anew()
+                self.restart_run()
                 self.stop_waiting(claim)
                 self.waiting.append((claim, seconds, attempts_max))
                 self.until[claim] = self.now + wait_seconds
@@ -396,7 +396,7 @@ class OnceModel(LeaseModel):
             ]
         )
 
-    def standing(self, claim: bytes) -> Any:
+    def claim_status(self, claim: bytes) -> Any:
         return TOKEN if claim in self.running else []
 
     def once_begin(self, name: str) -> float:

@@ -203,7 +203,7 @@ def test_watch_continues_after_the_index_of_another(cluster: Any, store: Structu
     assert set(later) == {("eu/b", 3, False), ("eu/a", None, True)}
     held.update({f"eu/{number}": number for number in range(11_000)})
     behind = held.watch("eu/", after=first.index, timeout_seconds=0.05)
-    assert isinstance(next(behind), FellBehind), "too much has changed, so all is to be read anew"
+    assert isinstance(next(behind), FellBehind), "too much has changed, so all keys must be read again"
     held["eu/b"] = 4
     assert list(behind) == [("eu/b", 4, False)]
 

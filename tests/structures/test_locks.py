@@ -111,15 +111,15 @@ def test_acquire_times_out_while_another_caller_holds_the_lock(cluster: Any, sto
 def test_rlock_belongs_to_its_thread(cluster: Any, store: Structures) -> None:
     with store.rlock("l") as outer, store.rlock("l") as inner:
         assert outer.token == inner.token
-        told = []
+        reported = []
 
         def elsewhere() -> None:
-            told.append(store.rlock("l").acquire(blocking=False))
+            reported.append(store.rlock("l").acquire(blocking=False))
             with pytest.raises(RuntimeError, match="un-acquired"):
                 store.rlock("l").release()
 
         in_thread(elsewhere).join(60)
-        assert told == [False]
+        assert reported == [False]
     assert not store.lock("l").locked()
 
 
@@ -149,13 +149,13 @@ def test_lock_of_a_dead_holder_is_released(cluster: Any) -> None:
 def test_lost_lock_sends_a_signal_and_raises(
     cluster: Any, store: Structures, let_pass: Callable[[float], None]
 ) -> None:
-    told = []
+    reported = []
 
-    def tell(lock: Any, **arguments: Any) -> None:
-        told.append((lock, arguments))
+    def on_lost(lock: Any, **arguments: Any) -> None:
+        reported.append((lock, arguments))
 
     lock = store.lock("l", lease_seconds=4.0)
-    with signals.lease_lost.connected_to(tell), pytest.raises(LeaseLost), lock:
+    with signals.lease_lost.connected_to(on_lost), pytest.raises(LeaseLost), lock:
         token = lock.token
         assert not lock.lost
         cluster.unreachable = NoLeader("cut off")
@@ -164,9 +164,9 @@ def test_lost_lock_sends_a_signal_and_raises(
         for use in (lock.check, lambda: lock.token):
             with pytest.raises(LeaseLost):
                 use()
-        wait_until("the signal is sent", lambda: told)
+        wait_until("the signal is sent", lambda: reported)
         cluster.unreachable = None
-    assert told == [(lock, {"kind": "lock", "name": "l", "token": token})]
+    assert reported == [(lock, {"kind": "lock", "name": "l", "token": token})]
     assert lock.acquire()  # no claim is left
     lock.release()
     with pytest.raises(ZeroDivisionError), lock:  # the exception of the block takes precedence

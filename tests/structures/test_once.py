@@ -127,7 +127,7 @@ def test_external_scheduler_gets_each_slot_in_one_process(cluster: Any) -> None:
         assert differs is None and next_one is not None
     with pytest.raises(LookupError), asks(0, 40):
         raise LookupError("a block that is left has not come to its end")
-    wait_until("it is told", lambda: [one.second for one in jobs[0].slots().unfinished] == [40])
+    wait_until("the slot is listed as unfinished", lambda: [one.second for one in jobs[0].slots().unfinished] == [40])
     with asks(1, 40) as again:
         assert again is None
     with pytest.raises(Refused, match="clock"), asks(0, 101, timeout_seconds=0):

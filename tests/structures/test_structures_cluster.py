@@ -156,10 +156,10 @@ def test_callers_without_a_node_are_notified_of_applied_entries(
             (lambda: next(codes).value, lambda: near.dict("codes").update(ann="a job")),
         ]
         for wait, change in waits:
-            heard: list[Any] = []
-            waiting = threading.Thread(target=lambda wait=wait, heard=heard: heard.append(wait()))
+            received: list[Any] = []
+            waiting = threading.Thread(target=lambda wait=wait, received=received: received.append(wait()))
             waiting.start()
             time.sleep(0.05)  # usually the caller waits by then
             change()
             waiting.join(60)
-            assert heard == ["a job"]
+            assert received == ["a job"]

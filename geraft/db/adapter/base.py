@@ -19,7 +19,7 @@ from gevent import getcurrent
 
 from geraft.db.adapter.callbacks import Callback, Tracer
 from geraft.db.adapter.errors import call_translating
-from geraft.db.adapter.statements import Statement, parse_statement
+from geraft.db.adapter.statements import ParsedStatement, parse_statement
 from geraft.db.adapter.turns import Turns, call_if_idle, in_turn
 from geraft.threads.native import native_ident
 
@@ -86,7 +86,7 @@ class BaseConnection:
     # Methods for a subclass
 
     def _run(self, step: Callable[[], T], keyword: str) -> T:
-        """Call `step`, which starts one statement or otherwise accesses the file. See `Statement` for `keyword`.
+        """Call `step`, which starts one statement or otherwise accesses the file. See `ParsedStatement` for `keyword`.
 
         `step` raises APSW's errors, and may be called again after BusyError. It runs a statement that writes to its
         end. A read-only statement stays open, in `_open_cursors`, if more rows may follow its first batch. For a
@@ -184,7 +184,7 @@ class BaseConnection:
         return None if self._trace is None else Tracer(self._trace)
 
     @in_turn
-    def _run_to_end(self, statement: Statement) -> None:
+    def _run_to_end(self, statement: ParsedStatement) -> None:
         """Run a statement without parameters, and discard its rows."""
         self._prepare_for_statement()
         tracer = self._new_tracer()

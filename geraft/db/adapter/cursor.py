@@ -18,7 +18,7 @@ from geraft.db.adapter.callbacks import Tracer
 from geraft.db.adapter.errors import copy_error, translate_error
 from geraft.db.adapter.row import standard_cursor
 from geraft.db.adapter.spill import SpilledRows
-from geraft.db.adapter.statements import Statement, parse_statement, split_script
+from geraft.db.adapter.statements import ParsedStatement, parse_statement, split_script
 from geraft.db.adapter.turns import Turns, in_turn
 from geraft.db.adapter.values import (
     Converters,
@@ -206,7 +206,7 @@ class Cursor:
     # Starting a statement
 
     @in_turn
-    def _run_one_of_many(self, statement: Statement, bindings: Any, is_first: bool) -> int:
+    def _run_one_of_many(self, statement: ParsedStatement, bindings: Any, is_first: bool) -> int:
         connection = self._connection
         connection._prepare_for_statement()
         if is_first and statement.is_dml and connection._needs_implicit_begin():
@@ -220,7 +220,9 @@ class Cursor:
         if self._connection._needs_implicit_begin():
             self._connection._begin()
 
-    def _begin_and_run(self, run: Callable[[Statement, Any, Tracer], T], statement: Statement, bindings: Any) -> T:
+    def _begin_and_run(
+        self, run: Callable[[ParsedStatement, Any, Tracer], T], statement: ParsedStatement, bindings: Any
+    ) -> T:
         """Open a transaction for the statement, unless it cannot be prepared."""
         connection = self._connection
         connection._begin()
@@ -233,7 +235,7 @@ class Cursor:
                 connection.rollback()
             raise
 
-    def _start(self, statement: Statement, bindings: Any, tracer: Tracer | None) -> None:
+    def _start(self, statement: ParsedStatement, bindings: Any, tracer: Tracer | None) -> None:
         """Run the statement and fetch its first batch. After an error, this can be called again."""
         connection = self._connection
         db = connection._db
@@ -275,7 +277,7 @@ class Cursor:
         if statement.keyword:
             self._lastrowid = db.last_insert_rowid()
 
-    def _write(self, statement: Statement, bindings: Any, tracer: Tracer | None) -> int:
+    def _write(self, statement: ParsedStatement, bindings: Any, tracer: Tracer | None) -> int:
         """Run the statement for `executemany`. Return the number of changed rows."""
         connection = self._connection
         columns: RawColumns = ()
@@ -449,7 +451,7 @@ def _row_error(error: Exception) -> Exception:
 
 
 def _describe_and_run(
-    raw: apsw.Cursor, statement: Statement, bindings: Any, tracer: Tracer | None, must_write: bool = False
+    raw: apsw.Cursor, statement: ParsedStatement, bindings: Any, tracer: Tracer | None, must_write: bool = False
 ) -> RawColumns:
     """Run the statement up to its first row. Return the columns that it had before it started."""
     columns: RawColumns = ()
@@ -467,7 +469,7 @@ def _describe_and_run(
     return columns
 
 
-def _describe_without_running(raw: apsw.Cursor, statement: Statement, bindings: Any) -> RawColumns:
+def _describe_without_running(raw: apsw.Cursor, statement: ParsedStatement, bindings: Any) -> RawColumns:
     """Return the columns of a query. APSW reports none once a statement has ended."""
     columns: RawColumns = ()
 

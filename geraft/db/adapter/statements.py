@@ -23,7 +23,7 @@ _BEFORE_TRIGGER = {"EXPLAIN", "QUERY", "PLAN", "CREATE", "TEMP", "TEMPORARY"}
 
 
 @dataclass(slots=True)
-class Statement:
+class ParsedStatement:
     """One SQL statement."""
 
     sql: str
@@ -37,14 +37,14 @@ class Statement:
     may_return_rows: bool
 
 
-def parse_statement(sql: str) -> Statement:
+def parse_statement(sql: str) -> ParsedStatement:
     """Return the only statement of the text. Raise ProgrammingError if there are more."""
     if not isinstance(sql, str):
         raise TypeError(f"the SQL statement must be str, not {type(sql).__name__}")
     return _parse_cached(sql) if len(sql) <= _LONGEST_CACHED_SQL else _parse(sql)
 
 
-def split_script(script: str) -> Iterator[Statement]:
+def split_script(script: str) -> Iterator[ParsedStatement]:
     """Yield the statements of a script, in time linear in its length."""
     start = 0
     while (first := _skip_empty_statements(script, start)) < len(script):
@@ -53,7 +53,7 @@ def split_script(script: str) -> Iterator[Statement]:
         start = end
 
 
-def _parse(sql: str) -> Statement:
+def _parse(sql: str) -> ParsedStatement:
     if "\0" in sql:
         raise sqlite3.ProgrammingError("the query contains a null character")
     first = _skip_empty_statements(sql, 0)
@@ -66,7 +66,7 @@ def _parse(sql: str) -> Statement:
 _parse_cached = lru_cache(maxsize=512)(_parse)
 
 
-def _classify(sql: str, first: int) -> Statement:
+def _classify(sql: str, first: int) -> ParsedStatement:
     words = _words(sql, first)
     keyword = next(words, "")
     if keyword == "ROLLBACK" and "TO" in words:
@@ -78,7 +78,7 @@ def _classify(sql: str, first: int) -> Statement:
         (is_dml or keyword == "WITH") and _RETURNING.search(sql) is not None
     )
     is_query = keyword in ("SELECT", "VALUES", "WITH") and not may_return_rows
-    return Statement(sql, keyword, is_dml, is_query, may_return_rows)
+    return ParsedStatement(sql, keyword, is_dml, is_query, may_return_rows)
 
 
 def _find_end(sql: str, first: int) -> int:

@@ -37,7 +37,7 @@ ITEMS_FIRST = 16
 DICTS = (dict, SeededDict)
 
 
-class Structure(Protocol):
+class StructureProtocol(Protocol):
     """The interface of geraft.structures.base.state.Structure that a snapshot uses."""
 
     kind: ClassVar[str]
@@ -46,7 +46,7 @@ class Structure(Protocol):
     _hash: IncrementalStateHash | None
 
 
-class State(Protocol):
+class StateProtocol(Protocol):
     """The interface of geraft.structures.base.state.StructureState that a snapshot uses."""
 
     _last_number: int
@@ -54,7 +54,7 @@ class State(Protocol):
 
     def _check_hash(self, name: str) -> None: ...
 
-    def _hash_anew(self, name: str) -> None: ...
+    def _reset_item_hashes(self, name: str) -> None: ...
 
     def _end_snapshot(self, snapshot: StructuresSnapshot) -> None: ...
 
@@ -101,7 +101,7 @@ class FrozenAttributes:
             self._frozen.pop()
         return not self._frozen
 
-    def give_away(self) -> None:
+    def detach(self) -> None:
         """Replace all frozen attributes by copies for the commands; the snapshot keeps the originals. Takes linear
         time.
         """
@@ -126,7 +126,7 @@ class KeptStructure(NamedTuple):
     """
 
     name: str
-    kind: type[Structure]
+    kind: type[StructureProtocol]
     attributes: dict[str, Any]
     sizes: dict[str, int]
     """The lengths of the lists, as commands may append to them."""
@@ -140,12 +140,12 @@ class StructuresSnapshot:
     hash of the whole state. This detects changes outside of commands, which the next state hash then includes.
     """
 
-    def __init__(self, state: State, attributes: Mapping[str, Any], *, check_hashes: bool) -> None:
+    def __init__(self, state: StateProtocol, attributes: Mapping[str, Any], *, check_hashes: bool) -> None:
         self._state = state
         self._check_hashes = check_hashes
         self._head = b"".join([pack([FORMAT, state._last_number]), *pieces_of(attributes)])
         self.frozen = FrozenAttributes(state._pack)
-        self._structures: Mapping[str, Structure] = self.frozen.freeze(state, "_held")
+        self._structures: Mapping[str, StructureProtocol] = self.frozen.freeze(state, "_held")
         self._kept: dict[str, KeptStructure | None] = {}
         """The captured structures that commands have used since the snapshot began; None for a structure that is
         already encoded.
@@ -165,11 +165,11 @@ class StructuresSnapshot:
         sizes = {attribute: len(value) for attribute, value in attributes.items() if type(value) is list}
         self._kept[name] = KeptStructure(name, type(structure), attributes, sizes, hash)
 
-    def give_away(self) -> None:
+    def detach(self) -> None:
         """Capture all structures now, so that later commands need not take this snapshot into account."""
         for name in self._structures:
             self.keep(name)
-        self.frozen.give_away()
+        self.frozen.detach()
 
     def pieces(self, guard: AbstractContextManager[Any]) -> Iterator[bytes]:
         """Encode the snapshot in pieces that take about a millisecond each.
@@ -243,4 +243,4 @@ class StructuresSnapshot:
             yield piece
         if hash_of is not None and kept.hash_of_items is not None and hash != kept.hash_of_items(hash_of):
             with guard:
-                self._state._hash_anew(kept.name)
+                self._state._reset_item_hashes(kept.name)

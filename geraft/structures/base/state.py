@@ -96,16 +96,16 @@ class Structure:
         if self._hash is not None:
             self._hash.changes(key)
 
-    def structure_hash(self, name: str, pack: Callable[[Any], bytes], *, anew: bool) -> int:
+    def structure_hash(self, name: str, pack: Callable[[Any], bytes], *, full: bool) -> int:
         """Return the hash of the structure under this name. pack: a function from new_packer, the same in each call."""
-        counted = self._hash_of_items(pack).value(full=anew) if self.items_attribute else 0
+        counted = self._hash_of_items(pack).value(full=full) if self.items_attribute else 0
         return hash_structure(self.kind, name, self._hashed_parts(), counted)
 
-    def begin_hash(self, name: str, pack: Callable[[Any], bytes], *, anew: bool) -> LargeStructure | None:
+    def begin_hash(self, name: str, pack: Callable[[Any], bytes], *, full: bool) -> LargeStructure | None:
         """Begin a hash of the structure that is completed while commands run; None if structure_hash is fast enough."""
         if not self.items_attribute:
             return None
-        items = self._hash_of_items(pack).begin(len(getattr(self, self.items_attribute)), full=anew)
+        items = self._hash_of_items(pack).begin(len(getattr(self, self.items_attribute)), full=full)
         if items is None:
             return None
         parts = {
@@ -362,28 +362,28 @@ class StructureState(ReplicatedObject):
         """
         return encode_hash(self._update_hash(anew, ()))
 
-    def _geraft_begin_hash(self, anew: bool) -> GradualStructuresHash | None:
+    def _geraft_begin_hash(self, full: bool) -> GradualStructuresHash | None:
         if type(self).state_hash is not StructureState.state_hash:
             return None
-        names = self._held if anew or self._touched is None else self._touched
+        names = self._held if full or self._touched is None else self._touched
         found = [(name, self._held[name]) for name in names if name in self._held]
-        large = [one for name, held in found if (one := held.begin_hash(name, self._pack, anew=anew)) is not None]
+        large = [one for name, held in found if (one := held.begin_hash(name, self._pack, full=full)) is not None]
         if not large:
             return None
         left_out = {one.name for one in large}
-        begun = GradualStructuresHash(self._update_hash(anew, left_out), large)
+        begun = GradualStructuresHash(self._update_hash(full, left_out), large)
         self._touched = left_out  # the next hash includes them
         return begun
 
-    def _update_hash(self, anew: bool, left_out: Container[str]) -> int:
+    def _update_hash(self, full: bool, left_out: Container[str]) -> int:
         """Update and return the sum of the hashes of all structures, except for the structures named in left_out."""
-        if anew or self._touched is None:
+        if full or self._touched is None:
             self._counted, self._sum = {}, 0
             self._touched = set(self._held)
         counted, held = self._counted, self._held
         for name in self._touched:
             is_hashed = name in held and name not in left_out
-            counts = held[name].structure_hash(name, self._pack, anew=anew) if is_hashed else 0
+            counts = held[name].structure_hash(name, self._pack, full=full) if is_hashed else 0
             self._sum += counts - counted.pop(name, 0)
             if counts:
                 counted[name] = counts
@@ -395,11 +395,11 @@ class StructureState(ReplicatedObject):
         not checked.
         """
         if self._touched is not None and name not in self._touched and name in self._held:
-            counts = self._held[name].structure_hash(name, self._pack, anew=False)
+            counts = self._held[name].structure_hash(name, self._pack, full=False)
             if counts != self._counted.get(name, 0):
                 self._touched.add(name)
 
-    def _hash_anew(self, name: str) -> None:
+    def _reset_item_hashes(self, name: str) -> None:
         """Make the next state hash recompute the hashes of all items of this structure."""
         found = self._held.get(name)
         if found is not None and found._hash is not None:
@@ -468,7 +468,7 @@ class StructureState(ReplicatedObject):
         """Begin a snapshot of the present state. It is encoded while later commands change the state."""
         earlier = self._snapshot() if self._snapshot is not None else None
         if earlier is not None:
-            earlier.give_away()
+            earlier.detach()
         elif self._frozen is not None:
             while not self._frozen.merge(CHANGED_MAX):
                 pass

@@ -85,7 +85,7 @@ class CacheCommands(StructureState):
         elif self.context.feature_level >= MOVES_LEVEL:
             held.removed += 1
         held.put(key, value)
-        held.last(self, name, key, seconds)
+        held.set_ttl(self, name, key, seconds)
 
     @command
     def cache_increase(self, name: str, key: Any, amount: Any) -> list[Any]:

@@ -88,8 +88,8 @@ class DictState(Collection):
             self._hash.changes(key)
         self.items[key] = value
         if self.expiring:
-            self.keep(key)
-        self.note(key)
+            self.remove_ttl(key)
+        self.record_change(key)
 
     def remove(self, key: Any) -> Any:
         """Delete the key, and return its value. Raises KeyError."""
@@ -97,11 +97,11 @@ class DictState(Collection):
         value = self.items.pop(key)
         self.removed += 1
         if self.expiring:
-            self.keep(key)
-        self.note(key)
+            self.remove_ttl(key)
+        self.record_change(key)
         return value
 
-    def note(self, key: Any) -> None:
+    def record_change(self, key: Any) -> None:
         """Record a changed key for watches, and wake them. A watch may read the change from a different node than the
         one that wakes it.
         """
@@ -119,7 +119,7 @@ class DictState(Collection):
             check_keys(found)
         return {key: self.items[key] for key in found}
 
-    def last(self, state: StructureState, name: str, key: Any, seconds: float) -> None:
+    def set_ttl(self, state: StructureState, name: str, key: Any, seconds: float) -> None:
         """Set the time to live of a key, in seconds from now; 0: no limit."""
         if seconds:
             what = pack(key)
@@ -129,9 +129,9 @@ class DictState(Collection):
                 what = self.expiring.setdefault(key, what)
             state._set_deadline(name, what, seconds)
         elif self.expiring:
-            self.keep(key)
+            self.remove_ttl(key)
 
-    def keep(self, key: Any) -> None:
+    def remove_ttl(self, key: Any) -> None:
         """Remove the time to live of a key."""
         what = self.expiring.pop(key, None)
         if what is not None:
@@ -149,7 +149,7 @@ class DictCommands(StructureState):
         held = self._find_or_add(DictState, name)
         held.put(key, value)
         if seconds:
-            held.last(self, name, key, seconds)
+            held.set_ttl(self, name, key, seconds)
 
     @command
     def dict_update(self, name: str, items: dict[Any, Any]) -> None:
@@ -204,7 +204,7 @@ class DictCommands(StructureState):
         if key in held.items:  # the time to live stays as it is
             held.item_changes(key)
             held.items[key] = sum
-            held.note(key)
+            held.record_change(key)
         else:
             held.put(key, sum)
         return sum
@@ -235,7 +235,7 @@ class DictCommands(StructureState):
             if value:
                 held = self._find_or_add(DictState, name)
                 held.put(key, value[0])
-                held.last(self, name, key, seconds)
+                held.set_ttl(self, name, key, seconds)
             elif (held := self._find(DictState, name)) is not None and key in held.items:
                 held.remove(key)
                 self._drop_if_empty(name)
@@ -332,7 +332,7 @@ def set_time_to_live(state: StructureState, kind: type[DictState], name: str, ke
     held = state._find(kind, name)
     if held is None or key not in held.items:
         return False
-    held.last(state, name, key, seconds)
+    held.set_ttl(state, name, key, seconds)
     return True
 
 

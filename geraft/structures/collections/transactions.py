@@ -117,7 +117,7 @@ class TransactionDict(MutableMapping[Any, Any]):
         self._given: dict[Any, list[Any]] = {}
         """The values of `_read` as the objects that the function got, and may have changed in place."""
         self._written: dict[Any, list[Any]] = {}
-        self._lasting: dict[Any, float] = {}
+        self._ttl_seconds: dict[Any, float] = {}
         """The time to live of written keys, in seconds, where there is one."""
 
     def _look(self, key: Any) -> list[Any]:
@@ -140,7 +140,7 @@ class TransactionDict(MutableMapping[Any, Any]):
 
     def set(self, key: Any, value: Any, *, ttl_seconds: float | None = None) -> None:
         """Set the key; it expires after ttl_seconds."""
-        self._lasting[key] = checked_ttl(ttl_seconds)
+        self._ttl_seconds[key] = checked_ttl(ttl_seconds)
         self._written[key] = [value]
 
     def __delitem__(self, key: Any) -> None:
@@ -163,7 +163,9 @@ class TransactionDict(MutableMapping[Any, Any]):
     def changes(self) -> list[DictChange]:
         changed = {key: value for key, value in self._given.items() if key not in self._written and self._differs(key)}
         written = {**changed, **self._written}
-        return [(self._name, key, value, self._lasting.get(key, 0) if value else 0) for key, value in written.items()]
+        return [
+            (self._name, key, value, self._ttl_seconds.get(key, 0) if value else 0) for key, value in written.items()
+        ]
 
     def _differs(self, key: Any) -> bool:
         """Return whether the function has changed the value in place."""

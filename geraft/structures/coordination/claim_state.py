@@ -56,7 +56,7 @@ class ClaimState(Leased):
     def is_empty(self) -> bool:
         return not self.held and not self.waiting
 
-    def standing(self, claim: bytes) -> ClaimStatus:
+    def claim_status(self, claim: bytes) -> ClaimStatus:
         if claim in self.held:
             return self.held[claim][:2]
         return WAITING if claim in self.waiting else GONE
@@ -133,8 +133,8 @@ class BarrierState(ClaimState):
     def is_empty(self) -> bool:
         return super().is_empty() and not self.broken
 
-    def standing(self, claim: bytes) -> ClaimStatus:
-        return super().standing(claim) or (BROKEN if self.broken else GONE)
+    def claim_status(self, claim: bytes) -> ClaimStatus:
+        return super().claim_status(claim) or (BROKEN if self.broken else GONE)
 
     def deadline_passed(self, state: StructureState, name: str, what: bytes) -> None:
         """Remove an expired claim. If its process was running the action, break the barrier, as the action may be
@@ -212,9 +212,9 @@ class ClaimCommands(LeaseCommands):
             held.limit = limit
         elif held.limit != limit:
             raise Refused(f"the {kind} {name!r} is for {held.limit} at a time as long as it is in use, not for {limit}")
-        if not held.standing(claim):
+        if not held.claim_status(claim):
             held.add(self, claim, exclusive, about)
-        standing = held.standing(claim)
+        standing = held.claim_status(claim)
         if standing is WAITING and not wait:
             del held.waiting[claim]
             self._drop_if_empty(name)

@@ -94,22 +94,22 @@ class Lease:
         self._safe_until = 0.0
         self._forks = fork_generation()
 
-    def renewed(self, asked_at: float, standing: ClaimStatus, seconds: float = 0.0) -> None:
+    def renewed(self, asked_at: float, status: ClaimStatus, seconds: float = 0.0) -> None:
         """Record the cluster's answer to a request that was sent at asked_at. seconds: the granted duration, if it is
         shorter than usual.
         """
-        if standing in (GONE, BROKEN):
+        if status in (GONE, BROKEN):
             self.gone = True
             return
         seconds = seconds or self.seconds
         self.renew_at = asked_at + seconds / RENEWALS_PER_LEASE
         self._safe_until = asked_at + seconds * SAFE_FRACTION
-        if len(standing) == 2:
-            self.token = Token(*standing)
+        if len(status) == 2:
+            self.token = Token(*status)
 
-    def granted(self, standing: ClaimStatus, seconds: float) -> None:
+    def granted(self, status: ClaimStatus, seconds: float) -> None:
         """Record that the waiting claim was granted. seconds: the duration of its lease from the next renewal on."""
-        self.token, self.seconds = Token(*standing), seconds
+        self.token, self.seconds = Token(*status), seconds
 
     @property
     def is_abandoned(self) -> bool:
@@ -159,7 +159,7 @@ class LeaseRenewer:
         self._store = store
         self._lock = native_lock()
         self._leases: dict[bytes, Lease] = {}
-        self._news: SimpleQueue[Any] = SimpleQueue()
+        self._inbox: SimpleQueue[Any] = SimpleQueue()
         """Input of the thread: leases to end, and waiters to wake afterwards. Any other item makes the thread check all
         leases again.
         """
@@ -176,13 +176,13 @@ class LeaseRenewer:
             self.hold(lease, holder)
         self._leases[lease.claim] = lease
         if lease.renew_at < self._wakes_at:
-            self._news.put(None)
+            self._inbox.put(None)
         self._run_thread()
 
     def hold(self, lease: Lease, holder: object) -> None:
         """Renew the lease while this object exists, in place of an earlier holder."""
         # Python would discard an exception of a signal handler in a Python callback. This one is C code.
-        lease.holder = ref(holder, self._news.put)
+        lease.holder = ref(holder, self._inbox.put)
 
     def forget(self, lease: Lease) -> None:
         """Stop renewing the lease."""
@@ -192,7 +192,7 @@ class LeaseRenewer:
     def end(self, lease: Lease) -> None:
         """End the lease in the background."""
         self.forget(lease)
-        self._news.put(lease)
+        self._inbox.put(lease)
         self._run_thread()
 
     def end_failed(self, leases: Iterable[Lease], error: BaseException) -> None:
@@ -205,8 +205,8 @@ class LeaseRenewer:
         ended = None if isinstance(error, GeraftError) else Waiter()
         for lease in leases:
             self.forget(lease)
-            self._news.put(lease)
-        self._news.put(ended)
+            self._inbox.put(lease)
+        self._inbox.put(ended)
         self._run_thread()
         if ended is not None:
             ended.wait(INTERRUPTED_WAIT_SECONDS)
@@ -237,7 +237,7 @@ class LeaseRenewer:
     def _run(self) -> None:
         idle_since = monotonic()
         while True:
-            news = self._wait_for_news()
+            news = self._wait_for_inbox()
             try:
                 self._ending += [one for one in news if isinstance(one, Lease)]
                 for lease in [one for one in [*self._leases.values()] if one.is_abandoned]:
@@ -254,17 +254,17 @@ class LeaseRenewer:
                 idle_since = monotonic()
             elif monotonic() - idle_since >= IDLE_SECONDS:
                 with self._lock:
-                    if self._news.empty():
+                    if self._inbox.empty():
                         self._runs = False
                         return
 
-    def _wait_for_news(self) -> list[Any]:
-        """Remove and return all items of _news. If it is empty, wait for an item until the thread has other work."""
+    def _wait_for_inbox(self) -> list[Any]:
+        """Remove and return all items of _inbox. If it is empty, wait for an item until the thread has other work."""
         news = []
         try:
-            news.append(self._news.get(timeout=self._pause_seconds()))
+            news.append(self._inbox.get(timeout=self._pause_seconds()))
             while True:
-                news.append(self._news.get_nowait())
+                news.append(self._inbox.get_nowait())
         except Empty:
             return news
 
@@ -294,7 +294,7 @@ class LeaseRenewer:
         for command in dict.fromkeys(one.ending[0] for one in ending):
             leases = [one for one in ending if one.ending[0] == command]
             try:
-                end = getattr(self._quickly(ATTEMPT_SECONDS), command)
+                end = getattr(self._store_with_timeout(ATTEMPT_SECONDS), command)
                 end.many([(one.name, one.claim, *one.ending[1:]) for one in leases])
             except GeraftError as error:
                 self._ending += [one for one in leases if one.kind == QueueState.kind and is_outage(error)]
@@ -312,19 +312,19 @@ class LeaseRenewer:
         may_recover = True
         lost: Counter[tuple[str, str, bool]] = Counter()
         try:
-            standings = self._quickly(min(max(left_seconds, 0.1), ATTEMPT_SECONDS)).claims_renew(claims)
+            standings = self._store_with_timeout(min(max(left_seconds, 0.1), ATTEMPT_SECONDS)).claims_renew(claims)
         except GeraftError as error:
             log.info("%d leases could not be renewed, trying again: %s", len(due), error)
             standings, may_recover = [None] * len(due), is_outage(error)
-        for lease, (_, _, seconds), token, standing in zip(due, claims, tokens, standings, strict=True):
+        for lease, (_, _, seconds), token, status in zip(due, claims, tokens, standings, strict=True):
             # After the end of the lease, a delayed take may have used its claim for another message.
-            held = token if standing == WAITING else lease.token
-            if standing is None:
+            held = token if status == WAITING else lease.token
+            if status is None:
                 lease.renew_at = monotonic() + min(lease.seconds / 20, 1.0)
-            elif lease.kind == QueueState.kind and held is not None and standing != list(held):
+            elif lease.kind == QueueState.kind and held is not None and status != list(held):
                 lease.gone = True
             else:
-                lease.renewed(asked_at, standing, seconds)
+                lease.renewed(asked_at, status, seconds)
             if lease.holds:
                 lease.is_reported = False
             elif self._leases.get(lease.claim) is lease:
@@ -332,7 +332,7 @@ class LeaseRenewer:
                 lease.gone = lease.gone or not (lease.outlasts_outages and may_recover)
                 if lease.token is not None and not lease.is_reported:
                     lost[lease.kind, lease.name, lease.gone] += 1
-                    self._tell(lease)
+                    self._report_lost(lease)
         for (kind, name, is_gone), count in lost.items():
             if not is_gone:
                 log.warning("%d messages of the queue %r wait for the renewal of their leases", count, name)
@@ -341,16 +341,16 @@ class LeaseRenewer:
             else:
                 log.warning("the %s %r is lost: its lease has ended", kind, name)
 
-    def _quickly(self, timeout_seconds: float) -> LeaseCommands:
+    def _store_with_timeout(self, timeout_seconds: float) -> LeaseCommands:
         return self._store.with_options(timeout_seconds=timeout_seconds)
 
-    def _tell(self, lease: Lease) -> None:
+    def _report_lost(self, lease: Lease) -> None:
         lease.is_reported = True
         if signals.lease_lost.receivers:
-            told: dict[str, Any] = {"kind": lease.kind, "name": lease.name, "token": lease.token}
+            details: dict[str, Any] = {"kind": lease.kind, "name": lease.name, "token": lease.token}
 
             def send() -> None:
-                signals.lease_lost.send(lease.sender, **told)
+                signals.lease_lost.send(lease.sender, **details)
 
             self._threads.start(send, name="geraft lease lost")
 

@@ -29,7 +29,7 @@ a longer lease.
 class Leased(Structure):
     """A structure on which callers hold claims. The deadline of a claim has the claim's id as its key."""
 
-    def standing(self, claim: bytes) -> ClaimStatus:
+    def claim_status(self, claim: bytes) -> ClaimStatus:
         raise NotImplementedError
 
     def remove(self, state: StructureState, name: str, claim: bytes) -> None:
@@ -56,7 +56,7 @@ class LeaseCommands(StructureState):
         standings = []
         for name, claim, seconds in claims:
             held = self._leased(name)
-            standing = GONE if held is None else held.standing(claim)
+            standing = GONE if held is None else held.claim_status(claim)
             if held is not None and standing is not GONE and standing is not BROKEN:
                 is_shorter = self.context.elapsed_seconds + seconds < held.deadlines.get(claim, 0.0)
                 if not is_shorter or self.context.feature_level < EXTENDING_LEVEL:
@@ -68,7 +68,7 @@ class LeaseCommands(StructureState):
     def claim_end(self, name: str, claim: bytes, if_waiting: bool = False) -> ClaimStatus:
         """End a claim; with if_waiting, only if it is not held yet. Returns its previous status."""
         held = self._leased(name)
-        standing = GONE if held is None else held.standing(claim)
+        standing = GONE if held is None else held.claim_status(claim)
         if held is not None and standing is not GONE and (standing is WAITING or not if_waiting):
             held.remove(self, name, claim)
             self._drop_if_empty(name)
@@ -77,7 +77,7 @@ class LeaseCommands(StructureState):
     @query
     def claim_standing(self, name: str, claim: bytes) -> ClaimStatus:
         held = self._leased(name)
-        return GONE if held is None else held.standing(claim)
+        return GONE if held is None else held.claim_status(claim)
 
 
 def check_claim(claim: bytes) -> None:

@@ -74,7 +74,7 @@ class OnceState(Leased):
     def is_empty(self) -> bool:
         return False  # the taken slots must be remembered
 
-    def standing(self, claim: bytes) -> ClaimStatus:
+    def claim_status(self, claim: bytes) -> ClaimStatus:
         return [int(one) for one in self.running[claim][:2]] if claim in self.running else GONE
 
     def remove(self, state: StructureState, name: str, claim: bytes) -> None:
@@ -153,7 +153,7 @@ class OnceCommands(LeaseCommands):
                 held.take(slot, self.context)
             held.running[claim] = [self.context.generation, self._next_number(), slot]
         self._set_deadline(name, claim, seconds)
-        return held.standing(claim)
+        return held.claim_status(claim)
 
     @command
     def once_take_later(

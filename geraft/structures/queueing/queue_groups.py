@@ -86,7 +86,7 @@ class QueueGroup(Generic[T]):
 
         store = self.queues[0].store
         try:
-            take.doubt()
+            take.drop_expired()
             if self.is_stopped:
                 take.end()
             elif not take.found and deadline != 0:

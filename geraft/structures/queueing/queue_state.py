@@ -85,7 +85,7 @@ class QueueState(Leased):
     def is_empty(self) -> bool:
         return not self.messages and not self.dead and not self.got and not self.waiting
 
-    def standing(self, claim: bytes) -> ClaimStatus:
+    def claim_status(self, claim: bytes) -> ClaimStatus:
         if claim in self.taken:
             return self.taken[claim][:2]
         return WAITING if claim in self.waiting else GONE
@@ -167,7 +167,7 @@ class QueueState(Leased):
     def message_of(self, claim: bytes) -> list[Any]:
         """Return [token, value, number of attempts] for the message that the claim holds."""
         _, value, attempts, _ = self.messages[self.taken[claim][2]]
-        return [self.standing(claim), value, attempts]
+        return [self.claim_status(claim), value, attempts]
 
     def finish(self, claim: bytes) -> None:
         """Delete the message of a claim."""
@@ -356,7 +356,7 @@ class QueueCommands(LeaseCommands):
         held = self._find(QueueState, name)
         if held is None:
             return []
-        return held.message_of(claim) if claim in held.taken else held.standing(claim)
+        return held.message_of(claim) if claim in held.taken else held.claim_status(claim)
 
     @query
     def queue_sizes(self, name: str) -> tuple[int, int, int, int]:

@@ -146,7 +146,7 @@ class Take:
             pass  # the next attempt has the same claims, and gets the messages that this one may have taken
         return self.found or None
 
-    def doubt(self) -> None:
+    def drop_expired(self) -> None:
         """Drop the found messages if one of their leases has expired, so that the next step requests them again."""
         if not all(one.lease.holds for one in self.found):
             for one in self.found:

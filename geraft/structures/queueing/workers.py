@@ -64,7 +64,7 @@ class Worker(Generic[T]):
             raise ValueError(f"threads must be a whole number from 1 on, not {threads!r}")
         self._carry_out = carry_out
         self._threads = threads
-        self._insisted = False
+        self._got_second_signal = False
         self._gives_up_at = inf
         self._postponer = Postponer()
 
@@ -85,7 +85,7 @@ class Worker(Generic[T]):
         Signals are handled only in the main thread. The second signal ends the process at once; other workers then
         process the current messages again. An error that ends one thread stops the others, and is raised.
         """
-        with self._hearing_signals():
+        with self._stop_on_signals():
             if self._threads == 1:
                 self._run(until_empty)
                 return
@@ -122,7 +122,7 @@ class Worker(Generic[T]):
             (message,) = self._group.take_many(1, timeout=timeout)
         except Empty:
             return None
-        self._deal_with(message, _Carrier(self, None))
+        self._process(message, _Carrier(self, None))
         return message
 
     @staticmethod
@@ -152,7 +152,7 @@ class Worker(Generic[T]):
                     messages = []
                 take = self._new_take(deadline)
                 if messages:
-                    self._deal_with(messages.pop(), _Carrier(self, take))
+                    self._process(messages.pop(), _Carrier(self, take))
         except Empty:
             return
         except BaseException as error:
@@ -164,12 +164,12 @@ class Worker(Generic[T]):
         take.postponer = self._postponer
         return take
 
-    def _deal_with(self, message: Message[T], carrier: _Carrier) -> None:
+    def _process(self, message: Message[T], carrier: _Carrier) -> None:
         message.ends_with_object, message._carrier = True, carrier
         try:
             self._carry_out(message)
         except BaseException as error:
-            is_the_end = self._insisted or self.is_ended_by(error)
+            is_the_end = self._got_second_signal or self.is_ended_by(error)
             if not is_the_end:
                 log.exception("a message of %r was not carried out, attempt %d", message.queue, message.attempt)
             try:
@@ -188,12 +188,12 @@ class Worker(Generic[T]):
             log.warning("a message was carried out, and may be carried out again: %s", error)
 
     @contextmanager
-    def _hearing_signals(self) -> Iterator[None]:
+    def _stop_on_signals(self) -> Iterator[None]:
         """Stop the worker on SIGTERM and SIGINT inside this context, if this is the main thread."""
 
         def end(*_: Any) -> None:
             if self._group.is_stopped:
-                self._insisted = True
+                self._got_second_signal = True
                 raise SystemExit
             self.stop()
 

@@ -50,13 +50,13 @@ class GeraftMiddleware:
             return self._acall(request)
         with request_block(), visits.visit(_mark_of(request)) as visit:
             response = self._answered(request, self.get_response(request))
-            _give(response, visit.mark())
+            _set_cookie(response, visit.mark())
         return response
 
     async def _acall(self, request: HttpRequest) -> HttpResponse:
         with request_block(), visits.visit(_mark_of(request)) as visit:
             response = self._answered(request, await self.get_response(request))
-            _give(response, await sync_to_async(visit.mark)())
+            _set_cookie(response, await sync_to_async(visit.mark)())
         return response
 
     def process_exception(self, request: HttpRequest, error: BaseException) -> HttpResponse | None:
@@ -91,7 +91,7 @@ def _mark_of(request: HttpRequest) -> str:
     return mark
 
 
-def _give(response: HttpResponse, mark: str) -> None:
+def _set_cookie(response: HttpResponse, mark: str) -> None:
     if mark:
         response.set_signed_cookie(
             COOKIE,

@@ -20,7 +20,7 @@ visits = Visits()
 """The visits of the requests in progress, one for each."""
 
 
-def as_set(given: SiteSettings, held: Any, cluster: Any) -> Any:
+def with_call_options(given: SiteSettings, held: Any, cluster: Any) -> Any:
     """Return the object with the call options of the settings. cluster: the node or client that holds it."""
     consistency = given.consistency
     if consistency == OWN_WRITES:
@@ -36,7 +36,7 @@ def _open() -> Any:
     if not isinstance(opened, geraft.ReplicatedObject):
         opened.stop()
         raise ImproperlyConfigured("GERAFT: APP must make a ReplicatedObject, best a subclass of Structures")
-    return as_set(given, opened, opened.node)
+    return with_call_options(given, opened, opened.node)
 
 
 _opened: geraft.PerProcess[Any] = geraft.PerProcess(_open)

@@ -132,7 +132,7 @@ class GeraftTasks(BaseTaskBackend):  # type: ignore[misc]
         A queue is served only while all earlier ones are empty, unless take_turns is set.
         """
         queues = [self._queue(name) for name in dict.fromkeys([queue_name, *other_names])]
-        worker: Worker[str] = Worker(queues, lambda message: self._deal_with(message, worker), take_turns=take_turns)
+        worker: Worker[str] = Worker(queues, lambda message: self._process(message, worker), take_turns=take_turns)
         return worker
 
     def run_next(self, queue_name: str, timeout_seconds: float | None = None) -> TaskResult | None:
@@ -144,7 +144,7 @@ class GeraftTasks(BaseTaskBackend):  # type: ignore[misc]
             return None
         return self._result_of(message.value, held)
 
-    def _deal_with(self, message: Message[str], worker: Worker[str]) -> None:
+    def _process(self, message: Message[str], worker: Worker[str]) -> None:
         def keep(found: TaskResult, **fields: Any) -> bool:
             return through_outage(partial(self._keep_outcome, found, **fields), worker.waits_for_cluster)
 
@@ -200,7 +200,7 @@ class GeraftTasks(BaseTaskBackend):  # type: ignore[misc]
         except Rejected as error:  # the arguments leave no room for the worker's id
             self._fail(found, error, keep)
             return
-        _tell(task_started, type(self), found)
+        _send_signal(task_started, type(self), found)
         close_old_connections()
         try:
             context = (TaskContext(task_result=found),) if task.takes_context else ()
@@ -217,7 +217,7 @@ class GeraftTasks(BaseTaskBackend):  # type: ignore[misc]
             except Rejected as error:  # the value is too large, or can't be stored
                 self._fail(found, error, keep)
             else:
-                _tell(task_finished, type(self), found)
+                _send_signal(task_finished, type(self), found)
         finally:
             close_old_connections()
 
@@ -232,7 +232,7 @@ class GeraftTasks(BaseTaskBackend):  # type: ignore[misc]
         except Rejected:  # the arguments leave no room for the error
             is_kept = keep(found, args=[], kwargs={}, lacks_arguments=True)
         if is_kept:
-            _tell(task_finished, type(self), found)
+            _send_signal(task_finished, type(self), found)
 
     # State in the cluster
 
@@ -289,7 +289,7 @@ def _set(found: TaskResult, **fields: Any) -> None:
         object.__setattr__(found, name, value)
 
 
-def _tell(signal: Signal, sender: type, found: TaskResult) -> None:
+def _send_signal(signal: Signal, sender: type, found: TaskResult) -> None:
     """Send a signal of django.tasks. An exception of a receiver ends neither the task nor the worker."""
     try:
         signal.send_robust(sender, task_result=found)  # logs exceptions of receivers

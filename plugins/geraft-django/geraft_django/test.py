@@ -31,7 +31,7 @@ class GeraftTestMixin:
         """Provide the same cluster for a block, for example in a fixture of pytest."""
         given = conf.read_settings()
         cluster = MemoryCluster(conf.read_app())
-        opened._in_tests.append(opened.as_set(given, cluster.object(), cluster))
+        opened._in_tests.append(opened.with_call_options(given, cluster.object(), cluster))
         try:
             yield cluster
         finally:

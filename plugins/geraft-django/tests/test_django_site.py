@@ -138,20 +138,20 @@ def test_test_case_rolls_the_cluster_back() -> None:
 
 def test_every_signal_of_geraft_reaches_receivers_of_django() -> None:
     assert set(signals.__all__) == set(geraft.signals.__all__)
-    heard = []
+    received = []
 
-    def hear(sender: Any, **details: Any) -> None:
-        heard.append((sender, details["index"]))
+    def receive(sender: Any, **details: Any) -> None:
+        received.append((sender, details["index"]))
         raise ValueError("a receiver that fails")
 
     for name in signals.__all__:
         ours, theirs = getattr(signals, name), getattr(geraft.signals, name)
         assert ours._pass_on not in list(theirs.receivers_for(ours)), "it costs nothing while nobody listens"
-        ours.connect(hear)
+        ours.connect(receive)
         assert ours._pass_on in list(theirs.receivers_for(ours))
         ours._pass_on(ours, index=5)
-        ours.disconnect(hear)
-    assert heard == [(getattr(signals, name), 5) for name in signals.__all__]
+        ours.disconnect(receive)
+    assert received == [(getattr(signals, name), 5) for name in signals.__all__]
 
 
 SESSIONS_IN_A_CACHE = {"SESSION_ENGINE": "django.contrib.sessions.backends.cache"}
@@ -162,7 +162,7 @@ def cache_with(**options: Any) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize(
-    ("changed", "said"),
+    ("changed", "expected"),
     [
         ({}, None),
         ({"GERAFT": None}, "GERAFT must be a dict"),
@@ -206,15 +206,15 @@ def cache_with(**options: Any) -> dict[str, Any]:
         ({"MIDDLEWARE": settings.MIDDLEWARE[::-1]}, "does not stand first"),
     ],
 )
-def test_checks_report_wrong_settings_before_a_start(changed: dict[str, Any], said: str | None) -> None:
+def test_checks_report_wrong_settings_before_a_start(changed: dict[str, Any], expected: str | None) -> None:
     with override_settings(**{"GERAFT": GOOD, **changed}):
         found = run_checks(tags=["geraft"])
-    assert len(found) == (said is not None), found
-    assert said is None or said in found[0].msg
+    assert len(found) == (expected is not None), found
+    assert expected is None or expected in found[0].msg
 
 
 @pytest.mark.parametrize(
-    ("changed", "said"),
+    ("changed", "expected"),
     [
         ({"JOIN": "127.0.0.1:1, 127.0.0.2:1", "MEMBERS": None}, "geraft: no node answers"),
         ({"MEMBERS": ["127.0.0.1:1"]}, 'manage.py geraft: GERAFT["MEMBERS"]: it must be a dict'),
@@ -222,11 +222,11 @@ def test_checks_report_wrong_settings_before_a_start(changed: dict[str, Any], sa
     ],
 )
 def test_command_uses_the_members_in_the_settings_and_reports_errors_there(
-    changed: dict[str, Any], said: str, capfd: pytest.CaptureFixture[str]
+    changed: dict[str, Any], expected: str, capfd: pytest.CaptureFixture[str]
 ) -> None:
     with override_settings(GERAFT={**GOOD, **changed}), pytest.raises(SystemExit) as ended:
         ManagementUtility(["manage.py", "geraft", "status", "--check"]).execute()
-    assert said in f"{ended.value.code}\n{capfd.readouterr().err}"
+    assert expected in f"{ended.value.code}\n{capfd.readouterr().err}"
 
 
 README = (Path(__file__).resolve().parents[1] / "README.md").read_text()

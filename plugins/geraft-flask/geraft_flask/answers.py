@@ -24,16 +24,16 @@ def answer_errors(app: Flask) -> None:
             app.logger.error("%s: %s", type(error).__name__, error, exc_info=error)
         elif found.status >= 500 or isinstance(error, NothingHappened):  # that is 409 after a commit of the request
             app.logger.warning("%s: %s", type(error).__name__, printable(str(error)))  # the message may quote a visitor
-        if app.debug and found.sentence != str(error):
-            found = found._replace(sentence=f"{found.sentence} ({type(error).__name__}: {error})")
+        if app.debug and found.message != str(error):
+            found = found._replace(sentence=f"{found.message} ({type(error).__name__}: {error})")
         content_type, body = found.body(request.headers.get("Accept", ""))
         response = app.response_class(body, found.status, content_type=content_type)
         # Like abort() in the view, so that the site's own page for this status is used.
-        failure = default_exceptions[found.status](found.sentence, response)
-        told = app.make_response(app.handle_http_exception(failure))
+        failure = default_exceptions[found.status](found.message, response)
+        page = app.make_response(app.handle_http_exception(failure))
         for name, value in found.headers.items():
-            told.headers.setdefault(name, value)
-        return told
+            page.headers.setdefault(name, value)
+        return page
 
     _unwrap_errors(app)
     if GeraftError in app.error_handler_spec[None][None]:

@@ -176,7 +176,7 @@ class GeraftCache(BaseCache):
                         raise
             if self._signed_only:
                 raise BadSignature
-            return _given(stored)
+            return _from_plain_form(stored)
         except BadSignature:
             log.warning("%s has no signature of this site's SECRET_KEY: taken as missing", begin_of(str(key)))
         except Exception as error:  # such as for a class that the present code lacks
@@ -205,7 +205,7 @@ class GeraftCache(BaseCache):
         """Return the form in which the cluster stores the value. Raises _TypeLost, and the errors of pickle."""
         exact = self._keeps_types and not is_session
         if items.pickles is None or type(value) in NUMBERS:
-            return _kept(value, exact)
+            return _to_plain_form(value, exact)
         # A miss would log the visitor out. So a session stays readable for workers of earlier releases, and for those
         # that have the same GERAFT_SITE and another key.
         copy = _plain_copy(value) if is_session and not self._signed_only else None
@@ -216,7 +216,7 @@ class GeraftCache(BaseCache):
             signed = items.pickles.dumps(place, (False, value))
             items.pickles.loads(place, signed)  # fails for an exception with arguments of its own, for example
         except Exception:  # such as for a streamed response, or a local subclass of dict
-            signed = items.pickles.dumps(place, (True, _kept(value, exact)))
+            signed = items.pickles.dumps(place, (True, _to_plain_form(value, exact)))
         return MARKUP, copy, signed, SIGNED
 
     def _holds_sessions(self) -> bool:
@@ -299,7 +299,7 @@ def _unpickled(items: _Items, key: str, signed: Any) -> Any:
     if items.pickles is None:
         raise BadSignature
     is_plain_form, value = items.pickles.loads(place_of(items.cache.name, key), signed)
-    return _given(value) if is_plain_form else value
+    return _from_plain_form(value) if is_plain_form else value
 
 
 def _plain_copy(value: Any) -> Any:
@@ -323,12 +323,12 @@ class _TypeLost(Exception):
         self.class_name = class_name
 
 
-def _kept(value: Any, exact: bool = False) -> Any:
+def _to_plain_form(value: Any, exact: bool = False) -> Any:
     """Return the plain form of the value. exact: as in _marked."""
     if isinstance(value, Response):
         return RESPONSE, value.status, value.headers.to_wsgi_list(), value.get_data()
     if isinstance(value, HTTPException) and value.code in default_exceptions:
-        return ABORT, value.code, value.description, _kept(value.response)
+        return ABORT, value.code, value.description, _to_plain_form(value.response)
     marked = _marked(value, exact)
     if marked is value or type(marked) in SCALARS:
         return marked
@@ -336,7 +336,7 @@ def _kept(value: Any, exact: bool = False) -> Any:
     return (MARKUP, None, marked, "") if exact else (MARKUP, marked, "", "")
 
 
-def _given(value: Any) -> Any:
+def _from_plain_form(value: Any) -> Any:
     """Return the value of a plain form. Raises _TypeLost."""
     if type(value) is not tuple or len(value) != 4 or value[0] not in (RESPONSE, ABORT, MARKUP):
         return value
@@ -344,7 +344,7 @@ def _given(value: Any) -> Any:
     if kind == MARKUP:
         return _unmarked(about if status is None else status)
     if kind == ABORT:
-        return default_exceptions[status](about, _given(body))
+        return default_exceptions[status](about, _from_plain_form(body))
     return Response(body, status, about)
 
 

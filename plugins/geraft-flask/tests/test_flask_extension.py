@@ -80,8 +80,8 @@ def test_a_cache_pickles_nothing(site: Flask) -> None:
 
 def test_command_line_uses_the_cluster_of_the_site(site: Flask) -> None:
     assert site.test_client().post("/visits").status_code == 200
-    told = site.test_cli_runner().invoke(args=["geraft", "status", "--json"])
-    assert json.loads(told.output)["nodes"][0]["role"] == "leader"
+    reported = site.test_cli_runner().invoke(args=["geraft", "status", "--json"])
+    assert json.loads(reported.output)["nodes"][0]["role"] == "leader"
     assert "flask geraft status" in site.test_cli_runner().invoke(args=["geraft", "status", "--help"]).output
 
 
@@ -196,9 +196,9 @@ def test_wrong_setting_is_reported_when_the_site_is_created(name: str, value: ob
     app = Flask(__name__)
     app.config.update(GERAFT_DIRECTORY="n1", GERAFT_ID="n1")
     app.config[name] = value
-    with pytest.raises(ConfigError) as told:
+    with pytest.raises(ConfigError) as reported:
         Geraft(app)
-    assert why in str(told.value)
+    assert why in str(reported.value)
 
 
 def test_a_site_is_tested_on_a_cluster_in_memory(tmp_path: Path) -> None:
@@ -279,8 +279,8 @@ def test_cookie_has_the_attributes_of_the_session_cookie() -> None:
     site.add_url_rule(
         "/shop/read", "read", lambda: str(store.with_options(consistency="stale").dict("visits").get("all"))
     )
-    (told,) = site.test_client().get("/shop").headers.getlist("Set-Cookie")
-    cookie, *where = told.split("; ")
+    (reported,) = site.test_client().get("/shop").headers.getlist("Set-Cookie")
+    cookie, *where = reported.split("; ")
     assert {*where} == {"Path=/shop", "Domain=example.org", "Secure", "HttpOnly", "SameSite=None", "Partitioned"}
     site.config.update(SECRET_KEY="new", SECRET_KEY_FALLBACKS=["old"])
     asked = []

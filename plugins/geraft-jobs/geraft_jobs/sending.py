@@ -105,7 +105,7 @@ def has_geraft_broker(app: Any) -> bool:
     return bool((app.conf.broker_transport or first.partition("://")[0]) == SCHEME)
 
 
-def send_surely(store: Structures, puts: list[Put]) -> None:
+def send_through_outage(store: Structures, puts: list[Put]) -> None:
     """Put the messages of a worker exactly once. Waits for as long as an outage of the cluster lasts."""
     with publishing():
         complete(lambda: put_all(store.with_options(timeout_seconds=UNLIMITED_SECONDS), puts))
@@ -144,7 +144,7 @@ def _in_one_entry(apply_async: Callable[..., Any]) -> Callable[..., Any]:
             return apply_async(self, *args, **options)
         given = {**self.options, **options}
         waits = is_worker() and given.get("retry") is not False
-        box = GroupOutbox(send_surely if waits else partial(send_in_time, app, given))
+        box = GroupOutbox(send_through_outage if waits else partial(send_in_time, app, given))
         try:
             with collecting(box):
                 return apply_async(self, *args, **options)
@@ -175,7 +175,7 @@ def _through_outages(app: Any, send: Callable[..., Any]) -> Callable[..., Any]:
         box = Outbox()
         collect_in(box, producer, *args, **options)
         if box.store is not None:
-            send_surely(box.store, box.puts)
+            send_through_outage(box.store, box.puts)
 
     def send_with_own_connection(*args: Any, **options: Any) -> None:
         with app.connection_for_write() as connection:

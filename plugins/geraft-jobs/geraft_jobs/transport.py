@@ -147,15 +147,15 @@ class Channel(virtual.Channel):  # type: ignore[misc]
             super().basic_publish(message, exchange, routing_key, **kwargs)
             return
         self._inplace_augment_message(message, exchange, routing_key)
-        text, priority = dumps(with_end(message)), -self._get_message_priority(message)
+        text, priority = dumps(with_expiry(message)), -self._get_message_priority(message)
         self.connection.transients.add(Transient(exchange, self.typeof(exchange), routing_key, text, priority))
 
     def _put(self, queue: str, message: Payload, **_: Any) -> None:
         if queue in self.connection.mailboxes.known:
             with publishing():
-                self.connection.mailboxes.send([queue], dumps(with_end(message)))
+                self.connection.mailboxes.send([queue], dumps(with_expiry(message)))
             return
-        text, priority = dumps(with_end(message)), -self._get_message_priority(message)
+        text, priority = dumps(with_expiry(message)), -self._get_message_priority(message)
         if not collect(self.connection.store, self.connection.queue_name(queue), text, priority):
             with publishing():
                 self.queue(queue).put(text, priority=priority)
@@ -165,7 +165,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         mailboxes = queues & self.connection.mailboxes.known
         if mailboxes:
             with publishing():
-                self.connection.mailboxes.send(sorted(mailboxes), dumps(with_end(message)))
+                self.connection.mailboxes.send(sorted(mailboxes), dumps(with_expiry(message)))
         for queue in queues - mailboxes:
             self._put(queue, message)
 
@@ -625,7 +625,7 @@ def queue_settings(options: Mapping[str, Any]) -> tuple[float, int, str]:
     return seconds, int(float(attempts)), order
 
 
-def with_end(message: Payload) -> Payload:
+def with_expiry(message: Payload) -> Payload:
     """Return the message, with the time at which it expires if it has an expiration."""
     expiration = message["properties"].get("expiration")
     return message if expiration is None else {**message, "ends_at": time() + float(expiration) / 1000}

@@ -218,13 +218,15 @@ def test_the_example_of_the_readme_works(
     monkeypatch.setattr(geraft, "open", lambda *_, **__: cluster.object())
     site: dict[str, Any] = {"__name__": "mysite"}
     exec(code.replace("minutes=5", "seconds=0.1, misfire_grace_time=60"), site)
-    said: list[str] = []
-    wait_until("it runs", lambda: said.append(capsys.readouterr().out) or "in one of four workers" in "".join(said))
+    messages: list[str] = []
+    wait_until(
+        "it runs", lambda: messages.append(capsys.readouterr().out) or "in one of four workers" in "".join(messages)
+    )
     site["scheduler"].shutdown()
     assert [*cluster.object().names()] == ["apscheduler mysite:clean_up interval[0:00:00.100000]"]
 
 
-def test_runs_of_one_time_are_told_from_those_of_the_next() -> None:
+def test_runs_of_one_time_are_distinguished_from_the_next_run() -> None:
     scheduler = BackgroundScheduler(timezone="Europe/Berlin")
     for trigger, options, shortest_days in (
         ("interval", {"days": 2}, 2),

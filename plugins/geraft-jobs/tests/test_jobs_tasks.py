@@ -556,12 +556,12 @@ def test_async_task_runs_immediately_inside_an_event_loop(tasks: Tasks) -> None:
 
 def test_who_waits_for_a_result_hears_of_it(tasks: Tasks) -> None:
     run = tasks.task(lambda: "a result").later()
-    heard: list[str] = []
-    waiting = threading.Thread(target=lambda: heard.append(run.get(60)))
+    received: list[str] = []
+    waiting = threading.Thread(target=lambda: received.append(run.get(60)))
     waiting.start()
     tasks.worker().run(until_empty=True)
     waiting.join(60)
-    assert heard == ["a result"]
+    assert received == ["a result"]
 
 
 @pytest.mark.slow  # starts processes
