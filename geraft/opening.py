@@ -159,7 +159,7 @@ def open(
     tls = credentials_from(tls, secret, id)
     founders = {} if members is None else checked_members(members, "members")
     if members is not None and join is not None:
-        raise ConfigError("members found a cluster, and join enters one: pass only one of them")
+        raise ConfigError("members creates a new cluster, and join enters an existing one: pass only one of them")
     if founders and check_id(id) not in founders and role != "attach":
         raise ConfigError(f"members must include this node, {id!r}, not only {sorted(founders)}")
     join = tuple(join) if join is not None and not isinstance(join, str) else join
@@ -256,5 +256,5 @@ def storage_in(directory: str | os.PathLike[str]) -> DiskStorage:
     if not os.path.exists(path):
         for kind in names(STORES):
             if os.path.exists(os.path.join(directory, f"log.{kind}")):
-                raise ConfigError(f"{directory} has a log of the store plugin {kind}: run its node by geraft serve")
+                raise ConfigError(f"{directory} has a log of the store plugin {kind}: run its node with geraft serve")
     return SqliteStorage(path)

@@ -64,7 +64,7 @@ def test_opened_node_continues_where_it_stopped(tmp_path: Path, members: dict[st
     [
         ({"members": {"n2": "127.0.0.1:7001"}}, "members must include this node, 'n1'"),
         ({"members": ["127.0.0.1:7001"]}, "members must be {id: address"),
-        ({"members": {"n1": "127.0.0.1:7001"}, "join": ["127.0.0.1:7002"]}, "members found a cluster"),
+        ({"members": {"n1": "127.0.0.1:7001"}, "join": ["127.0.0.1:7002"]}, "members creates a new cluster"),
         ({"config": {"tick_seconds": 1}}, "a geraft.Config"),
     ],
 )

@@ -69,6 +69,14 @@ class Connection(SqliteConnection):
 
     SQLite commits into pages that only this connection sees. The statement that ends a transaction then sends them to
     the cluster, and returns once a majority has them.
+
+    Smaller differences from sqlite3: A write with RETURNING is complete when execute returns. The exception of a user
+    function is the __cause__ of the OperationalError. Such a function can't end the transaction, and can write only
+    while the transaction holds the write lease. set_trace_callback gets no statements of triggers. The source of backup
+    must have no uncommitted changes. A connection of sqlite3 may be the target of a backup; for the other direction,
+    import the file. interrupt() has no effect on a statement that waits for the write lease. A signal handler can't use
+    a connection during one of its statements, but may read through another connection. A forked child may use its
+    parent's connection, but not its open transaction.
     """
 
     _on_progress: Progress | None = None
@@ -132,7 +140,7 @@ class Connection(SqliteConnection):
         """Whether the transaction has failed, so that each statement raises until a rollback. Sends no message."""
         return self._failure is not None
 
-    # What the adapter calls
+    # Methods that the adapter calls
 
     def _is_in_transaction(self) -> bool:
         return self._failure is not None or (not self._is_abandoned and self._db.in_transaction)
@@ -229,7 +237,7 @@ class Connection(SqliteConnection):
 
     def _follow_fork(self) -> None:
         if self._link.generation != fork_generation():
-            self._lease = self._watch = None  # they are the parent's
+            self._lease = self._watch = None  # the lease and the transaction belong to the parent
             was_running, self._is_running = self._is_running, False
             if was_running or self._file.head is not None or self._file.written is not None:
                 if self._db.in_transaction:
@@ -334,7 +342,7 @@ class Connection(SqliteConnection):
         except CannotStart:
             self._file.take_need()
         raise sqlite3.OperationalError(
-            "a function that SQL calls can't end the transaction, and can write only after BEGIN IMMEDIATE"
+            "a user-defined function can't end the transaction, and can write only after BEGIN IMMEDIATE"
         )
 
     def _begin_reading(self) -> None:

@@ -136,7 +136,7 @@ def _check_target(path: str, overwrite: bool) -> None:
     """Raise FileExistsError if an export must not be written to this path."""
     check_no_node_file(path)
     if os.path.lexists(path) and not stat.S_ISREG(os.lstat(path).st_mode):
-        raise FileExistsError(f"{path} exists and is no regular file: choose another name")
+        raise FileExistsError(f"{path} exists and is not a regular file: choose another name")
     if os.path.lexists(path) and not overwrite:
         raise FileExistsError(f"{path} exists: choose another name, or replace it (--force, overwrite=True)")
     for suffix in SIDE_FILES:
@@ -184,7 +184,7 @@ def _checked_copy(path: str | os.PathLike[str], timeout: float, report: OnProgre
     """Yield a temporary copy of an SQLite file, checked for damage and with pages of PAGE_BYTES."""
     found = os.stat(path)
     if not stat.S_ISREG(found.st_mode) or not found.st_size:
-        raise sqlite3.DatabaseError(f"{path} is no SQLite database: it is empty, or no regular file")
+        raise sqlite3.DatabaseError(f"{path} is not an SQLite database: it is empty, or not a regular file")
     if not os.access(path, os.R_OK):
         raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), os.fspath(path))
     with ExitStack() as stack:
@@ -246,7 +246,9 @@ def _copy_file(path: Path, target: str, timeout: float, report: OnProgress) -> N
             progress=lambda _, left, total: report("reading", (total - left) * page_bytes, total * page_bytes),
         )
     if mode == WITHOUT_LOCKS and path.stat().st_mtime_ns != before.st_mtime_ns:
-        raise sqlite3.OperationalError("another program has changed it meanwhile: import it as its owner")
+        raise sqlite3.OperationalError(
+            "another program has changed it during the import: run the import as the user who owns the file"
+        )
 
 
 def _choose_mode(path: Path) -> str:

@@ -103,7 +103,7 @@ class DatabaseLink:
                 f" not a {type(store).__name__}"
             )
         if isinstance(store, ReplicatedObject) and not isinstance(store, Structures):
-            raise ConfigError(f"databases live beside Structures: derive {type(store).__name__} from that class")
+            raise ConfigError(f"databases need the app Structures: derive {type(store).__name__} from that class")
         links: dict[str, DatabaseLink] = vars(node).setdefault("_database_links", {})
         link = links.get(name)
         if link is None or link.generation != fork_generation():
@@ -312,5 +312,5 @@ def _directory_of(node: OpenedNode | RaftNode) -> str:
         return databases_path(node._storage.snapshots_path)
     directory: str | None = getattr(node._runtime.parts.app, "databases_directory", None)
     if directory is None:
-        raise ConfigError("databases live beside Structures, and this node runs another app")
+        raise ConfigError("databases need the app Structures, and this node runs another app")
     return directory

@@ -122,7 +122,7 @@ class UrlNode(NamedTuple):
 
     def _file_names(self) -> set[str]:
         try:
-            return set(os.listdir(self.directory)) - {"lost+found"}  # a new volume has this one
+            return set(os.listdir(self.directory)) - {"lost+found"}  # a new volume has this entry
         except FileNotFoundError:
             raise ConfigError(
                 f"there is no directory {self.directory}: correct the URL, whose path is absolute, or create the"

@@ -128,7 +128,7 @@ class ObjectApp(SimpleRaftApp):
         self._name = kind._geraft_name
         self._initial = frozenset(vars(state))
         if taken := sorted(self._initial.intersection(RESERVED_NAMES)):
-            raise ConfigError(f"{kind.__name__}.{taken[0]}: geraft needs this name itself, choose another one")
+            raise ConfigError(f"{kind.__name__}.{taken[0]}: geraft reserves this name, choose another one")
         try:
             save(state, self._name, self._initial)
             check_round_trip(state)
@@ -149,7 +149,7 @@ class ObjectApp(SimpleRaftApp):
         self._state_hash: Callable[[Any, bool], bytes] | None = getattr(kind, "state_hash", None)
         if self._state_hash is not None:
             self.state_hash_version = getattr(kind, "state_hash_version", 1)
-            self.state_hash = self._hash_state  # type: ignore[method-assign]  # else this app has none
+            self.state_hash = self._hash_state  # type: ignore[method-assign]  # otherwise there is no hash
         self._geraft_default_hash = self._hash_attributes if self._state_hash is None else None
         self._geraft_make_adapter = kind._geraft_make_adapter
         self._user_code = UserCode(make, state)
@@ -346,6 +346,7 @@ class ObjectApp(SimpleRaftApp):
                 method = self._find("query", call)
             except (Malformed, ClassMismatch) as error:
                 self._geraft_lacked_a_method |= isinstance(error, ClassMismatch)
+                # Callers of release 0.2.0 recognise this error by the beginning of its message.
                 raise ReadFailed(f"this is no query that this node's {self._name} has: {error}") from None
             call[0] = self._state
             self._context.begin(self._context.index, QUERY)
@@ -655,7 +656,7 @@ class ObjectApp(SimpleRaftApp):
 
     def _begin_copy(self, *, check_hashes: bool) -> GradualCopy | None:
         """Begin a copy of the present state; None if the object can only be copied at once."""
-        self._renewal = None  # which ends an earlier copy of this kind
+        self._renewal = None  # this ends an earlier copy of this kind
         snapshot = self._state._geraft_begin_snapshot(check_hashes)
         if snapshot is None:
             return None
@@ -742,7 +743,9 @@ class ObjectApp(SimpleRaftApp):
             self._reset_state(state, snapshot)
 
     def fold(self, old_snapshot: bytes | None, requests: Sequence[bytes]) -> bytes:
-        raise NotImplementedError("the commands alone don't tell their times and indexes: the state is copied instead")
+        raise NotImplementedError(
+            "commands can't be folded without their times and indexes: the state is copied instead"
+        )
 
 
 def _shorten(message: str) -> str:

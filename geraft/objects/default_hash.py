@@ -62,5 +62,5 @@ def _plain_form(value: Any) -> Any:
 
 
 def _is_default(value: Any, field: dataclasses.Field[Any]) -> bool:
-    factory: Any = field.default_factory  # one that is no class may give another value each time
+    factory: Any = field.default_factory  # a factory that is not a class may return varying values
     return _is_same(value, factory() if type(value) is factory else field.default)

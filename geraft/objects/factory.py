@@ -40,8 +40,8 @@ def open_empty(app: RaftApp) -> Callable[[], None]:
     if app.open():
         app.close()
         raise ConfigError(
-            f"the {type(app).__name__} found the state of a node, and nothing else may be done to that: give a factory"
-            " that makes it in an empty place"
+            f"the {type(app).__name__} found the state of a node, which must not be changed outside of that node: pass"
+            " a factory that creates the app in an empty place"
         )
     return app.close
 

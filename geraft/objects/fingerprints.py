@@ -68,7 +68,7 @@ def fingerprint_method(kind: type, function: Callable[..., Any], sources: Source
     """Return the fingerprint of a method of the class, with the functions and constants that it refers to."""
     walk = CodeWalk(kind, function)
     code = {name: sorted({_digest(_describe_code(one)) for one in found}) for name, found in walk.code.items()}
-    time_passed = getattr(kind, "time_passed", None)  # a new one would run between the old calls
+    time_passed = getattr(kind, "time_passed", None)  # a new time_passed would run between the old calls
     code["self.time_passed, which is new or gone"] = [str(time_passed is not None and is_user_code(time_passed))]
     constants = {
         name: found

@@ -87,7 +87,7 @@ class _SharedLink:
         if not is_node(self.cluster):
             if self.cluster.exactly_once:
                 return self.cluster
-            raise ConfigError("exactly_once is for the client to know: make it with Client(..., exactly_once=True)")
+            raise ConfigError("exactly_once is an option of the client: create it with Client(..., exactly_once=True)")
         with fork_lock():
             if self._session is None:
                 self._session = self.cluster.session()
@@ -198,7 +198,8 @@ class ClusterLink:
     def node(self) -> RaftNode | OpenedNode:
         if not is_node(self._shared.cluster):
             raise ConfigError(
-                f"this {self._kind.__name__} is reached through a client, which has no node: ask the client"
+                f"this {self._kind.__name__} is reached through a client, which has no node: call the client's methods"
+                " instead"
             )
         return cast("RaftNode | OpenedNode", self._shared.cluster)
 
@@ -468,8 +469,8 @@ class RemoteCommand(CommandCall[P, R]):
         except ArgumentRefused as error:
             raise ArgumentRefused(f"call {place}: {error}") from None
         raise ArgumentRefused(
-            f"{self._method.attribute}.many takes a tuple of arguments for each call, or a dict of them by name, not"
-            f" {type(one).__name__}, as call {place} is: for one argument write (argument,)"
+            f"{self._method.attribute}.many takes a tuple of arguments or a dict of keyword arguments for each call,"
+            f" but call {place} is a {type(one).__name__}: for one argument write (argument,)"
         )
 
     def later(self, *args: P.args, **kwargs: P.kwargs) -> CommandFuture[R]:

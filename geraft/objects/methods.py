@@ -88,7 +88,7 @@ class Method(Generic[P, R]):
         if inspect.iscoroutinefunction(function) or inspect.isgeneratorfunction(function):
             raise ConfigError(f"{function.__qualname__} must be a plain method: neither async nor a generator")
         if not isinstance(version, int) or isinstance(version, bool) or version < 1:
-            raise ConfigError(f"version must be a whole number from 1 on, not {version!r}")
+            raise ConfigError(f"version must be a whole number of at least 1, not {version!r}")
         self.function = function
         self.name = name or function.__name__
         self.version = version
@@ -99,7 +99,9 @@ class Method(Generic[P, R]):
             raise ConfigError(f"{function.__qualname__} must take the object as its first argument: add self")
         _, *parameters = signature_of(function).parameters.values()
         if any(one.kind in (one.VAR_POSITIONAL, one.VAR_KEYWORD) for one in parameters):
-            raise ConfigError(f"{function.__qualname__} must name its arguments: take a list or a dict, no * and **")
+            raise ConfigError(
+                f"{function.__qualname__} must name its arguments: take a list or a dict instead of *args or **kwargs"
+            )
         self._before: dict[int, Self] = {}
         self._take(parameters)
 

@@ -47,7 +47,10 @@ class OmittedEntries:
         for mark in filter(None, re.split(r"[,\s]+", os.environ.get(VARIABLE, ""))):
             found = _MARK.fullmatch(mark)
             if found is None:
-                raise ConfigError(f"{VARIABLE} has {mark!r}, and each entry is named as 5-1a2b3c4d: the log says how")
+                raise ConfigError(
+                    f"{VARIABLE} has {mark!r}, but an entry has a name such as 5-1a2b3c4d: copy it from the node's"
+                    " error message"
+                )
             self._wanted[int(found[1])] = mark
 
     def __bool__(self) -> bool:
@@ -65,8 +68,9 @@ class OmittedEntries:
         for earlier, mark in self._wanted.items():
             if earlier < index and mark not in done:
                 raise StateDiverged(
-                    f"{VARIABLE} names entry {earlier}, which this node has applied: have it take the state of a node"
-                    " that has left it out (geraft snapshot), or unset the variable everywhere if there is none"
+                    f"{VARIABLE} names entry {earlier}, which this node has applied: give this node the state of a node"
+                    " that has left the entry out (geraft snapshot). If there is no such node, unset the variable"
+                    " everywhere"
                 )
 
 

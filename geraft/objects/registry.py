@@ -70,7 +70,7 @@ def _register(kind: Any, name: str) -> Any:
         try:
             object.__new__(kind)
         except TypeError as error:
-            raise ConfigError(f"{_place(kind)} can't be made again from its fields alone: {error}") from None
+            raise ConfigError(f"{_place(kind)} can't be restored from its fields alone: {error}") from None
     by_kind[kind] = by_name[name] = Registered(kind, name, fields)
     if taken is not None:  # values of the earlier class equal none of this one
         decoded_schemas.clear()

@@ -107,9 +107,11 @@ class ReplicatedObject:
             raise ConfigError(f"{cls.__name__} needs both snapshot() and restore(), or neither of them")
         for called in NODE_HOOKS:
             if isinstance(getattr(cls, called, None), Method):
-                raise ConfigError(f"{cls.__name__}.{called} is called by the nodes: take its decorator away")
+                raise ConfigError(f"{cls.__name__}.{called} is called by the nodes: remove its decorator")
         if "__slots__" in vars(cls) and not hasattr(cls, "snapshot"):
-            raise ConfigError(f"{cls.__name__} has __slots__, which no snapshot holds: write snapshot() and restore()")
+            raise ConfigError(
+                f"{cls.__name__} has __slots__, which snapshots do not include: write snapshot() and restore()"
+            )
 
     @classmethod
     def over(
@@ -217,7 +219,9 @@ class ReplicatedObject:
         """
         link = self._geraft_link_or_none()
         if link is None:
-            raise ConfigError(f"this {type(self).__name__} is a plain object: geraft.open gives one that has a node")
+            raise ConfigError(
+                f"this {type(self).__name__} is a plain object: use geraft.open to get an object that has a node"
+            )
         return link.node()
 
     def __enter__(self) -> Self:
@@ -255,11 +259,11 @@ def _methods_of(kind: type) -> dict[str, Method[..., Any]]:
                 methods[attribute] = value
             elif attribute in methods:
                 raise ConfigError(
-                    f"{base.__name__}.{attribute} stands in place of a {methods[attribute].noun}: put its decorator"
-                    " above it, too"
+                    f"{base.__name__}.{attribute} overrides a {methods[attribute].noun}: put the same decorator above"
+                    " it"
                 )
             if attribute in RESERVED_NAMES and base is not ReplicatedObject and issubclass(base, ReplicatedObject):
-                raise ConfigError(f"{base.__name__}.{attribute}: geraft needs this name itself, choose another one")
+                raise ConfigError(f"{base.__name__}.{attribute}: geraft reserves this name, choose another one")
     taken: dict[tuple[str, str, int], str] = {}
     for attribute, method in methods.items():
         other = taken.setdefault((method.noun, method.name, method.version), attribute)
@@ -298,8 +302,8 @@ def _refuse_attribute(self: object, attribute: str, *value: object) -> Any:
     meant = [] if value or attribute[0] == "_" or hasattr(kind, attribute) else _suggest_method(kind, attribute)
     cause = f"did you mean {meant[0]}? This" if meant else "this"
     raise AttributeError(
-        f"{kind.__name__}.{attribute}: {cause} object stands for the one on the nodes, and has no state:"
-        " access it with a @query or a @command"
+        f"{kind.__name__}.{attribute}: {cause} object is a proxy without state: access the state with a @query or a"
+        " @command"
     )
 
 

@@ -73,7 +73,7 @@ def _pieces(state: Any, name: str, initial: frozenset[str]) -> Iterator[bytes]:
     if has_snapshot_methods(type(state)):
         own = state.snapshot()
         if not isinstance(own, bytes):
-            raise Unserializable(f"{type(state).__name__}.snapshot must give bytes, not {type(own).__name__}")
+            raise Unserializable(f"{type(state).__name__}.snapshot must return bytes, not {type(own).__name__}")
         yield own_record_head(len(own))
         yield own
         return
@@ -103,7 +103,7 @@ def own_record_head(size_bytes: int) -> bytes:
     Raises Unserializable if MessagePack can't hold that many bytes.
     """
     if size_bytes >= 2**32:
-        raise Unserializable(f"its snapshot has {size_bytes:,} bytes, and may have {2**32 - 1:,}")
+        raise Unserializable(f"its snapshot has {size_bytes:,} bytes, and the limit is {2**32 - 1:,}")
     length_bytes, code = next(one for one in ((1, 0xC4), (2, 0xC5), (4, 0xC6)) if size_bytes < 256 ** one[0])
     return pack([OWN, "", None])[:-1] + bytes([code]) + size_bytes.to_bytes(length_bytes, "big")
 
@@ -198,7 +198,9 @@ def _split_large_own(snapshot: bytes) -> tuple[bytes, bytes | None]:
 
 def _check_owner(head: Any, name: str) -> None:
     if type(head) is not list or len(head) != 2 or head[0] != FORMAT:
-        raise StorageForeign(f"the snapshot is of no replicated object that this geraft knows, and {name} is one")
+        raise StorageForeign(
+            f"the snapshot does not hold a replicated object in a format of this release, so it can't restore a {name}"
+        )
     if head[1] != name:
         raise StorageForeign(
             f"the snapshot is of a {head[1]}, not of a {name}: open it with that class, or, if the class was renamed,"

@@ -81,7 +81,8 @@ class UserCode:
         for name, digest in digest_outer_containers(self._kind, self._functions).items():
             if self._outer_containers.get(name, digest) != digest:
                 raise Unserializable(
-                    f"{name} has changed, which belongs to a class or a module, and is in no snapshot: keep all state"
+                    f"{name} has changed, but it belongs to a class or a module, so no snapshot contains it: keep all"
+                    " state"
                     " in attributes that __init__ sets"
                 )
         if not has_snapshot_methods(self._kind) or not is_user_code(self._kind.snapshot):

@@ -271,8 +271,8 @@ def _add_defaults(made: Any, fields: Iterable[str]) -> None:
             value = field.default_factory()
         else:
             raise ClassMismatch(
-                f"{type(made).__name__}.{field.name} has no default, and what was written before has no such field:"
-                " give it one"
+                f"{type(made).__name__}.{field.name} has no default, and values that were stored earlier lack this"
+                " field: give it a default"
             )
         object.__setattr__(made, field.name, value)
 

@@ -60,7 +60,7 @@ class DatabasesApp(TimedAppAdapter):
     def __init__(self, app: ObjectApp, repository: SnapshotRepository | None) -> None:
         super().__init__(app, repository)
         self._hash_structures = self.state_hash
-        self.state_hash = self._hash_state  # type: ignore[method-assign]  # the base class has set that of the app
+        self.state_hash = self._hash_state  # type: ignore[method-assign]  # the base class has set the app's state_hash
         self._files = PageStores()
         self._read_entry: ReadEntry | None = None
         self._databases: dict[str, DatabaseState] = {}
@@ -134,7 +134,7 @@ class DatabasesApp(TimedAppAdapter):
         try:
             return self._reply(decode_request(request), is_accepted=False)
         except ValueError as error:
-            raise ReadFailed(f"this is no query of a database: {error}") from None
+            raise ReadFailed(f"this is not a query of a database: {error}") from None
 
     def _reply(self, request: Request, *, is_accepted: bool) -> bytes:
         context = self.app.context
@@ -288,7 +288,7 @@ class DatabasesApp(TimedAppAdapter):
         if not self._databases:
             return super().copy_snapshot(snapshot_index)
         if self._is_any_ahead():
-            raise SnapshotFailed("the node has not applied all commits of its databases again since its start")
+            raise SnapshotFailed("the node is still replaying the commits of its databases after its start")
         state, readers = encode_state(self._databases), self._begin_reading()
         make_structures = self.begin_chunks(snapshot_index)
 

@@ -80,7 +80,7 @@ class PageStore(StoreFile):
         """Store pages of the next commit, which have higher numbers than those staged before."""
 
         def change() -> None:
-            self._delete("staged", "number >= ?", deltas[0].number)  # of an attempt that failed after its commit
+            self._delete("staged", "number >= ?", deltas[0].number)  # left by an attempt that failed after its commit
             _insert(self.connection, "staged", [(delta.number, self._changed(delta)) for delta in deltas])
 
         self._write(change)

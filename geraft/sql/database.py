@@ -116,7 +116,7 @@ class Database(AppHandle):
         object stays open when the database is closed. Sends nothing yet. Raises ConfigError.
         """
         if path and not is_node(cluster):
-            raise ConfigError("path is for a RaftNode: a client is no node, and may read from any of them")
+            raise ConfigError("path is for a RaftNode: a client has no database file, and may read from any node")
         return cls(ClusterLink.to(cluster, cls, timeout_seconds, consistency, exactly_once), os.fspath(path))
 
     def with_options(
@@ -195,7 +195,7 @@ class Database(AppHandle):
         To make it depend on the data, use a CHECK constraint or a trigger with RAISE(ABORT, ...).
         """
         if isinstance(statements, str):
-            raise ArgumentRefused("statements must be a list of them: write [sql], or call executescript")
+            raise ArgumentRefused("statements must be a list: write [sql], or call executescript")
         checked = [make_statement(one) if isinstance(one, str) else make_statement(*one) for one in statements]
         return self._write(checked) if checked else []
 

@@ -79,7 +79,9 @@ def _sample(database: sqlite3.Connection, table: str, place: int) -> Iterable[tu
     ends = f"SELECT (SELECT min(rowid) FROM {table}), (SELECT max(rowid) FROM {table})"
     with contextlib.suppress(sqlite3.OperationalError, TypeError):  # no row id, or another column has its name
         first, last = database.execute(ends).fetchone()
-        start = max(first, first - SAMPLE_ROWS + (last - first + SAMPLE_ROWS) * place // 2**32)  # no row is rare
+        start = max(
+            first, first - SAMPLE_ROWS + (last - first + SAMPLE_ROWS) * place // 2**32
+        )  # an empty result is rare
         return database.execute(f"{select} WHERE rowid >= ? ORDER BY rowid LIMIT {SAMPLE_ROWS}", (start,))
     return database.execute(f"{select} LIMIT {SAMPLE_ROWS}")
 

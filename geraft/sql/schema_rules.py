@@ -254,7 +254,7 @@ class SchemaRules:
         self._level = 2
         self._is_current = False  # whether the fields below describe the present schema
         self._has_triggers = False
-        self._schema_changed = False  # by the entry that runs
+        self._schema_changed = False  # whether the running entry has changed the schema
         self._statistics_changed = False
         self._schema_reads = 0
         self.table_names: frozenset[str] = frozenset()
@@ -264,8 +264,8 @@ class SchemaRules:
         self._shadow_tables: frozenset[str] = frozenset()
         self._changed_tables = ChangedTables(self._shadow_tables)
         self._id_tables: list[str] = []  # quoted names of the shadow tables that draw ids
-        self._had_largest_id = False  # whether one of them has it from feature level 1
-        self._rows_before: dict[str, int] = {}  # of such tables, before the running statement
+        self._had_largest_id = False  # whether such a table has a row with that id from feature level 1
+        self._rows_before: dict[str, int] = {}  # their row counts before the running statement
         self._calls_printf = False
         self._checked: dict[str, bool] = {}  # statements that passed, and whether they change statistics
         self._programs: dict[str, Program] = {}

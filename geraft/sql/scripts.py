@@ -70,7 +70,7 @@ def split_script(script: str) -> list[str]:
     the end. Raises Refused for a dump with virtual tables, and for another script that turns foreign keys off.
     """
     if not isinstance(script, str):
-        raise ArgumentRefused(f"a script is text, not {script!r}")
+        raise ArgumentRefused(f"a script must be text, not {script!r}")
     script = without_byte_order_marks(script).rstrip(END_OF_FILE)
     statements, begin = [], 0
     for found in _ENDS.finditer(script):

@@ -255,7 +255,7 @@ def _parameters(given: Any) -> list[Any] | dict[str, Any]:
 def make_statement(sql: str, parameters: Any = (), *, many: bool = False) -> Statement:
     """Make a Statement with converted parameters. Raises Refused, ArgumentRefused, OverflowError."""
     if not isinstance(sql, str):
-        raise ArgumentRefused(f"a statement is text, not {sql!r}")
+        raise ArgumentRefused(f"a statement must be text, not {sql!r}")
     sql = without_byte_order_marks(sql)
     if not sql[:1].isalpha() and (empty := _EMPTY_BEFORE.match(sql)) is not None:
         sql = sql[empty.end() :].lstrip()

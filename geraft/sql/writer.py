@@ -116,20 +116,20 @@ class StatementWriter:
         self.level = 1
         """Feature level that applies to the next entries."""
         self.longest_call_bytes = 0
-        self._budget: Budget | None = None  # of the running call, if it has to be light
-        self._deadline: Deadline | None = None  # of the running attempt
-        self._uses_virtual_table = False  # whether the running call has
-        self._defers_keys = False  # whether the running call has
+        self._budget: Budget | None = None  # the budget of the running call, if it has to be light
+        self._deadline: Deadline | None = None  # the deadline of the running attempt
+        self._uses_virtual_table = False  # whether the running call has used one
+        self._defers_keys = False  # whether the running call has deferred foreign keys
         self._missing_keys: Counter[tuple[object, ...]] = (
             Counter()
         )  # violations of foreign keys before it deferred them
-        self._reads_counters = False  # whether the running call may
+        self._reads_counters = False  # whether the running call may read last_insert_rowid() or changes()
         self._uncommitted: list[Entry] = []  # to execute again if the transaction is lost
         self._checks = 0  # by the progress handler in the running call; on feature level 1 in the running statement
         self._counts_exactly = False
         self._exact_runs = count()
         self.unknown_commands = UnknownCommandGuard(log)
-        self._other_sqlite_version = 0  # the first one of another node that differs from ours
+        self._other_sqlite_version = 0  # the first differing version that another node has reported
         self.results_checksum: int | None = None
         """Checksum of all results since the last state hash; None before the first one."""
         try:
@@ -150,7 +150,7 @@ class StatementWriter:
         self._authorizer = WriteAuthorizer(connection, self._schema_rules)
         self._growth = GrowthLimit(connection)
         self._configured_level = 1  # 0 if unknown
-        self._has_text_functions = False  # those of feature level 2
+        self._has_text_functions = False  # the replacements of feature level 2
         self._value_bytes_max = 0
         """The present size limit of values on the connection; 0 if SQLite's default applies."""
         self._data_version = 0  # changes when another connection writes

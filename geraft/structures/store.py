@@ -74,6 +74,12 @@ class Structures(
     Timing: A waiting caller checks again at most 50 times a second. A process renews its leases together, each three
     times within its duration. An expired item may stay readable for one heartbeat. A pause of the leader's process of
     about 2 s or more does not count as log time.
+
+    Subclasses: A command, __init__, restore and time_passed share the values that they read or store with the
+    structures until they return, and may change these values in place. Queries get copies. items(), values(), copy()
+    and loops over a list always return copies. Each value that a command uses is copied up to twice, and is afterwards
+    no longer shared with an attribute or another key. A command that stores a value of an unsupported type fails and is
+    undone.
     """
 
     @staticmethod

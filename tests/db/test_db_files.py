@@ -140,7 +140,7 @@ def test_import_creates_no_wal_beside_a_file_of_another_user(
     import_file(store, source, name, on_progress=lambda *_: seen.update(tmp_path.iterdir()))
     assert seen == {source}
     assert content_of(geraft.db.connect(store, name)) == content_of(sqlite3.connect(source))
-    with pytest.raises(sqlite3.DatabaseError, match="has changed it meanwhile"):
+    with pytest.raises(sqlite3.DatabaseError, match="has changed it during the import"):
         import_file(store, source, name, replace=True, on_progress=lambda *_: os.utime(source, (1, 1)))
 
 
@@ -288,7 +288,7 @@ def test_export_replaces_a_file_only_on_request(store: Structures, name: str, tm
     (tmp_path / "copy-wal").touch()
     with pytest.raises(FileExistsError, match="copy-wal exists"):
         export_file(store, target, name, overwrite=True)
-    with pytest.raises(FileExistsError, match="no regular file"):
+    with pytest.raises(FileExistsError, match="not a regular file"):
         export_file(store, tmp_path, name, overwrite=True)
     assert target.read_text() == "mine" and files_in(tmp_path).keys() == {"db", "copy", "copy-wal"}
     (tmp_path / "copy-wal").unlink()

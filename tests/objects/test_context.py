@@ -204,7 +204,7 @@ def test_a_log_without_times_begins_the_clock_at_zero() -> None:
 
 
 def test_node_hooks_can_not_be_commands() -> None:
-    with pytest.raises(ConfigError, match="take its decorator away"):
+    with pytest.raises(ConfigError, match="remove its decorator"):
 
         class Wrong(geraft.ReplicatedObject):
             @geraft.command

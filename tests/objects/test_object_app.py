@@ -330,7 +330,7 @@ def test_background_calls_fail_independently(bank: Bank) -> None:
         (lambda bank: bank.deposit("ann", 1, 2, 3), "too many positional"),
         (lambda bank: bank.deposit("ann", object()), "deposit: cents: a value of the type object can't be sent"),
         (lambda bank: bank.balance([{1: {2}, 3: bank}]), "balance: account: a value of the type Bank can't be sent"),
-        (lambda bank: bank.deposit.many(["ann"]), r"call 0 is: for one argument write \(argument,\)"),
+        (lambda bank: bank.deposit.many(["ann"]), r"call 0 is a \w+: for one argument write \(argument,\)"),
         (lambda bank: bank.deposit.many([("ann",), ("ann", "a", "b")]), "call 1: deposit: too many"),
         (lambda bank: bank.deposit(deep(100)), "stand within one another"),
     ],
@@ -730,7 +730,7 @@ def test_invalid_classes_are_refused_at_their_definition() -> None:
     ):
         with pytest.raises(ConfigError, match=says):
             declare(attributes)
-    with pytest.raises(ConfigError, match="put its decorator above it"):
+    with pytest.raises(ConfigError, match="put the same decorator above it"):
         declare({"deposit": plain}, Bank)
     with pytest.raises(ConfigError, match="takes a RaftNode or a Client"):
         Bank.over(7)  # type: ignore[arg-type]

@@ -141,7 +141,7 @@ def test_object_behaves_alike_through_node_and_client(cluster: Cluster) -> None:
         for id, bank in cluster.banks.items():
             wait_until(f"{id} has applied all", lambda bank=bank: bank.node.status().last_applied >= last)  # type: ignore[misc]
             assert bank.with_options(consistency="stale").all() == {"ann": 300 + 3 * 103}
-        with pytest.raises(ConfigError, match="ask the client"):
+        with pytest.raises(ConfigError, match="call the client's methods"):
             _ = ways[2].node
         with pytest.raises(ConfigError, match="exactly_once=True"):
             ways[2].with_options(exactly_once=True)

@@ -105,7 +105,7 @@ def test_rule_26_page_store_that_is_ahead_gives_no_snapshot_and_no_hash() -> Non
         for index in (1, 2):
             node.app.process_write(node.log[index - 1], index)
         assert node.hash(full=False) is None
-        with pytest.raises(SnapshotFailed, match="has not applied all commits"):
+        with pytest.raises(SnapshotFailed, match="still replaying the commits"):
             node.app.copy_snapshot(2)
 
 

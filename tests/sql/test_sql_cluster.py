@@ -222,7 +222,7 @@ def test_serve_runs_a_database(tmp_path: Path) -> None:
         db = Database.over(client)
         db.execute("create table t (a)")
         assert db.execute("insert into t values (1) returning a").fetchall() == [(1,)]
-        with pytest.raises(ConfigError, match="client is no node"):
+        with pytest.raises(ConfigError, match="client has no database file"):
             Database.over(client, path=tmp_path / "n1" / "data.db")
 
 

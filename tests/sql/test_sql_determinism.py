@@ -359,7 +359,7 @@ def test_parameters_are_converted_as_by_sqlite3() -> None:
         for kind in (ArgumentRefused, sqlite3.ProgrammingError):
             with pytest.raises(kind):
                 make_statement("x", wrong)  # type: ignore[arg-type]
-    with pytest.raises(ArgumentRefused, match="list of them"):
+    with pytest.raises(ArgumentRefused, match="must be a list"):
         Database.over(MemoryCluster(ReplicatedObject)).transaction("select 1")
     with pytest.raises(ArgumentRefused, match="can't be sent"):
         pack_statements([make_statement("x", ["\ud800"])])

@@ -303,7 +303,7 @@ def test_error_names_the_invalid_argument(store: Structures) -> None:
         ("^seconds must", lambda: store.rate_limiter("r", 5, 0)),
         ("^subjects must", lambda: store.flags("f").set("new", subjects="ann")),
         ("^prefix must", lambda: store.dict("d").watch(5)),  # type: ignore[arg-type]
-        ("^None is no time zone", lambda: store.once("o", 5, time_zone=None)),  # type: ignore[arg-type]
+        ("^None is not a time zone", lambda: store.once("o", 5, time_zone=None)),  # type: ignore[arg-type]
         ("^a value of the type str", lambda: store.sorted_set("s").between("a")),
         ("^'d' is a dict", lambda: store.lock("d").locked()),
     ]

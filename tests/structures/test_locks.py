@@ -324,7 +324,7 @@ def test_rwlock_is_shared_by_readers_and_exclusive_for_writers(cluster: Any, sto
     assert written
     with one.writer:
         assert not two.reader.acquire(blocking=False)
-        with pytest.raises(RuntimeError, match="it may read as well"):
+        with pytest.raises(RuntimeError, match="a writer may read without"):
             one.reader.acquire()
 
 

@@ -269,7 +269,7 @@ def test_cron_slots_are_unique_at_daylight_saving_changes() -> None:
     assert (night.day, night.hour, night.tzinfo) == (29, 3, zone)  # half past two does not exist in that night
     noon = datetime(2026, 3, 28, 12, tzinfo=UTC).timestamp()
     assert parse_schedule("@daily", zone).after(noon) == parse_schedule("0 0 * * *", zone).after(noon)
-    with pytest.raises(ConfigError, match="no cron line"):
+    with pytest.raises(ConfigError, match="not a valid cron expression"):
         parse_schedule("61 * * * *", zone)
 
 

@@ -41,7 +41,7 @@ class BaseConnection:
     # The directory for temporary files. None is the system's.
     _spill_directory: str | os.PathLike[str] | None = None
     _is_closed = True
-    # An exception from a signal handler can end `close` between setting `_is_closed` and this attribute.
+    # A signal handler can interrupt `close` after it has set `_is_closed` and before it sets this attribute.
     _is_released = True
     # A subclass sets this while SQLite may be inside a VFS that is written in Python. A signal handler or the garbage
     # collector can run there, and closing a statement would then crash SQLite.

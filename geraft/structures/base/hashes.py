@@ -92,7 +92,7 @@ def _as_key(key: Any) -> Any:
             return int(key)
         return float(Decimal(key) if isinstance(key, int) else key)  # an int may be too large for float()
     if isinstance(key, str | bytes):
-        return key[:]  # of a member of an enum, the plain value
+        return key[:]  # the plain value of an enum member
     if type(key) is tuple:
         return [*map(_as_key, key)]
     if type(key) is frozenset:

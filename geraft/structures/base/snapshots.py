@@ -63,7 +63,7 @@ class FrozenAttributes:
     """The large dicts and lists that a snapshot is reading. Meanwhile commands write to layers or copies of them."""
 
     def __init__(self, pack: Callable[[Any], bytes]) -> None:
-        self._pack = pack  # of the commands
+        self._pack = pack  # the packer that the commands use
         self._frozen: list[tuple[Any, str]] = []
 
     def freeze(self, owner: Any, attribute: str) -> Any:

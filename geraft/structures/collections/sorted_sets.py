@@ -217,7 +217,7 @@ class SortedSet(StructureHandle[SortedSetCommands], MutableMapping[T, Any]):
             except ReadFailed:
                 if not is_unknown_query(self.store.sorted_page):
                     raise
-                break  # a member of 0.1.0 finds them by rank
+                break  # release 0.1.0 lacks that query, so read by rank
             for member, score in map(unpack, packed):
                 yield member, score
                 after = [member, score]

@@ -20,6 +20,14 @@ class Lock(ClaimHandle):
     that is; if the process dies, the lock is released after lease_seconds. If the cluster can't be reached for most of
     that time, the lock is lost: `lost` is true, `check` and the end of the with block raise LeaseLost, and the signal
     lease_lost is sent.
+
+    A holder relies on its lease for 0.82 of its duration, counted from before the request, so clocks may differ in
+    speed by a tenth.
+
+    A with block releases the lock wherever an exception interrupts it: Ctrl-C, gevent.Timeout, or the time limit of a
+    task queue. Without a block, the caller has to handle exceptions just after acquire() and just before release(). An
+    exception that interrupts a waiting call is raised once the cluster has released any claim that the call got, and at
+    the latest after a second.
     """
 
     kind = "lock"
@@ -117,7 +125,8 @@ class _Reader(Lock):
         this = gevent.getcurrent()
         if any(one.owner is this for one in self._renewer.of(self.kind, self.name, True)):
             raise RuntimeError(
-                f"this thread writes under {self.name!r}, so it would wait for itself: it may read as well"
+                f"this thread holds the write side of {self.name!r}, so it would wait for itself: a writer may read"
+                " without the read side"
             )
         lease = next((one for one in self._leases() if one.owner is this), None)
         if lease is None:
@@ -137,7 +146,8 @@ class _Writer(Lock):
         reads = self._renewer.of(self.kind, self.name, False)
         if any(one.owner is gevent.getcurrent() for one in reads):
             raise RuntimeError(
-                f"this thread reads under {self.name!r}, so it would wait for itself: give that back first"
+                f"this thread holds the read side of {self.name!r}, so it would wait for itself: release the read side"
+                " first"
             )
         return super().acquire(blocking, timeout)
 

@@ -207,7 +207,10 @@ def is_taken(last: float, slot: float, apart_seconds: float) -> bool:
 
 
 class Slot(LeasedItem):
-    """A time at which the job is to run, assigned to this process."""
+    """A time at which the job is to run, assigned to this process.
+
+    `token` is a fencing token, which is higher for each later slot.
+    """
 
     def __init__(self, when: datetime, lease: Lease) -> None:
         super().__init__(lease)
@@ -240,6 +243,12 @@ class Once(StructureHandle[OnceCommands]):
     logged, and the slot counts as finished.
 
     Without a schedule, an external scheduler supplies the times: see `at`.
+
+    The first slot is the first one after the job was registered. time_zone is UTC by default, and all machines need the
+    same time zone data. When clocks are set back in autumn, a job at a fixed time of day runs in the first of the two
+    equal hours, while `*/20 * * * *` and the like run in both. A time that is skipped in spring runs at the end of the
+    gap. If the wrong clocks of a majority are corrected, the job continues by the correct time, and no slot is
+    repeated.
     """
 
     kind = "once"
@@ -350,7 +359,7 @@ class Once(StructureHandle[OnceCommands]):
             if standing != WAITING:
                 break
             if monotonic() > deadline:
-                raise Refused(f"{moment} is yet to come by the clock of the cluster: set the clock of this machine")
+                raise Refused(f"{moment} is yet to come by the clock of the cluster: correct the clock of this machine")
             pause_seconds = min(2 * pause_seconds, 1.0)
         if standing == GONE:
             yield None
@@ -446,7 +455,9 @@ class Once(StructureHandle[OnceCommands]):
         except (NothingHappened, OutcomeUnknown):
             done = False
         if not done:
-            log.warning("the job %s ran to its end, which the cluster does not know: its slot is unfinished", self.name)
+            log.warning(
+                "the job %s has finished, but the cluster could not record that: its slot is unfinished", self.name
+            )
 
     def _sleep(self, seconds: float) -> None:
         sleeper = self._sleeper = Waiter()

@@ -62,14 +62,14 @@ class Cron:
         try:
             from cronsim import CronSim, CronSimError
         except ImportError:
-            raise ConfigError("cron lines need the package cronsim: run `pip install cronsim`") from None
+            raise ConfigError("cron expressions need the package cronsim: run `pip install cronsim`") from None
         self._line = line
         self._zone = zone
         self._simulate = CronSim
         try:
             next(CronSim(line, datetime.now(zone)))
         except (CronSimError, StopIteration) as error:
-            raise ConfigError(f"{line!r} is no cron line that ever comes: {error}") from None
+            raise ConfigError(f"{line!r} is not a valid cron expression, or matches no date: {error}") from None
 
     def after(self, moment: float) -> float:
         # In the repeated hour of a daylight saving change, CronSim starts with its first occurrence.
@@ -101,7 +101,7 @@ class Unscheduled:
         self._zone = zone
 
     def after(self, moment: float) -> float:
-        raise ConfigError("this job has no schedule: give it one, or ask `at` for each of its slots")
+        raise ConfigError("this job has no schedule: give it one, or call `at` for each of its slots")
 
     until = after
 
@@ -114,7 +114,7 @@ def parse_schedule(given: str | float | timedelta | None, time_zone: str | tzinf
     try:
         zone = time_zone if isinstance(time_zone, tzinfo) else UTC if time_zone == "UTC" else ZoneInfo(time_zone)
     except (KeyError, ValueError, TypeError, OSError) as error:
-        raise ConfigError(f"{time_zone!r} is no time zone that this machine knows: {error}") from None
+        raise ConfigError(f"{time_zone!r} is not a time zone that this machine knows: {error}") from None
     if given is None:
         return Unscheduled(zone)
     if isinstance(given, str):

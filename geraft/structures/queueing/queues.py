@@ -197,6 +197,11 @@ class Queue(StructureHandle[ExchangeCommands], Generic[T]):
     maxsize: as in queue.Queue. attempts_max: a message that was taken this often without being acknowledged becomes a
     dead letter; 0: it is delivered again without limit. Each call applies the limits of its own Queue object, so pass
     the same limits everywhere.
+
+    `put` assigns its message to the idle worker that has waited longest. If that worker was killed in the last 10 s,
+    the message is delivered again 10 s later, and has used an attempt. Queues with attempts_max=1 therefore assign no
+    messages. While the cluster has no majority, a message stays with its with block or Worker, and check() raises until
+    the lease is renewed.
     """
 
     kind = "queue"

@@ -53,7 +53,7 @@ class Take:
 
     def __init__(self, queues: Sequence[Source], count: int, *, stands_in_line: bool = False) -> None:
         if type(count) is not int or count < 1:
-            raise ValueError(f"count must be a whole number from 1 on, not {count!r}")
+            raise ValueError(f"count must be a whole number of at least 1, not {count!r}")
         self.found: list[Taken] = []
         self.postponer: Postponer | None = None
         """Computes the delays for messages that the worker can't decode."""

@@ -61,7 +61,7 @@ class Worker(Generic[T]):
     ) -> None:
         self._group = QueueGroup(queues, take_turns=take_turns)
         if type(threads) is not int or threads < 1:
-            raise ValueError(f"threads must be a whole number from 1 on, not {threads!r}")
+            raise ValueError(f"threads must be a whole number of at least 1, not {threads!r}")
         self._carry_out = carry_out
         self._threads = threads
         self._got_second_signal = False

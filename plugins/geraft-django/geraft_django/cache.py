@@ -58,7 +58,7 @@ class _Items(NamedTuple):
             return data if type(data) in NUMBERS else self.pickles.loads(place_of(self.cache.name, made_key), data)
         except BadSignature:
             log.warning(
-                "%s was written under another SECRET_KEY, or put here by a stranger: taken as missing",
+                "%s was written under another SECRET_KEY, or by another program: taken as missing",
                 begin_of(made_key),
             )
             return default

@@ -35,7 +35,7 @@ def _open() -> Any:
     opened = conf.site_of(given).open()
     if not isinstance(opened, geraft.ReplicatedObject):
         opened.stop()
-        raise ImproperlyConfigured("GERAFT: APP must make a ReplicatedObject, best a subclass of Structures")
+        raise ImproperlyConfigured("GERAFT: APP must make a ReplicatedObject, preferably a subclass of Structures")
     return with_call_options(given, opened, opened.node)
 
 
@@ -58,7 +58,7 @@ def store(kind: type[Any] = Structures) -> Any:
     """
     found = _in_tests[-1] if _in_tests else _opened.get()
     if not isinstance(found, kind):
-        raise ImproperlyConfigured(f"GERAFT: the cluster holds a {type(found).__name__}, and no {kind.__name__}")
+        raise ImproperlyConfigured(f"GERAFT: the cluster holds a {type(found).__name__}, not a {kind.__name__}")
     return cast(Any, found)
 
 

@@ -57,7 +57,9 @@ class Geraft(Generic[Object]):
         """
         name = self._prefix.lower()
         if name in app.extensions:
-            raise ConfigError(f"the site has a Geraft with the prefix {self._prefix} already: give this one another")
+            raise ConfigError(
+                f"the site has a Geraft with the prefix {self._prefix} already: choose another prefix for this one"
+            )
         settings = read_settings(app.config, self._prefix)
         visits = watch_visits(app, name) if settings.consistency == OWN_WRITES else None
         app.extensions[name] = PerProcess(lambda: self._open(app, visits))
@@ -108,7 +110,9 @@ class Geraft(Generic[Object]):
         if has_app_context() and self._prefix.lower() in current_app.extensions:
             app = cast(Any, current_app)._get_current_object()
         if app is None:
-            raise RuntimeError("which site is meant? Call init_app(app), and ask within app.app_context()")
+            raise RuntimeError(
+                "there is no current site: call init_app(app), and use the extension within app.app_context()"
+            )
         return app
 
     def _here(self) -> PerProcess[Any]:

@@ -106,7 +106,9 @@ class GeraftExecutor(ThreadPoolExecutor):  # type: ignore[misc]
                     return self._run_coroutine(run_coroutine_job(InTime(job), *about))
                 return run_job(InTime(job), *about)
         except GeraftError as error:
-            self._logger.error('Run of job "%s" was missed, as the cluster did not say whose it is: %s', job, error)
+            self._logger.error(
+                'Run of job "%s" was missed, as the cluster did not assign it to a process: %s', job, error
+            )
             return [JobExecutionEvent(EVENT_JOB_MISSED, job.id, job._jobstore_alias, run_time)]
 
     @contextmanager
@@ -176,7 +178,9 @@ def name_of(job: Any) -> str:
     except TypeError:
         arguments = None
     if not job.func_ref or arguments is None or (ismethod(job.func) and not isclass(job.func.__self__)):
-        raise ConfigError(f'give the job "{job}" an id: other processes can\'t know it by its function and arguments')
+        raise ConfigError(
+            f'give the job "{job}" an id: other processes can\'t identify it by its function and arguments'
+        )
     return f"{job.func_ref} {job.trigger} {arguments}".rstrip()
 
 

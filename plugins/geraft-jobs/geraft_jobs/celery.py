@@ -93,7 +93,7 @@ class GeraftScheduler(Scheduler):  # type: ignore[misc]
         following = next(entry)
         runs = runs_of(following)
         if not self._runs.compare_and_set(entry.name, self._known.get(entry.name, Dict.ABSENT), runs):
-            raise Conflict(f"another one has sent {entry.name}")
+            raise Conflict(f"another beat has sent {entry.name}")
         self._known[entry.name] = runs
         self.schedule[entry.name] = following
         return following
@@ -107,7 +107,7 @@ class GeraftScheduler(Scheduler):  # type: ignore[misc]
             resigning.start()
             resigning.join(RESIGN_SECONDS)
 
-    # Who is active
+    # Election of the active beat
 
     def _is_active(self) -> bool:
         if self._held is not None and self._held.lost:

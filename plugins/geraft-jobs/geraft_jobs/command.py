@@ -95,7 +95,9 @@ def _tasks_of(modules: Sequence[ModuleType]) -> Tasks:
     used: list[Tasks] = [one for one in {tasks, *found} if one.known]
     if len(used) != 1:
         names = ", ".join(module.__name__ for module in modules)
-        raise ConfigError(f"{names} must define tasks, by the decorator of one geraft_jobs.Tasks or geraft_jobs.task")
+        raise ConfigError(
+            f"{names} must define tasks, all with geraft_jobs.task or all with the same geraft_jobs.Tasks object"
+        )
     return used[0]
 
 

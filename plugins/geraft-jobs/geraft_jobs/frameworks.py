@@ -38,7 +38,7 @@ def flask_app_of(given: Any) -> Any:
     """Return the given Flask app, or call the given factory to create it. Raises ConfigError."""
     app = given if hasattr(given, "app_context") else given()
     if not hasattr(app, "app_context"):
-        raise ConfigError(f"--app must name an app of Flask or its factory, which returned a {type(app).__name__}")
+        raise ConfigError(f"--app must name a Flask app or its factory, but the result is a {type(app).__name__}")
     return app
 
 

@@ -79,7 +79,7 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
         self._options: Mapping[str, Any] = app.conf.get("result_backend_transport_options") or {}
         check_options(self._options, ["retry_policy"])
         name_of(self._options, NAME)
-        self._name = name_of({**self._options, "global_keyprefix": ""}, NAME)  # Celery puts that before the keys
+        self._name = name_of({**self._options, "global_keyprefix": ""}, NAME)  # Celery adds the prefix to the keys
         self._call_seconds = call_seconds_of(self._options)
         self._limited: tuple[Structures, Structures] | None = None
         """The store of this process, and a view of it with the time limit of a call."""
@@ -280,7 +280,7 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
         self._ensure_not_eager()
         for _, meta in self.get_many([task_id], timeout, interval, no_ack, on_message, on_interval):
             return meta
-        raise AssertionError("get_many gives a result or raises")
+        raise AssertionError("get_many must yield a result or raise")
 
     def get_many(
         self,

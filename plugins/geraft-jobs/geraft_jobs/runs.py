@@ -82,4 +82,4 @@ class Run(Generic[R]):
                 raise TaskCancelled(CANCELLED_TEXT)
             if deadline is not None and monotonic() >= deadline:
                 raise TimeoutError(f"the task has not run within {timeout_seconds} s")
-        raise AssertionError("the search has no end")
+        raise AssertionError("found_in must never end")

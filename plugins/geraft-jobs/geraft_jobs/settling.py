@@ -35,7 +35,7 @@ def release(messages: list[Message[str]]) -> None:
         try:
             some[0].queue.release_many(some)
         except GeraftError as error:
-            log.warning("%d messages of %r return to it later: %s", len(some), some[0].queue.name, error)
+            log.warning("%d messages of %r return to their queue later: %s", len(some), some[0].queue.name, error)
 
 
 def requeue(message: Message[str], priority: float) -> None:
@@ -59,7 +59,7 @@ def give_back(message: Message[str], why: str, *, is_delayed: bool = False) -> N
     try:
         message.give_back(delay_seconds=retry_delay_seconds(message.attempt) if is_delayed else 0, why=why)
     except GeraftError as error:
-        log.warning("a message of %r returns to it later: %s", message.queue.name, error)
+        log.warning("a message of %r returns to its queue later: %s", message.queue.name, error)
 
 
 def by_queue(messages: list[Message[str]]) -> list[list[Message[str]]]:

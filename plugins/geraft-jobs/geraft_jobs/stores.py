@@ -28,11 +28,13 @@ def store_of(given: Given) -> PerProcess[Structures]:
             try:
                 found = resolve_name(found)
             except (ValueError, ImportError, AttributeError) as error:
-                raise ConfigError(f"the store {given!r} was not found, which must be MODULE:NAME: {error}") from error
+                raise ConfigError(
+                    f"the store {given!r} was not found; its form must be MODULE:NAME: {error}"
+                ) from error
         if not isinstance(found, Structures) and callable(found):
             found = found()
         if not isinstance(found, Structures):
-            raise ConfigError(f"the store must be what geraft.open gives for Structures, not {found!r}")
+            raise ConfigError(f"the store must be the result of geraft.open(directory, Structures), not {found!r}")
         return for_schedulers(found)
 
     return PerProcess(find)

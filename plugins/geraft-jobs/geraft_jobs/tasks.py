@@ -213,7 +213,7 @@ class Tasks:
             own_name = name or f"{function.__module__}.{function.__qualname__}"
             taken = [one for one in signature.parameters if one in OPTIONS]
             if taken:
-                raise ConfigError(f"{own_name}: `later` takes {taken[0]} itself, so rename the parameter")
+                raise ConfigError(f"{own_name}: `later` reserves the name {taken[0]}, so rename the parameter")
             if schedule is not None:
                 try:
                     signature.bind()
@@ -281,13 +281,13 @@ class Tasks:
         if not isinstance(queue, str | int):
             raise ConfigError(f"the name of a queue must be text, not {queue!r}")
         if f" {queue}" == RESULTS_SUFFIX and self._keeps_results:
-            raise ConfigError(f"the results are stored under the name of the queue {queue!r}: rename the queue")
+            raise ConfigError(f"the name {queue!r} is reserved for the results: rename the queue")
         return f"{queue}"
 
 
 def _check_count(count: int, argument: str) -> None:
     if type(count) is not int or count < 0:
-        raise ConfigError(f"{argument} must be a whole number from 0 on, not {count!r}")
+        raise ConfigError(f"{argument} must be a whole number of at least 0, not {count!r}")
 
 
 def _checked_limit(given: Duration | None) -> float | None:

@@ -439,7 +439,7 @@ class Transport(virtual.Transport):  # type: ignore[misc]
         try:
             self.store = store_at(place_of_client(self.client), self.seconds)
             self.limited_store = self.store.with_options(timeout_seconds=self.seconds)
-            if not has_event_loop():  # which connects for its replies, and must not wait
+            if not has_event_loop():  # the loop connects for its replies, and must not wait
                 self.limited_store.names("nothing")  # raises if no server answers
         except NothingHappened:
             # kombu pauses and tries once more if its own limit, which is the same, has not quite passed.

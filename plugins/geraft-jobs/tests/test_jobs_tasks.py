@@ -118,7 +118,7 @@ def test_what_a_function_does_not_take_is_refused_at_once(cluster: OneCluster, t
         tasks.task(time_limit_seconds=timedelta(0))
     with pytest.raises(ConfigError, match="has a schedule, so it gets no arguments"):
         tasks.task(schedule=60)(lambda a: None)
-    with pytest.raises(ConfigError, match="no time zone"):
+    with pytest.raises(ConfigError, match="not a time zone"):
         tasks.task(schedule=60, time_zone="Nowhere/Town")
     with pytest.raises(Refused, match="a priority must be a number, not 'hi'"):
         add.later(1, priority="hi")  # type: ignore[arg-type]

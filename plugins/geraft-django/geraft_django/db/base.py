@@ -122,7 +122,7 @@ class DatabaseWrapper(base.DatabaseWrapper):  # type: ignore[misc]
         if self._is_request_pending:
             # Under ASGI the receivers of request_started run in a copy of the context, which the view does not get.
             _clear_pending_request()  # another database must not begin it again, and so forget its commits
-            if not present_request().is_block:  # that of GeraftMiddleware
+            if not present_request().is_block:  # the request of GeraftMiddleware
                 geraft.db.begin_request()
         super().ensure_connection()
 

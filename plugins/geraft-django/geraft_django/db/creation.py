@@ -15,7 +15,7 @@ class DatabaseCreation(creation.DatabaseCreation):  # type: ignore[misc]
     file.
     """
 
-    is_in_memory_db = staticmethod(is_in_memory)  # that of Django fails if NAME is None
+    is_in_memory_db = staticmethod(is_in_memory)  # Django's method fails if NAME is None
 
     def _create_test_db(self, *arguments: Any, **options: Any) -> Any:
         name = super()._create_test_db(*arguments, **options)
