@@ -474,17 +474,17 @@ class ObjectApp(SimpleRaftApp):
                 self._undo()
             return self._next_deadline(self._state)
 
-    def _hash_state(self, entry_index: int, full: bool) -> bytes | Callable[[], bytes] | None:
+    def _hash_state(self, entry_index: int, anew: bool) -> bytes | Callable[[], bytes] | None:
         assert self._state_hash is not None
         self._is_compared = True
-        if self._is_hashing and not full:
+        if self._is_hashing and not anew:
             return None
         with self._lock:
             if self._half_changed:
                 self._undo()
-            gradual: GradualStateHash | None = self._state._geraft_begin_hash(full)
+            gradual: GradualStateHash | None = self._state._geraft_begin_hash(anew)
             if gradual is None:
-                return self._state_hash(self._state, full)
+                return self._state_hash(self._state, anew)
         self._is_hashing = True
 
         def complete() -> bytes:

@@ -244,33 +244,33 @@ class DatabasesApp(TimedAppAdapter):
 
     # The hash of the state
 
-    def _hash_state(self, entry_index: int, full: bool) -> bytes | Callable[[], bytes] | None:
+    def _hash_state(self, entry_index: int, anew: bool) -> bytes | Callable[[], bytes] | None:
         """Hash the structures, and the version, writers and sum of page checksums of each database.
 
         A cluster without databases has the hash of its structures.
         """
         if not self._databases:
-            return self._hash_structures(entry_index, full)
+            return self._hash_structures(entry_index, anew)
         if self._is_any_ahead():
             return None
         state = encode_state(self._databases)
         # Before its first commit, a database has a file on some nodes only.
         names = sorted(name for name, database in self._databases.items() if database.head.version)
         sums = [self._files.stores[name].checksum for name in names]
-        structures = self._hash_structures(entry_index, full)
+        structures = self._hash_structures(entry_index, anew)
         if structures is None:
             return None
-        readers = self._begin_reading() if full else {}
+        readers = self._begin_reading() if anew else {}
 
         def complete() -> bytes:
             try:
                 of_structures = structures() if callable(structures) else structures
-                of_pages = [readers[name].sum_checksums() for name in names] if full else sums
+                of_pages = [readers[name].sum_checksums() for name in names] if anew else sums
             finally:
                 _close_all(readers.values())
             return blake2b(of_structures + state + struct.pack(f">{len(of_pages)}Q", *of_pages)).digest()
 
-        return complete if full or callable(structures) else complete()
+        return complete if anew or callable(structures) else complete()
 
     # Snapshots
 

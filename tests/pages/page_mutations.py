@@ -116,7 +116,7 @@ MUTATIONS = (
     Mutation(
         "a full hash uses the stored checksums instead of the pages",
         "app.py",
-        " if full else sums",
+        " if anew else sums",
         " if False else sums",
         ("test_rule_27_hash_of_the_whole_state_reads_the_pages_from_the_disk",),
     ),
