@@ -192,9 +192,9 @@ def test_pass_time_advances_the_time_of_a_plain_object() -> None:
 def test_only_the_state_has_a_context() -> None:
     node = Node()
     desk = Desk.over(node)
-    with pytest.raises(AttributeError, match="context: this object stands for"):
+    with pytest.raises(AttributeError, match="context: this object is a proxy"):
         _ = desk.context
-    with pytest.raises(AttributeError, match="time_passed: this object stands for"):
+    with pytest.raises(AttributeError, match="time_passed: this object is a proxy"):
         desk.time_passed()
 
 

@@ -146,7 +146,7 @@ def test_on_caller_method_runs_in_the_callers_process(alone: Alone) -> None:
     assert purse.put_all([1, 2]) == 3
     assert purse.with_options(timeout_seconds=5.0).put_all([4]) == 7
     assert purse._geraft_kept() == {"turns": 2}
-    with pytest.raises(AttributeError, match=r"belongs to the state|has no state"):
+    with pytest.raises(AttributeError, match=r"belongs to the state|proxy without state"):
         purse.peek()
     plain = Purse()
     assert (plain.put_all([1, 2]), plain.peek()) == (3, 3)
@@ -157,7 +157,7 @@ def test_misspelt_method_gets_a_suggestion(bank: Bank) -> None:
         bank.depositt("ann", 1)
     with pytest.raises(AttributeError, match=r"^Bank\.with_option: did you mean with_options\?"):
         bank.with_option(timeout_seconds=5.0)
-    with pytest.raises(AttributeError, match=r"^Bank\.colour: this object stands"):
+    with pytest.raises(AttributeError, match=r"^Bank\.colour: this object is a proxy"):
         _ = bank.colour
 
 

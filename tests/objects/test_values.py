@@ -389,7 +389,7 @@ def test_dataclass_fields_can_be_added_and_removed() -> None:
         name: str
         age: int
 
-    with pytest.raises(ClassMismatch, match="give it one"):
+    with pytest.raises(ClassMismatch, match="give it a default"):
         unpack(old)
 
 

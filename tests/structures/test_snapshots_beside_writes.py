@@ -179,7 +179,7 @@ def test_commands_are_undone_while_a_snapshot_is_made(between_steps: list[Callab
     def fail_halfway() -> None:
         store.dict("d")[len(seen)] = 1
         with pytest.MonkeyPatch.context() as patches:
-            patches.setattr("geraft.structures.collections.dict_state.DictState.keep", lambda *_: 1 / 0)
+            patches.setattr("geraft.structures.collections.dict_state.DictState.remove_ttl", lambda *_: 1 / 0)
             patches.setattr("geraft.structures.collections.dict_state.DictState.put", put_and_fail)
             with pytest.raises(CommandFailed):
                 store.dict("d").update({3: "half", 4: "half"})

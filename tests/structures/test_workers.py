@@ -120,5 +120,5 @@ def test_worker_waits_while_the_cluster_is_unreachable(cluster: Any, store: Stru
 def test_worker_checks_its_arguments(store: Structures) -> None:
     with pytest.raises(ValueError, match="at least one queue"):
         Worker([], print)
-    with pytest.raises(ValueError, match="from 1 on, not 0"):
+    with pytest.raises(ValueError, match="at least 1, not 0"):
         Worker([store.queue("tasks")], print, threads=0)

@@ -112,7 +112,7 @@ def test_what_a_function_does_not_take_is_refused_at_once(cluster: OneCluster, t
         add.later()
     with pytest.raises(ConfigError, match="rename the parameter"):
         tasks.task(lambda priority: None)
-    with pytest.raises(ConfigError, match="from 0 on, not -1"):
+    with pytest.raises(ConfigError, match="at least 0, not -1"):
         tasks.task(retries=-1)
     with pytest.raises(ConfigError, match="time limit must be above 0"):
         tasks.task(time_limit_seconds=timedelta(0))
