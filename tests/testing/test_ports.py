@@ -28,13 +28,15 @@ def ports_in_a_child(count: int) -> set[str]:
     return set(given)
 
 
-def test_ports_are_free_and_not_repeated_soon() -> None:
+def test_ports_are_free_and_not_repeated_soon(monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(ports, "_is_free", lambda port: True)  # closed connections of earlier tests hold some ports
+        given = [*free_addresses(1), *free_addresses(PORTS_OF_A_PROCESS - 2)]
+    assert len(set(given)) == len(given)
     (taken,) = free_addresses(1)
-    given = free_addresses(PORTS_OF_A_PROCESS - 50)
-    assert len({taken, *given}) == len(given) + 1
     with socket.socket() as listener:
         listener.bind(("127.0.0.1", int(taken.rpartition(":")[2])))
-        assert taken not in [*free_addresses(100), *free_addresses(PORTS_OF_A_PROCESS - 150)]
+        assert taken not in [free_addresses(1)[0] for _ in range(PORTS_OF_A_PROCESS)]
 
 
 @pytest.mark.slow
