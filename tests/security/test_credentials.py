@@ -139,19 +139,19 @@ def test_the_doctor_checks_the_certificate(certificates: Certificates, tmp_path:
     tls = Tls(certificates.write(tmp_path, N1, days=100))
     assert not list(check(tls, time.time()))
     (found,) = check(tls, time.time() + 80 * DAY)
-    assert "expires in 20 days" in found.sentence and not found.serious
+    assert "expires in 20 days" in found.message and not found.serious
     (tmp_path / "tls.key").chmod(0o644)
     (found,) = check(tls, time.time())
-    assert "other users of this machine can read" in found.sentence
+    assert "other users of this machine can read" in found.message
     (tmp_path / "web").mkdir()
     (tmp_path / "web/token").write_text("geraft_abc")
     (tmp_path / "web/ca.crt").write_bytes((tmp_path / "ca.crt").read_bytes())
     (tmp_path / "web/token").chmod(0o640)
     (found,) = check(Tls(tmp_path / "web"), time.time())
-    assert "web/token" in found.sentence
+    assert "web/token" in found.message
     certificates.write(tmp_path, N1, by=CertificateAuthority.new("bank"))
     (found,) = check(Tls(tmp_path), time.time())
-    assert "the other members would reject" in found.sentence and found.serious
+    assert "the other members would reject" in found.message and found.serious
 
 
 def test_a_node_needs_the_certificate_of_its_own_id(certificates: Certificates) -> None:
