@@ -114,7 +114,7 @@ def test_node_runs_with_the_longest_times() -> None:
         {"session_answer_bytes_max": 200 * 2**20},
     ],
 )
-def test_node_runs_with_extreme_settings_of_release_32fb3bf(settings: dict[str, Any]) -> None:
+def test_node_runs_with_extreme_settings_of_the_first_release(settings: dict[str, Any]) -> None:
     app = to_raft_app(KeyValueApp(), MemoryRepository())
     config = Config(**settings)
     with RaftNode(app, MemoryStorage(), id="n1", bootstrap={"n1": "127.0.0.1:0"}, config=config) as node:

@@ -332,7 +332,7 @@ def test_rejection_leads_to_the_next_probe() -> None:
 
 
 def test_rejection_without_an_attempt_leads_to_the_next_probe() -> None:
-    """As sent by release 32fb3bf."""
+    """As sent by the first release."""
     raft = make_leader([2, 2, 2], matched="")
     reject(raft, EntryId(2, 4), EntryId(1, 3))
     assert raft.leadership.progress["2"].attempt == 2

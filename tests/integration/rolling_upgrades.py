@@ -1,6 +1,6 @@
 """Upgrades a cluster of a released commit, node by node, while clients write and the leader moves. Nothing may be lost.
 
-    python tests/integration/rolling_upgrades.py --runs 10 32fb3bf 614f0cd 72b142d
+    python tests/integration/rolling_upgrades.py --runs 10 first 0.1.0 0.2.0
 
 After each step all nodes have the same commands in the same order. At the end every acknowledged write is in the state
 once, and none twice. Ends with 1 if any run fails. Needs a clone with its history.
@@ -17,6 +17,7 @@ import tarfile
 import tempfile
 import threading
 import time
+import tomllib
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -29,8 +30,9 @@ from geraft.testing.cluster import free_addresses, wait_until
 
 ROOT = Path(__file__).resolve().parents[2]
 PROGRAMS = Path(__file__).resolve().parent / "programs"
-RELEASED = ("32fb3bf", "614f0cd", "72b142d")
-"""The commits that count as released."""
+COMMITS = tomllib.loads((ROOT / "tests" / "compat" / "releases.toml").read_text())
+RELEASED = tuple(COMMITS)
+"""The names of the releases, from the oldest to the newest."""
 START_SECONDS = 60.0
 STEP_SECONDS = 90.0
 WRITES_PER_STEP = 30
@@ -38,11 +40,13 @@ WRITES_PER_STEP = 30
 
 
 def export(commit: str, directory: Path) -> Path:
-    """Export the sources of a commit into a new directory. Raises subprocess.CalledProcessError if this clone lacks
-    it."""
+    """Export the sources of a release or a commit into a new directory. Raises subprocess.CalledProcessError if this
+    clone lacks it."""
     directory.mkdir(parents=True)
     archive = directory / "source.tar"
-    subprocess.run(["git", "archive", "--output", archive, commit], cwd=ROOT, check=True, capture_output=True)
+    subprocess.run(
+        ["git", "archive", "--output", archive, COMMITS.get(commit, commit)], cwd=ROOT, check=True, capture_output=True
+    )
     with tarfile.open(archive) as packed:
         packed.extraction_filter = getattr(tarfile, "data_filter", None)  # since 3.11.4
         packed.extractall(directory / "source")
@@ -294,7 +298,7 @@ STORIES: dict[str, Callable[[Path, Path, int], dict[str, int]]] = {"roll": roll,
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("commits", nargs="*", default=RELEASED, help="released commits to upgrade from")
+    parser.add_argument("commits", nargs="*", default=RELEASED, help="releases or commits to upgrade from")
     parser.add_argument("--runs", type=int, default=10, help="of each commit")
     parser.add_argument("--seed", type=int, default=1, help="of the first run")
     parser.add_argument("--story", choices=STORIES, default="roll", help="back: go back to the commit as well")

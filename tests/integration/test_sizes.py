@@ -172,7 +172,7 @@ def test_command_too_large_for_one_member_is_rejected() -> None:
 
 @pytest.mark.slow
 def test_entries_larger_than_the_present_limit_reach_followers_and_callers(tmp_path: Path) -> None:
-    """As commit 32fb3bf took commands of 100 MiB, and message_bytes_max is 16 MiB by default."""
+    """The first release took commands of 100 MiB, but message_bytes_max is 16 MiB by default."""
     members = dict(zip((*IDS, "n4"), free_addresses(4), strict=True))
     founders = {id: members[id] for id in IDS}
     large = put("large", bytes(SIZE := 20 * MIB))

@@ -48,7 +48,7 @@ def test_nodes_can_be_downgraded_while_the_feature_level_is_held(
 def test_member_of_0_2_0_gets_no_entries_of_a_higher_level_until_its_upgrade(
     released: dict[str, Path], tmp_path: Path
 ) -> None:
-    upgrade = Upgrade(tmp_path, released["72b142d"], ROOT, seed=1)
+    upgrade = Upgrade(tmp_path, released["0.2.0"], ROOT, seed=1)
     client, late = upgrade.client, upgrade.members["n3"]
     try:
         for id in ("n1", "n2"):
@@ -71,7 +71,7 @@ def test_member_of_0_2_0_gets_no_entries_of_a_higher_level_until_its_upgrade(
 def test_entries_that_a_level_0_member_would_misread_are_rejected_until_its_upgrade(
     released: dict[str, Path], tmp_path: Path
 ) -> None:
-    with upgrading(tmp_path, released["32fb3bf"], ROOT, seed=1) as upgrade:
+    with upgrading(tmp_path, released["first"], ROOT, seed=1) as upgrade:
         upgrade.replace("n1", ROOT)
         upgrade.lead("n3")
         forget = drop_request("search", of_node=False, timeout_seconds=10.0)
