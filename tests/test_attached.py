@@ -104,20 +104,20 @@ def test_attached_process_gets_the_signals_of_the_node(banks: tuple[Bank, Bank])
     """A late receiver first gets the last signal. Signals for work of the leader alone are sent only where the node
     runs."""
     own, attached = banks
-    told: dict[str, Any] = {}
+    received: dict[str, Any] = {}
 
     def tell(name: str) -> Any:
-        return lambda node, **fields: told.update({name: fields})
+        return lambda node, **fields: received.update({name: fields})
 
     with ExitStack() as stack:
         for name in ("leader_changed", "committed", "applied", "leader_confirmed"):
             stack.enter_context(getattr(signals, name).connected_to(tell(name), sender=attached.node))
-        wait_until("leader_changed arrives", lambda: "leader_changed" in told)
+        wait_until("leader_changed arrives", lambda: "leader_changed" in received)
         index = own.deposit.commit(5)
-        wait_until("applied arrives for the deposit", lambda: told.get("applied", {}).get("last_index", 0) >= index)
-    assert told["leader_changed"] == {"leader_id": "n1", "term": own.node.status().term}
-    assert told["committed"]["last_index"] >= index
-    assert "leader_confirmed" not in told
+        wait_until("applied arrives for the deposit", lambda: received.get("applied", {}).get("last_index", 0) >= index)
+    assert received["leader_changed"] == {"leader_id": "n1", "term": own.node.status().term}
+    assert received["committed"]["last_index"] >= index
+    assert "leader_confirmed" not in received
 
 
 def test_late_receiver_gets_the_last_leader_change(banks: tuple[Bank, Bank]) -> None:

@@ -194,14 +194,14 @@ def test_every_story_and_every_rule_stands_in_the_reading_order() -> None:
     rows = re.findall(
         r"^\| ([\d.]*) ?\| [^|]+ \| ([^|]*)\| ([\w, ]+) \|$", (ROOT / "tests/README.md").read_text(), re.MULTILINE
     )
-    told = [(name, section) for section, stories, _ in rows for name in re.findall(r"`(\w+)`", stories)]
+    listed = [(name, section) for section, stories, _ in rows for name in re.findall(r"`(\w+)`", stories)]
     sections = {}
     for story in (ROOT / "tests/scenarios").glob("*.txt"):
         opener = re.match(r"(?:#.*\n)+", story.read_text())
         named = re.search(r"\((\d+(?:\.\d+)+)[,)]", opener[0] if opener else "")
         assert named, f"{story.name} does not begin with what happens and the section of the dissertation, as (3.5)"
         sections[story.stem] = named[1]
-    assert sorted(told) == sorted(sections.items())
+    assert sorted(listed) == sorted(sections.items())
     rules = {rule for _, _, numbers in rows for rule in numbers.split(", ")}
     assert rules == {name.split("_")[2] for name in named_so("test_rule_")}
 

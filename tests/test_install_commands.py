@@ -157,10 +157,10 @@ def test_the_image_is_built_of_the_clone(clone: Path, dependencies: Path, tmp_pa
 
 @pytest.mark.slow  # builds packages
 def test_a_new_plugin_is_installed_beside_geraft(clone: Path, dependencies: Path, tmp_path: Path) -> None:
-    told, *within = [
+    printed, *within = [
         command.replace("{name}", "my-alarm") for command in sorted(IN_A_PLUGIN, key=lambda each: "{name}" not in each)
     ]
-    assert "my-alarm" in told and len(within) == 2
+    assert "my-alarm" in printed and len(within) == 2
     build = "pip wheel --no-deps --wheel-dir dist ."
-    begin = [f"pip install {clone}", "python -m geraft new-plugin my-alarm", told, "cd my-alarm", build]
+    begin = [f"pip install {clone}", "python -m geraft new-plugin my-alarm", printed, "cd my-alarm", build]
     run([*begin, *within], tmp_path, tmp_path / "environment", dependencies)

@@ -22,7 +22,7 @@ class Check(Enum):
     """What replicas compare at an entry without a command."""
 
     HASH = "incremental hash"
-    HASH_ANEW = "hash computed from the whole state"
+    FULL_HASH = "hash computed from the whole state"
     STATE = "state"
 
 
@@ -97,7 +97,7 @@ def describe(entry: Entry) -> str:
 
 
 def is_failure(outcome: Any) -> bool:
-    """Return whether the caller was told that the call had no effect."""
+    """Return whether the caller got an error that says that the call had no effect."""
     return isinstance(outcome, Exception) and not isinstance(outcome, AnswerLost)
 
 

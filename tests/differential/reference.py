@@ -61,7 +61,7 @@ class Reference(Replica):
             elif draw < 0.05:
                 self._append(check=Check.HASH)
             elif draw < 0.055:
-                self._append(check=Check.HASH_ANEW)
+                self._append(check=Check.FULL_HASH)
             elif draw < 0.063:
                 self._append(check=Check.STATE)
             else:

@@ -147,7 +147,7 @@ class Replica:
         if entry.check is Check.STATE:
             self._observe(entry, "state", self.machine.read_state(self.app))
             return
-        made = self.app.state_hash(entry.index, entry.check is Check.HASH_ANEW)
+        made = self.app.state_hash(entry.index, entry.check is Check.FULL_HASH)
         if callable(made):
             self._beside(lambda: self._observe(entry, "hash", made()))
         else:

@@ -263,7 +263,7 @@ class Patient:
         term = raft.term if pick((True, True, False)) else self._term()
         forgot = pick((*[False] * 15, True))
         head: dict[str, Any] = {"sender": sender, "sender_store": f"s{sender}", "term": term, "lost_data": forgot}
-        told = pick((None, None, AcknowledgedState("s1", self._entry(), pick((True, False)))))
+        acknowledged = pick((None, None, AcknowledgedState("s1", self._entry(), pick((True, False)))))
         if kind is AppendEntries:
             prev = self._entry()
             return AppendEntries(
@@ -272,10 +272,10 @@ class Patient:
                 batches=tuple(self._batches(prev, term)),
                 commit_index=self._index(),
                 attempt=self._index(),
-                acknowledged=told,
+                acknowledged=acknowledged,
             )
         if kind is OfferSnapshot:
-            return OfferSnapshot(**head, last_entry=self._entry(), acknowledged=told)
+            return OfferSnapshot(**head, last_entry=self._entry(), acknowledged=acknowledged)
         if kind is AppendEntriesReply:
             rejected = pick((None, None, self._entry()))
             known = raft.progress_of(sender)
@@ -286,7 +286,7 @@ class Patient:
         if kind is Heartbeat:
             self.rounds += 1
             round = pick((self.rounds, 0, INDEX_MAX))
-            return Heartbeat(**head, commit_index=self._index(), round=round, acknowledged=told)
+            return Heartbeat(**head, commit_index=self._index(), round=round, acknowledged=acknowledged)
         if kind is HeartbeatReply:
             known_round = raft.leadership.round if raft.leadership is not None else 0
             round = pick((known_round, known_round, 0, INDEX_MAX))

@@ -1,7 +1,7 @@
 """Feeds almost valid bytes to everything that decodes bytes. Only documented errors may be raised.
 
 python tests/fuzz/fuzzing.py [--seconds N] [TARGET ...]      as by make fuzz, on one core
-python tests/fuzz/fuzzing.py --write-corpus                  writes tests/fuzz/corpus anew
+python tests/fuzz/fuzzing.py --write-corpus                  writes tests/fuzz/corpus again
 
 A mutated input that reaches new lines of geraft is kept and mutated further. A seed determines the mutations. An input
 that causes another error is written to tests/fuzz/found; once the fault is corrected, add it to the corpus.
@@ -205,7 +205,7 @@ def take_replies(data: bytes) -> None:
     node = SimpleNamespace(deliver=lambda message: None, deliver_note=lambda note: None)
     dialler: Any = SimpleNamespace(keepalive=ProcessKeepalive(lambda run: run()))
     link: Any = SimpleNamespace(
-        peer="n1", accepts=lambda header: True, _services=node, sender_rejected=lambda sentence, passing=False: None
+        peer="n1", accepts=lambda header: True, _services=node, sender_rejected=lambda reason, passing=False: None
     )
     link.take = partial(PeerLink.take, link)
     dialler._links = {("a", "n1"): link}

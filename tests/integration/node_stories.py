@@ -109,10 +109,10 @@ class Heard:
 
     def __init__(self, signal: Signal, sender: RaftNode) -> None:
         self._signal, self._sender = signal, sender
-        self.told: list[dict[str, Any]] = []
+        self.received: list[dict[str, Any]] = []
 
     def __call__(self, sender: RaftNode, **fields: Any) -> None:
-        self.told.append(fields)
+        self.received.append(fields)
 
     def __enter__(self) -> Heard:
         self._signal.connect(self, sender=self._sender)

@@ -313,13 +313,13 @@ def main() -> int:
                 directory.mkdir()
                 began = time.monotonic()
                 try:
-                    told = f"nothing lost or doubled of {STORIES[chosen.story](directory, old, seed)}"
+                    result = f"nothing lost or doubled of {STORIES[chosen.story](directory, old, seed)}"
                 except Exception as error:
                     failed += 1
                     kept = Path(tempfile.mkdtemp(prefix=f"geraft-{commit}-{seed}-"))
                     directory.rename(kept / "nodes")
-                    told = f"FAILED: {type(error).__name__}: {error}; the nodes' files are in {kept}"
-                print(f"{commit} seed {seed}: {told} ({time.monotonic() - began:.0f} s)", flush=True)
+                    result = f"FAILED: {type(error).__name__}: {error}; the nodes' files are in {kept}"
+                print(f"{commit} seed {seed}: {result} ({time.monotonic() - began:.0f} s)", flush=True)
     return bool(failed)
 
 

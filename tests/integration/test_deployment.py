@@ -205,8 +205,8 @@ def test_systemd_units_are_valid_and_sandboxed(tmp_path: Path) -> None:
             units.append(tmp_path / unit.name)
             units[-1].write_text(unit.read_text().replace("/opt/geraft/bin/geraft", "/bin/true"))
     assert len(units) == 3
-    told = subprocess.run(["systemd-analyze", "verify", *units], capture_output=True, text=True, check=False)
-    assert [line for line in told.stderr.splitlines() if "geraft" in line] == []
+    verified = subprocess.run(["systemd-analyze", "verify", *units], capture_output=True, text=True, check=False)
+    assert [line for line in verified.stderr.splitlines() if "geraft" in line] == []
     for unit in units:
         if unit.suffix == ".service":
             judged = subprocess.run(

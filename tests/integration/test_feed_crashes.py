@@ -99,12 +99,12 @@ def test_feed_delivers_every_command_while_processes_are_killed(tmp_path: Path) 
 
 
 def check_consumer(lives: list[PrintingProgram], names: dict[int, str]) -> tuple[set[str], int]:
-    """Check what a consumer has received over all restarts, and return how often it had to begin anew.
+    """Check what a consumer has received over all restarts, and return how often it had to start over.
 
     names: of all commands, by index. They must arrive in order, and without gaps.
     """
     known: set[str] = set()
-    checked, anew = iter(sorted(names.items())), 0
+    checked, resets = iter(sorted(names.items())), 0
     due = next(checked, None)
     for life in lives:
         before = 0
@@ -113,7 +113,7 @@ def check_consumer(lives: list[PrintingProgram], names: dict[int, str]) -> tuple
             if what == "state":
                 before = int(rest[0])
                 known.update(rest[1:])
-                anew += 1
+                resets += 1
                 continue
             index = int(what)
             assert index > before, "out of order"
@@ -122,7 +122,7 @@ def check_consumer(lives: list[PrintingProgram], names: dict[int, str]) -> tuple
                 assert due[1] in known, f"{index} comes, and {due} never did"
                 due = next(checked, None)
             known.add(rest[0])
-    return known, anew
+    return known, resets
 
 
 @pytest.mark.long
@@ -153,8 +153,8 @@ def test_each_consumer_gets_everything_in_order_while_processes_are_killed(tmp_p
 
         def is_enough() -> bool:
             """On a slow machine it takes a while until a consumer needs a snapshot."""
-            some_began_anew = any(line.startswith("state") for line in fed_lines())
-            return time.monotonic() > began + SECONDS * (1 if some_began_anew else 5)
+            some_started_over = any(line.startswith("state") for line in fed_lines())
+            return time.monotonic() > began + SECONDS * (1 if some_started_over else 5)
 
         while not is_enough():
             time.sleep(rng.uniform(1, 4))
@@ -183,11 +183,11 @@ def test_each_consumer_gets_everything_in_order_while_processes_are_killed(tmp_p
     given = {(int(index), name) for index, name, *_ in items if index != "state"}
     names = dict(given)
     assert len(names) == len(given), "all consumers get the same"
-    anew = 0
+    resets = 0
     for id in ids:
         known, times = check_consumer(lives["feeder", id], names)
         assert known == written
-        anew += times
+        resets += times
     acknowledged = {
         line
         for id in ids
@@ -195,4 +195,4 @@ def test_each_consumer_gets_everything_in_order_while_processes_are_killed(tmp_p
         for line in life.lines
         if line != "opened" and " " not in line
     }
-    assert acknowledged <= written and len(names) > 500 and anew, (len(names), anew)
+    assert acknowledged <= written and len(names) > 500 and resets, (len(names), resets)

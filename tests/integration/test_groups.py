@@ -247,13 +247,13 @@ def test_documented_program_for_groups_works(tmp_path: Path) -> None:
         assert [line_of(process) for process in processes] == ["ready\n"] * 3
         for tenant in ("ann", "bob", "cem"):
             tune(members.values(), group=tenant, acceptable_pause_seconds=3.0)
-        told = [("ann", 5), ("bob", 7), ("ann", 1)]
-        for process, (tenant, number) in zip(processes, told, strict=True):
+        deposits = [("ann", 5), ("bob", 7), ("ann", 1)]
+        for process, (tenant, number) in zip(processes, deposits, strict=True):
             assert process.stdin is not None
             process.stdin.write(f"{tenant} {number}\n")
             process.stdin.flush()
-            told_back = line_of(process)
-            assert told_back == {"ann 5": "5\n", "bob 7": "7\n", "ann 1": "6\n"}[f"{tenant} {number}"]
+            answer = line_of(process)
+            assert answer == {"ann 5": "5\n", "bob 7": "7\n", "ann 1": "6\n"}[f"{tenant} {number}"]
         for process in processes:
             assert process.stdin is not None
             process.stdin.close()

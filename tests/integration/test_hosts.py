@@ -69,7 +69,7 @@ def test_health_and_reflection_are_served_beside_the_node(hosts: Hosts, host: st
         wait_until("the health check reports that it serves", lambda: stub.Check(raft, timeout=20).status == serving)
         watches = [stub.Watch(raft, timeout=60) for _ in range(20)]
         for watch in watches:
-            assert any(told.status == serving for told in watch)
+            assert any(update.status == serving for update in watch)
         asked = [reflection_pb2.ServerReflectionRequest(list_services="")]
         (answer,) = reflection_pb2_grpc.ServerReflectionStub(channel).ServerReflectionInfo(iter(asked), timeout=20)
         assert "geraft.Raft" in {service.name for service in answer.list_services_response.service}

@@ -102,6 +102,6 @@ def test_each_slot_of_a_job_runs_once_or_is_reported_as_missed(
         for one in opened:
             stack.callback(one.node.stop)
         _, running, unfinished = opened[0].with_options(timeout_seconds=30.0).once_slots("job")
-    told = {round(slot, 2) for slot in (*running, *unfinished)}
+    reported = {round(slot, 2) for slot in (*running, *unfinished)}
     steps = round((max(ran) - min(ran)) / 0.05)
-    assert {round(min(ran) + 0.05 * step, 2) for step in range(steps + 1)} <= set(ran) | told
+    assert {round(min(ran) + 0.05 * step, 2) for step in range(steps + 1)} <= set(ran) | reported

@@ -139,15 +139,17 @@ def test_leadership_transfer_reaches_its_target_and_sends_signals(nodes: Nodes) 
         old.transfer_leadership(new_leader.id)
         assert nodes.leader() is new_leader
         wait_until(
-            "the new leader sends its signals", lambda: heir_roles.told and heir_roles.told[-1]["new_role"] == "leader"
+            "the new leader sends its signals",
+            lambda: heir_roles.received and heir_roles.received[-1]["new_role"] == "leader",
         )
-        wait_until("the old leader sends its signals", lambda: old_roles.told)
+        wait_until("the old leader sends its signals", lambda: old_roles.received)
         wait_until(
-            "the third node sends its signals", lambda: leaders.told and leaders.told[-1]["leader_id"] == new_leader.id
+            "the third node sends its signals",
+            lambda: leaders.received and leaders.received[-1]["leader_id"] == new_leader.id,
         )
-    assert old_roles.told[0]["old_role"] == "leader"
-    assert old_roles.told[0]["new_role"] == "follower"
-    assert leaders.told[-1]["term"] == new_leader.status().term
+    assert old_roles.received[0]["old_role"] == "leader"
+    assert old_roles.received[0]["new_role"] == "follower"
+    assert leaders.received[-1]["term"] == new_leader.status().term
 
 
 @pytest.mark.essential
@@ -186,12 +188,14 @@ def test_receivers_that_raise_or_block_delay_no_write(nodes: Nodes) -> None:
 def test_signal_committed_covers_every_entry_in_order(nodes: Nodes) -> None:
     leader = nodes.leader()
     with Heard(signals.committed, leader) as committed:
-        first = leader.commit(put("told", b"1"))
+        first = leader.commit(put("signalled", b"1"))
         with ThreadPoolExecutor(8) as threads:
-            list(threads.map(lambda number: leader.apply(put("told", b"%d" % number)), range(100)))
-        last = leader.commit(put("told", b"2"))
-        wait_until("the last entry is reported", lambda: committed.told and committed.told[-1]["last_index"] >= last)
-    ranges = [(told["first_index"], told["last_index"]) for told in committed.told]
+            list(threads.map(lambda number: leader.apply(put("signalled", b"%d" % number)), range(100)))
+        last = leader.commit(put("signalled", b"2"))
+        wait_until(
+            "the last entry is reported", lambda: committed.received and committed.received[-1]["last_index"] >= last
+        )
+    ranges = [(fields["first_index"], fields["last_index"]) for fields in committed.received]
     assert ranges[0][0] <= first
     assert all(end + 1 == begin for (_, end), (begin, _) in pairwise(ranges))
 
@@ -222,7 +226,7 @@ def test_app_that_fails_three_times_delays_only_its_callers() -> None:
         leader.apply(put("before", b"1"))
         term = leader.status().term
         dict(zip(nodes.nodes, apps[-3:], strict=True))[leader.id].left = 3
-        with Heard(signals.apply_failed, leader) as told, ThreadPoolExecutor(1) as caller:
+        with Heard(signals.apply_failed, leader) as failures, ThreadPoolExecutor(1) as caller:
             answer = caller.submit(leader.apply, put("trouble", b"2"), 30.0)
 
             def says_so() -> bool:
@@ -232,13 +236,13 @@ def test_app_that_fails_three_times_delays_only_its_callers() -> None:
             wait_until("the status shows the error", says_so)
             assert leader.commit(put("meanwhile", b"3"), 30.0), "the other nodes commit meanwhile"
             answer.result(30)
-            wait_until("apply_failed was sent for each attempt", lambda: len(told.told) == 3)
+            wait_until("apply_failed was sent for each attempt", lambda: len(failures.received) == 3)
         assert leader.status().apply_error == ""
         assert leader.status().explanation.startswith("leads")
         assert leader.status().term == term
         assert nodes.leader() is leader
-        assert [fields["attempt"] for fields in told.told] == [1, 2, 3]
-        assert len({fields["index"] for fields in told.told}) == 1
+        assert [fields["attempt"] for fields in failures.received] == [1, 2, 3]
+        assert len({fields["index"] for fields in failures.received}) == 1
         assert decode_value(leader.read(get("meanwhile"))) == b"3"
 
 
@@ -286,7 +290,7 @@ def test_stopping_the_leader_transfers_leadership_without_failed_calls() -> None
         assert errors == []
         assert successor is not leader
         assert followed[0] - began < 30.0
-        assert stopping.told == [{}]
+        assert stopping.received == [{}]
         with pytest.raises(NodeStopped):
             leader.apply(put("too", b"late"))
 
@@ -328,14 +332,14 @@ def test_calls_without_a_quorum_report_how_many_voters_answer() -> None:
 def test_callers_of_a_removed_leader_get_answers_as_soon_as_leadership_is_transferred() -> None:
     with running(config=PATIENT) as nodes:
         leader, others = nodes.roles()
-        told: list[BaseException] = []
+        raised: list[BaseException] = []
 
         def write() -> None:
             try:
                 while True:
                     leader.apply(put("during", b"removal"), timeout_seconds=30)
             except BaseException as error:
-                told.append(error)
+                raised.append(error)
 
         with ThreadPoolExecutor(8) as callers:
             for _ in range(8):
@@ -345,8 +349,8 @@ def test_callers_of_a_removed_leader_get_answers_as_soon_as_leadership_is_transf
             began = time.monotonic()
             leader._runtime.ticker.interval_seconds = 30.0  # the waiting calls end by events, not by timeouts
         assert time.monotonic() - began < 20.0
-        assert [type(error) for error in told if not isinstance(error, NoLeader | OutcomeUnknown)] == []
-        assert len(told) == 8
+        assert [type(error) for error in raised if not isinstance(error, NoLeader | OutcomeUnknown)] == []
+        assert len(raised) == 8
         assert nodes.leader(*(node.id for node in others)) in others
 
 
@@ -390,9 +394,9 @@ def test_single_node_leads_and_signals_its_start_and_stop() -> None:
         with node:
             assert node.wait_for_leader() == "n1"
             assert node.apply(b"anything") == b""
-            wait_until("node_started is sent", lambda: started.told)
-            assert stopping.told == []
-        assert stopping.told == [{}]
+            wait_until("node_started is sent", lambda: started.received)
+            assert stopping.received == []
+        assert stopping.received == [{}]
     node.stop()  # repeating is no error
     with pytest.raises(NodeStopped, match="can be started only once"):
         node.start()

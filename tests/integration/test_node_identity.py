@@ -88,8 +88,8 @@ def test_node_with_a_lost_store_is_rejected_under_its_old_id(
         back = nodes[lost.id]
 
         def refused(node: RaftNode, peer: str) -> bool:
-            sentence = {peer.id: peer.refusal for peer in node.status().peers}[peer]
-            return "start it with the data directory that it had last" in sentence and f"node {back.id}" in sentence
+            refusal = {peer.id: peer.refusal for peer in node.status().peers}[peer]
+            return "start it with the data directory that it had last" in refusal and f"node {back.id}" in refusal
 
         wait_until("the leader reports it", lambda: refused(leader, back.id))
         others = [id for id in nodes.members if id != back.id]  # under load another one may lead by now
@@ -132,11 +132,11 @@ def test_two_clusters_with_swapped_addresses_reject_each_other() -> None:
             leader = nodes.leader("n1", "n2")
             leader.apply(put("whose", nodes["n1"].status().cluster_id.encode()))
 
-            def sentence(nodes: Nodes = nodes) -> str:
+            def refusal(nodes: Nodes = nodes) -> str:
                 leader = nodes.leader("n1", "n2")
                 return next(peer.refusal for peer in leader.status().peers if peer.id == "n3")
 
-            said = wait_until("the node of the other cluster rejects the leader", sentence)
+            said = wait_until("the node of the other cluster rejects the leader", refusal)
             assert "belongs to cluster" in said
             assert other["n1"].status().cluster_id in said
             assert nodes["n3"].status().last_log_index == 1, "it accepted nothing from the other cluster"

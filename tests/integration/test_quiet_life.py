@@ -35,7 +35,7 @@ def test_all_nodes_stop_at_once_without_a_warning(caplog: pytest.LogCaptureFixtu
             stop.join(60)
     assert caplog.records
     warnings = [one.getMessage() for one in caplog.records if one.levelno >= logging.WARNING]
-    assert [sentence for sentence in warnings if not is_of_load(sentence)] == []
+    assert [message for message in warnings if not is_of_load(message)] == []
 
 
 def test_normal_restarts_and_stops_log_no_warning(tmp_path: Path) -> None:

@@ -73,7 +73,7 @@ def deposit(site: str, count: int) -> list[int]:
         pytest.param("pyuwsgi", [*UWSGI, "-p", "2", "--lazy-apps", "--threads", "4"], marks=pytest.mark.long),
         pytest.param("pyuwsgi", [*UWSGI, "-p", "2", "--py-call-uwsgi-fork-hooks"], marks=pytest.mark.long),
     ],
-    ids=["waitress", "pywsgi", "uvicorn", "uvicorn-workers", "uwsgi", "uwsgi-threads", "uwsgi-told-forks"],
+    ids=["waitress", "pywsgi", "uvicorn", "uvicorn-workers", "uwsgi", "uwsgi-threads", "uwsgi-fork-hooks"],
 )
 def test_site_keeps_its_state_with_each_web_server(
     tmp_path: Path, node_address: str, package: str, command: list[str]

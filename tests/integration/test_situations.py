@@ -100,7 +100,7 @@ def test_without_a_quorum_nothing_is_committed_and_nothing_is_lost(tmp_path: Pat
         cluster.wait_until_even()
         for node in cluster.members:
             assert values_on(cluster, node, "kept/") == {f"kept/{number}": b"%d" % number for number in range(50)}
-            assert values_on(cluster, node, f"never/{refused}") == {}, "the caller was told that this write failed"
+            assert values_on(cluster, node, f"never/{refused}") == {}, "this write failed for its caller"
 
 
 @pytest.mark.parametrize("seconds", [2.0, pytest.param(5.0, marks=pytest.mark.long)])

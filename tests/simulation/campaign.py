@@ -3,7 +3,7 @@ situations.
 
 Most seeds reach what others have reached: some thirty run the same lines in the same order as two hundred do, except
 for one step in 250. After a change of the code the chosen seeds may miss a rare situation, and the test then tries
-others until it has reached all. `python tests/simulation/campaign.py` chooses better seeds and writes the file anew, in
+others until it has reached all. `python tests/simulation/campaign.py` chooses better seeds and rewrites the file, in
 some ten minutes.
 """
 

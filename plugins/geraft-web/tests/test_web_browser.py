@@ -169,10 +169,10 @@ def test_leadership_is_transferred_by_keyboard(page: Browser, nodes: list[RaftNo
     page.press("Enter")  # it first describes its effect
     page.wait_until(f"document.getElementById('dialog').innerText.includes('hands over to {other}')")
     page.press("Enter")
-    page.wait_until(f"document.getElementById('told').innerText.includes('{other} leads now')")
+    page.wait_until(f"document.getElementById('toast').innerText.includes('{other} leads now')")
     page.wait_until(f"document.getElementById('state').innerText.startsWith('{other} leads')")
     page.wait_until(f"document.getElementById('events').innerText.includes('{other} leads term')")
-    page.run("document.querySelector('#told button').focus()")
+    page.run("document.querySelector('#toast button').focus()")
     page.press("Enter")
     page.wait_until(f"document.getElementById('dialog').innerText.includes('hands over to {leader}')")
     page.press("Enter")

@@ -2,7 +2,7 @@
 
 feeder.py DIRECTORY ID MEMBERS [SETTING=VALUE...]
 
-It sometimes stores its position at once, so that no item is repeated. When it has to begin anew, it prints a line with
+It sometimes stores its position at once, so that no item is repeated. When it has to start over, it prints a line with
 "state", the index, and all names in the state.
 """
 

@@ -35,7 +35,7 @@ def say(*words: Any) -> None:
 
 
 @contextmanager
-def told(kind: str, input: Any) -> Iterator[Any]:
+def recorded(kind: str, input: Any) -> Iterator[Any]:
     """Record the call. An error of geraft leaves the outcome unknown, unless nothing happened."""
     number, call = next(numbers), SimpleNamespace(input=input, output=None)
     say(number, time.monotonic(), kind, repr(input))
@@ -51,60 +51,60 @@ def told(kind: str, input: Any) -> Iterator[Any]:
 
 def hold(store: Structures, name: str) -> None:
     lock, owner = store.lock("lock", lease_seconds=2.0), f"{name} {next(numbers)}"
-    with told("lock", Hold("lock", owner)) as call:
+    with recorded("lock", Hold("lock", owner)) as call:
         call.output = lock.acquire(blocking=False)
         if call.output:
             call.input = Hold("lock", owner, tuple(lock.token))
     if call.output:
-        with told("lock", Release("lock", owner)) as call:
+        with recorded("lock", Release("lock", owner)) as call:
             lock.release()
             call.output = True
 
 
 def change(store: Structures, name: str) -> None:
     keys, key = store.dict("dict"), random.choice("abc")
-    with told("dict", Get(key)) as call:
+    with recorded("dict", Get(key)) as call:
         call.output = keys.get(key)
     value = f"{name} {next(numbers)}".encode()
-    with told("dict", CompareAndSet(key, call.output, value)) as done:
+    with recorded("dict", CompareAndSet(key, call.output, value)) as done:
         expected = keys.ABSENT if call.output is None else call.output
         done.output = keys.compare_and_set(key, expected, value)
 
 
 def add(store: Structures, name: str) -> None:
-    with told("counter", Add(1)) as call:
+    with recorded("counter", Add(1)) as call:
         call.output = store.counter("counter").add()
-    with told("counter", Read()) as call:
+    with recorded("counter", Read()) as call:
         call.output = store.counter("counter").value
 
 
 def be_first(store: Structures, name: str) -> None:
     value = f"{time.monotonic():.1f}"
-    with told("set", CompareAndSet(value, None, b"")) as call:
+    with recorded("set", CompareAndSet(value, None, b"")) as call:
         call.output = store.set("set").add_new(value)
 
 
 def spend(store: Structures, name: str) -> None:
-    with told("limiter", Spend()) as call:
+    with recorded("limiter", Spend()) as call:
         call.output = store.rate_limiter("limiter", 50, 1e8).acquire(blocking=False)
 
 
 def append(store: Structures, name: str) -> None:
     value = f"{name} {next(numbers)}"
-    with told("list", value):
+    with recorded("list", value):
         store.list("list").append(value)
 
 
 def put(store: Structures, name: str) -> None:
     value = f"{name} {next(numbers)}"
-    with told("put", value):
+    with recorded("put", value):
         store.queue("queue").put(value)
 
 
 def take(store: Structures, name: str) -> None:
     with suppress(queue.Empty, GeraftError):
         message = store.queue("queue", lease_seconds=2.0).take(timeout=1.0)
-        with told("take", message.value):
+        with recorded("take", message.value):
             message.acknowledge()
 
 

@@ -394,7 +394,7 @@ function open(title, ...content) {
 
 function showNotice(message, action) {
   const shown = make("div", {}, make("span", {}, message), action, button("Close", () => shown.remove(), "plain"));
-  $("told").replaceChildren(shown);
+  $("toast").replaceChildren(shown);
   const leave = () => (shown.matches(":hover, :focus-within") ? setTimeout(leave, 5000) : shown.remove());
   setTimeout(leave, 30_000); // by then more may have changed than the button can undo
 }
