@@ -1,4 +1,4 @@
-"""Renders tables as lines of text, for geraft status and geraft monitor."""
+"""Renders tables as lines of text, for all verbs that print one."""
 
 from __future__ import annotations
 

@@ -25,6 +25,7 @@ from geraft.admin.command import (
     timeout_option,
 )
 from geraft.cli.data import ITEMS_SHOWN, structures_of
+from geraft.cli.table import render_table
 from geraft.client import Client
 from geraft.config import Config
 from geraft.names import printable
@@ -227,7 +228,7 @@ def _describe(one: FailedTask) -> dict[str, Any]:
 
 
 def _print_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
-    lines = [[one.upper() for one in columns], *([printable(str(cell)) for cell in row] for row in rows)]
-    widths = [max(map(len, cells)) for cells in zip(*lines, strict=True)]
-    for line in lines:
-        click.echo("  ".join(map(str.ljust, line, widths)).rstrip())
+    texts = [[printable(str(cell)) for cell in row] for row in rows]
+    cells = {name.upper(): [row[number] for row in texts] for number, name in enumerate(columns)}
+    for line in render_table(cells, left_aligned=cells):
+        click.echo(line.plain.rstrip())
