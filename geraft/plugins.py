@@ -2,6 +2,13 @@
 
 An exception of a plugin is logged, and affects neither nodes nor the command line nor other plugins. Plugins that
 GERAFT_PLUGINS_OFF or switch_off name are not imported.
+
+A plugin should use only geraft's public names. For a signal that older releases lack, write
+`getattr(signals, "snapshot_created", None)`. A receiver may call node.apply, but that delays its next signals until a
+quorum has answered.
+
+Stores and repositories of plugins are for `geraft serve`; a program passes them to RaftNode and to_raft_app itself.
+Health checks apply to geraft.web.readiness, and so to the readiness pages of geraft-flask and geraft-django.
 """
 
 from __future__ import annotations

@@ -212,7 +212,7 @@ class Site:
 
 
 class SiteSettings(NamedTuple):
-    """The checked settings of a site. The READMEs of geraft-flask and geraft-django describe them, in upper case."""
+    """The checked settings of a site. docs/operating-a-site.md describes them, in upper case."""
 
     directory: str = ""
     id: str = ""

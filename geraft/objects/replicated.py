@@ -67,6 +67,11 @@ class ReplicatedObject:
     containers other than lists and dicts. The results of all calls in one entry may have 64 MiB; further calls are
     applied, but raise AnswerLost.
 
+    These limits apply to each call alone. Over many calls, numeric keys from an untrusted caller can still make a dict
+    slow; strings cannot, and structures are safe with all keys. geraft.open raises an error if an initial attribute has
+    an unsupported type. Attributes that a command sets are checked only from time to time: the node then logs an error,
+    and `geraft status` shows the problem once a snapshot has failed.
+
     Failures: To undo a call that raised, a node restores its last copy in memory and repeats the commands since. If
     time_passed raises, the error is logged and its changes are undone.
 

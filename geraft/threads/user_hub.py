@@ -1,6 +1,8 @@
 """The user hub: in a monkey-patched process, the gevent hub that runs the greenlets of the user's program.
 
 Code that takes patched locks, and that includes logging, must run there and not on geraft's own threads.
+
+A fold yields to the hub's other greenlets between commands; the app's snapshot() and restore() do not.
 """
 
 from __future__ import annotations
