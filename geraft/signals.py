@@ -11,6 +11,10 @@ The sender is the RaftNode. The other arguments are keyword arguments, and later
 signature in **_. Exceptions of receivers are logged. A receiver that blocks gets a queue of its own, and delays neither
 the node nor other receivers. blinker holds receivers weakly, so keep a reference to each. If no receiver can run at
 all, up to 10,000 signals are kept. docs/signals.md has details.
+
+`connect(report, sender=node)` receives the signals of one node only. In an attached process the sender is the
+OpenedNode, and a receiver that blocks delays the others. If a majority answers the leader again after leader_lost,
+leader_confirmed follows.
 """
 
 from __future__ import annotations

@@ -60,9 +60,9 @@ class Client(ClusterMethods, RightsCalls):
     A client is safe in any number of threads and greenlets, which share one stream. In a forked child it works too,
     with its own connections and its own session.
 
-    Each call blocks only its caller, for at most timeout_seconds (default: that of the client). Within that time the
-    client retries reads, and writes that certainly did not happen. A write that may have happened is not retried, and
-    raises OutcomeUnknown.
+    Each call blocks only its caller. A read or write blocks for at most timeout_seconds (default: that of the client).
+    Within that time the client retries reads, and writes that certainly did not happen. A write that may have happened
+    is not retried, and raises OutcomeUnknown.
 
     exactly_once: also retry writes that may have happened, but apply each of them only once. The client opens a session
     in the replicated state at its first write, and numbers its writes (Raft dissertation 6.3). Off by default, as the

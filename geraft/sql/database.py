@@ -71,7 +71,8 @@ class Database(AppHandle):
     Limits: One call may take 1,000 million steps of SQLite's virtual machine. It may return 128 MiB, or twice the size
     of the longest call so far if that is more. A LIKE or GLOB pattern may have 1,000 bytes. An index of plain columns
     is exempt from the limit on growth. SQLite may use three quarters of the memory of the machine or container, for all
-    databases of the process; a query that needs more fails.
+    databases of the process; a query that needs more fails. Changed rows stay in memory until the call ends. A call
+    that exceeds the limit on growth fails with "database or disk is full".
 
     Costs: printf() and format() make a write costly: it takes a second round of replication while no other write runs,
     so prefer `||`. A write to a virtual table is executed twice, first as a trial of its cost.
@@ -79,8 +80,10 @@ class Database(AppHandle):
     On all nodes, SQLite runs each insert as on a table with a trigger. So REPLACE ... SELECT also reads the rows that
     its own cascade deletes, and an insert may miss a foreign key if it supplies the key of rows that lacked it before.
 
-    State checks compare the results of statements and a changing sample of rows, and only between equal versions of
-    SQLite. They compare the terms of a search index and the rows of an R-tree, not their shadow tables.
+    State checks compare the results of statements and a changing sample of rows, also between different versions of
+    SQLite. They compare the terms of a search index and the rows of an R-tree, not their shadow tables. These tables
+    and their rows in sqlite_stat1 may differ between nodes, so copy neither into other tables. A node logs a warning
+    if another node has a different version of SQLite. The version of Python changes the result of no write.
     """
 
     def __init__(self, link: ClusterLink, path: str) -> None:
@@ -160,6 +163,8 @@ class Database(AppHandle):
 
     def executescript(self, script: str) -> list[Result]:
         """Execute a script as one transaction. A BEGIN and COMMIT around its statements, as in a dump, are ignored.
+
+        To import a database, pass the joined lines of sqlite3's iterdump(), or the output of the shell's .dump.
 
         Rows of a dump are inserted in an order that satisfies foreign keys. A dump can't contain virtual tables, and no
         other script can turn foreign keys off. An error has a note with the line of the failed statement.
