@@ -57,12 +57,13 @@ def make_raft_service(
     """Return a node whose RPCs are served by your gRPC server. Start the node like any other.
 
     server: a gRPC server that was created with raft_server_options() and is not started yet. You start and stop it.
-    address: "host:port" under which other nodes reach the server. tls: requires that the server listens with
-    raft_server_credentials(tls). With a secret, pass SecretTls(secret, member=id) to both.
+    address: the "host:port" at which other nodes reach the server.
+    tls: the node's credentials. The server must then listen with raft_server_credentials(tls). With a secret, pass
+        SecretTls(secret, member=id) both here and there.
 
-    The other arguments are those of RaftNode. With join, start the server before the node, as the leader must reach it.
-    Stop the node before the server, so that it can transfer leadership. While the node is not running, the server
-    answers calls to it with NodeStopped.
+    The other arguments are those of RaftNode. With join, start the server before the node, because the leader must be
+    able to connect to it. Stop the node before the server, so that it can transfer leadership. While the node is not
+    running, the server answers calls to it with NodeStopped.
 
     Logs a warning if the server has too few threads or rejects large messages, as far as that can be detected.
 
@@ -98,7 +99,7 @@ def raft_server_options(config: Config | None = None) -> list[tuple[str, Any]]:
 
 
 def raft_server_credentials(tls: Tls | str | os.PathLike[str]) -> grpc.ServerCredentials:
-    """Return credentials for add_secure_port of a server that serves a node with the same tls.
+    """Return the credentials to pass to add_secure_port of your gRPC server. Use the same `tls` as for the node.
 
     Callers need a certificate signed by ca.crt; clients-ca.crt is not accepted here. That holds for your own services
     too, which can read the identity of the caller from context.auth_context(). When the files change, new connections
@@ -151,12 +152,12 @@ def run_in_grpc(run: Callable[..., T], *args: Any, timeout_seconds: float = 30.0
 
 
 def run_in_host(run: Callable[..., T], *args: Any) -> T:
-    """Call the function on the hub of your application: for use in methods of your own gRPC services.
+    """Call the function on the hub of your application. Use this in the methods of your own gRPC services.
 
     In a patched process those methods run on geraft's own hub, in another thread than the application. gevent's locks,
-    including those of logging, lose wake-ups between two hubs. So log, and take locks shared with the application,
-    through this function. Blocks until the function returns, and passes on its result or exception. In an unpatched
-    process it just calls the function.
+    including those of logging, lose wake-ups between two hubs. So use this function to log, and to take any lock that
+    is shared with the application. Blocks until the function returns, and passes on its result or exception. In an
+    unpatched process it just calls the function.
     """
     result: T = run_in_user_hub(run, *args)
     return result

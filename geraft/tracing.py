@@ -1,6 +1,6 @@
 """Distributed tracing: the interface of a tracer, and the trace context of each traced call.
 
-Tracing is off until trace_with is called, and while it is off it costs one look-up in an empty dict per batch.
+Tracing is off until trace_with is called. While it is off, its only cost is one look-up in an empty dict per batch.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from geraft.calls.requests import Call
 
 CONTEXT_BYTES_MAX = 64
-"""Longer contexts are not sent, as the context is stored in the log."""
+"""Maximum size of a trace context. A longer context is not sent, because contexts are stored in the log."""
 
 
 class Tracer(ABC):
@@ -27,12 +27,12 @@ class Tracer(ABC):
 
     @abstractmethod
     def follow(self, kind: str) -> AbstractContextManager[bytes]:
-        """Return a context manager for a span around a call of this process. Must not block.
+        """Return a context manager that records a span around a call made by this process. Must not block.
 
         The value of the context manager is the trace context to send to other processes; b"" if the call is not
         sampled.
 
-        kind: apply, commit, read and so on.
+        kind: the kind of call, such as "apply", "commit" or "read".
         """
 
 

@@ -1,4 +1,5 @@
-"""Reads with max_age_seconds: any member answers them, and the leader is asked only when its last answer is too old."""
+"""Reads with max_age_seconds. Any member can answer them. The leader is asked for the read index only when the
+cached index is too old."""
 
 from __future__ import annotations
 
@@ -34,10 +35,12 @@ class FreshReads:
         timeout_seconds: float,
         read_index: Callable[[float], int],
     ) -> tuple[int, float]:
-        """Return the min_index for a stale read of that maximum age, and the time left for the read.
+        """Return the min_index for a stale read of at most max_age_seconds, and the time that is left for the read.
 
-        read_index: asks the leader, with a timeout in seconds as its argument. It is called only if its last answer is
-        older than max_age_seconds. Raises ConfigError, and the errors of read_index.
+        read_index: a function that gets the read index from the leader, and takes a timeout in seconds. It is called
+        only if its last result is older than max_age_seconds.
+
+        Raises ConfigError, and the errors of read_index.
         """
         _check(max_age_seconds, consistency)
         check_timeout(timeout_seconds)
@@ -55,4 +58,4 @@ def _check(max_age_seconds: float, consistency: Consistency | str | None) -> Non
     if not is_number or not 0 <= max_age_seconds <= AGE_SECONDS_MAX:
         raise ConfigError(f"max_age_seconds must be a number from 0 to {AGE_SECONDS_MAX:.0f}, not {max_age_seconds!r}")
     if consistency is not None and checked_consistency(consistency) not in LOCAL_CONSISTENCIES:
-        raise ConfigError('max_age_seconds is for consistency="stale": other reads never return stale data')
+        raise ConfigError('max_age_seconds requires consistency="stale", because other reads never return stale data')

@@ -23,11 +23,12 @@ class MembershipMethods(ABC):
     """Checks the arguments of each change and passes it to `_change`."""
 
     def add_server(self, id: str, address: str, *, learner: bool = False, timeout_seconds: float = 30.0) -> None:
-        """Add a server to the cluster. Blocks until it is a voter, or a learner if `learner` (dissertation 4.2.1).
+        """Add a server to the cluster. Blocks until it is a voter, or a learner if `learner` is True (dissertation
+        4.2.1).
 
         The server must run at the address, "host:port", and have been started with join. It becomes a learner first,
-        and a voter when it has caught up. Adding a present member again is no error: a learner becomes a voter, but a
-        voter does not become a learner.
+        and a voter when it has caught up. Adding an existing member again is not an error: a learner becomes a voter,
+        but a voter does not become a learner.
 
         Raises MembershipRefused, MembershipPending, CatchUpFailed (which names the address; the members are unchanged),
         NoLeader, and OutcomeUnknown if the leader changed meanwhile: check cluster_info() and repeat the call. A Client
@@ -43,8 +44,8 @@ class MembershipMethods(ABC):
         A removed leader transfers leadership at once. The data of the member may be deleted afterwards; to add it
         again, start it with an empty store and join.
 
-        Raises the errors of add_server. MembershipRefused is raised for the last voter, and for a voter without which
-        the others have no quorum.
+        Raises the errors of add_server. MembershipRefused is raised for the last voter, and if the remaining voters
+        would have no quorum.
         """
         check_id(id)
         self._change(RemoveServer(id=id), timeout_seconds)
@@ -71,9 +72,11 @@ class MembershipMethods(ABC):
     ) -> None:
         """Replace the whole membership. Blocks until the change is committed.
 
-        voters, learners: addresses by id, or only ids for present members. New members first catch up as learners. Then
-        all voters change in one step, through a joint configuration that needs both majorities (dissertation 4.3).
-        Raises the errors of add_server.
+        voters, learners: the new members, each as a mapping from id to address. For existing members a list of ids is
+        enough.
+
+        New members first catch up as learners. Then all voters change in one step, through a joint configuration that
+        needs both majorities (dissertation 4.3). Raises the errors of add_server.
         """
         change = ReplaceMembers(voters=named_members(voters), learners=named_members(learners))
         if not change.voters:
@@ -86,8 +89,10 @@ class MembershipMethods(ABC):
 
 
 def named_members(given: Mapping[str, str] | Iterable[str]) -> tuple[Member, ...]:
-    """Convert ids, or addresses by id, into members. An empty address keeps a member's present address. Raises
-    ConfigError."""
+    """Convert a mapping from id to address, or a list of ids, into Member objects. Raises ConfigError.
+
+    An empty address means that the member keeps its current address.
+    """
     named = dict(given) if isinstance(given, Mapping) else dict.fromkeys(given, "")
     return tuple(
         Member(check_id(id), checked_member_address(named[id], f"the address of {id}") if named[id] else "")

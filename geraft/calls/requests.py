@@ -14,21 +14,23 @@ from geraft.threads import waiters
 from geraft.threads.waiters import Waiter
 
 ANSWER_GRACE_SECONDS = 0.25
-"""Extra time that each party on the path of a call waits for the next party.
+"""Extra time by which each component on the path of a call waits longer than the next one.
 
-A client waits longer than its server, and the server waits longer than its node. So a caller gets the error of the
-innermost party, which has the reason for the delay.
+A client waits longer than its server, and the server waits longer than its node. So the innermost timeout expires
+first, and the caller gets that error, which has the reason for the delay.
 """
 SWEEP_GRACE_SECONDS = 5.0
-"""A call is kept for this long after its deadline, in case another component still answers it."""
+"""Time for which a call is kept after its deadline, in case another component still answers it."""
 
 
 TIMEOUT_MS_MAX = 2**31 - 1
 
 
 def timeout_in_ms(timeout_seconds: float) -> int:
-    """Convert a timeout to milliseconds: at least 1, because 0 means the receiver's default, and at most the field's
-    maximum."""
+    """Convert a timeout to milliseconds for a protobuf field.
+
+    The result is at least 1, because 0 would select the receiver's default timeout, and at most the field's maximum.
+    """
     timeout_ms = timeout_seconds * 1000
     return int(timeout_ms) if 1 <= timeout_ms <= TIMEOUT_MS_MAX else 1 if timeout_ms < 1 else TIMEOUT_MS_MAX
 
@@ -50,10 +52,11 @@ class CallKind(IntEnum):
     MARK_FEED = 8
     """Stores the position of a feed's consumer, as a session command. Returns the stored mark."""
     RECORD_ACT = 9
-    """Writes an admin action into the log, where its access rules take effect. Sent by members only."""
+    """Writes an admin action into the log. If the action changes access rules, they take effect when the entry is
+    applied. Sent by members only."""
     WAIT = 10
-    """Waits on the leader until an entry after min_index notifies one of the topics that the call's message lists.
-    Returns the commit index."""
+    """Waits on the leader until an entry after min_index notifies one of the given topics. The call's message lists
+    the topics. Returns the commit index."""
 
 
 NO_SESSION_KINDS = frozenset({CallKind.OPEN_SESSION, CallKind.MARK_FEED, CallKind.RECORD_ACT})
@@ -97,7 +100,7 @@ def checked_consistency(wanted: Consistency | str | None, min_index: int = 0) ->
     check_index(min_index, "min_index")
     if level not in LOCAL_CONSISTENCIES:
         raise ConfigError(
-            'min_index is for consistency="stale": other reads see every write that was answered before them'
+            'min_index requires consistency="stale", because other reads see every write that was already answered'
         )
     return Consistency.REACHED
 
@@ -105,16 +108,17 @@ def checked_consistency(wanted: Consistency | str | None, min_index: int = 0) ->
 def check_index(index: int, what: str) -> None:
     """Raise ConfigError unless the number can be the index of an entry."""
     if not isinstance(index, int) or not 0 <= index <= INDEX_MAX:
-        raise ConfigError(f"{what} must be the index of an entry, as returned by commit, not {index!r}")
+        raise ConfigError(f"{what} must be the index of an entry, as returned by commit(), not {index!r}")
 
 
 class SessionWrite(NamedTuple):
-    """Identifies a write by its session and its number in that session, so that it is applied once however often it is
+    """Identifies a write by its session and its number in that session, so that it is applied once however often it
+    is
     sent.
 
-    All three fields are 0 for NO_SESSION_KINDS. Both numbers are 0 in the call that closes a session.
+    All three fields are 0 for NO_SESSION_KINDS. `number` and `answered_below` are 0 in the call that closes a session.
 
-    answered_below: the client has received the answers to all writes with lower numbers.
+    answered_below: a write number below which the client has received all answers.
     """
 
     session: int
@@ -131,7 +135,7 @@ def check_message_size(message: bytes, bytes_max: int) -> None:
 
 
 class UsageMeter(Protocol):
-    """Measures the time that reads of a client take, and delays clients that take too much."""
+    """Measures the time that the reads of a client take, and delays a client whose reads take too much time."""
 
     def took(self, seconds: float) -> None: ...
 
@@ -139,10 +143,10 @@ class UsageMeter(Protocol):
 
 
 class RemoteCaller:
-    """The remote client of a call. Once its connection has ended, the answer is not needed.
+    """The remote client that made a call. Once its connection has ended, the answer is no longer needed.
 
-    client: name of the client if access rules may apply to it (geraft.rights); "" without restrictions. account:
-    measures the client's reads, if they are metered.
+    client: the client's name if access rules may apply to it (geraft.rights); "" for an unrestricted client.
+    account: the UsageMeter that measures the client's reads; None if they are not measured.
     """
 
     __slots__ = ("account", "client", "gone")
@@ -161,10 +165,11 @@ class Call(Waiter):
     """A call to a node, and the waiter for its answer.
 
     deadline: the time, on the clock `monotonic`, until which the node waits for a leader and an answer.
-    forwarded: a member has forwarded the call, so it is not forwarded again.
-    session: set for the writes of a session, and for the calls that open and close a session.
+    forwarded: True if a member has forwarded the call. It is then not forwarded again.
+    session: the session data, for the writes of a session and for the calls that open and close a session.
     caller: the remote client, if any.
-    min_index: used by reads with Consistency.REACHED, and by WAIT.
+    min_index: the log index that a read with Consistency.REACHED waits for, or after which a WAIT call looks for
+        entries.
     """
 
     __slots__ = (
@@ -233,10 +238,11 @@ class InlineRead(Call):
 
 
 class RemoteCall(Call):
-    """A call of a remote client. No thread of this process waits for it.
+    """A call of a remote client. No thread of this process waits for it; a callback receives it when it is finished.
 
-    sink: called with the finished calls of one batch, sink([call, ...]), in any thread; must not block. number: the
-    client's number for the call.
+    sink: that callback. It gets a list of all calls that finished in one batch. It is called in any thread, and must
+        not block.
+    number: the number by which the client identifies the call.
     """
 
     __slots__ = ("number",)
@@ -274,8 +280,8 @@ class RemoteCall(Call):
 
 
 class AppliedBarrier(Call):
-    """A barrier on the leader. It is answered once the app has applied all writes that were answered before the
-    barrier."""
+    """A barrier on the leader. It completes once the app has applied every write that was answered before the
+    barrier was submitted."""
 
     __slots__ = ()
 
@@ -287,7 +293,7 @@ class AdminRequest(Waiter):
     """An admin request to the leader, and the waiter for its answer.
 
     deadline: the time, on the clock `monotonic`, until which the node looks for a leader.
-    forwarded: a member has forwarded the request, so it is not forwarded again.
+    forwarded: True if a member has forwarded the request. It is then not forwarded again.
     """
 
     __slots__ = ("deadline", "forwarded")
@@ -305,7 +311,10 @@ class AdminRequest(Waiter):
 
 
 class TransferRequest(AdminRequest):
-    """Transfer leadership. target: id of a voter, "" for the one whose log is most up to date."""
+    """A request to transfer leadership.
+
+    target: the id of the voter that is to lead; "" for the voter whose log is most up to date.
+    """
 
     __slots__ = ("target",)
 

@@ -1,7 +1,7 @@
 """Backups: the state of a running cluster as a file, from which geraft restore creates a new cluster.
 
-Format: MAGIC, the length of a BackupHead and its CRC-32, the head, the app's bytes. The head contains their length and
-CRC-32, so the whole file is verified before it is used.
+The file consists of MAGIC, the length and CRC-32 of the header, the header (a BackupHead), and the app's data. The
+header contains the length and CRC-32 of the app's data, so the whole file is verified before it is used.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ LEADER_SECONDS = 10.0
 """How long a backup waits for a leader."""
 LOOK_SECONDS = 0.1
 LEADER_LOST_ERRORS = (NotLeader, NoLeader, NodeStopped, Unreachable)
-"""Errors of a server that no longer leads."""
+"""Errors which show that the server is no longer the leader."""
 
 
 class Backup(NamedTuple):
@@ -51,8 +51,10 @@ class Backup(NamedTuple):
 
 
 def keep_connection(backup: Backup, holder: object) -> Backup:
-    """Return the backup with a reference to the owner of its connection, so that the connection stays open until the
-    last piece has arrived."""
+    """Return a copy of the backup that keeps a reference to `holder`, the owner of its connection.
+
+    This prevents the garbage collector from closing the connection before the last piece has arrived.
+    """
 
     def pieces(_: object) -> Iterator[bytes]:
         yield from backup.pieces
@@ -90,7 +92,7 @@ def request_backup(
 ) -> Backup:
     """Request a backup from a server. Raises the errors of the server, and Unreachable.
 
-    of_leader: fail unless the server is the leader.
+    of_leader: if True, fail unless the server is the leader.
     """
     return gateway.ask_checked(
         address,

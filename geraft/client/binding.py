@@ -1,8 +1,8 @@
 """A binding decides whether a server belongs to a client's cluster. It uses the server's answer to a request for the
 leader.
 
-An address proves nothing, as addresses are reused. Neither does a cluster id, which may be a hash of the member list.
-So bindings compare two random values:
+An address does not identify a cluster, because addresses are reused. A cluster id does not either, because it may be
+just a hash of the member list. So bindings compare two random values:
 
 - The identity of a cluster. It is replicated state from feature level 3 on, and survives a restore or a recovery. A
   node reports it once it has applied the entry.
@@ -74,8 +74,8 @@ class OtherIncarnation(WrongCluster):
 
 
 class OwnAddressTaken(WrongCluster):
-    """A server of another cluster has both the address and the id of the store's node, so that node will never listen
-    there."""
+    """The address and the id of the local store's node are in use by a server of another cluster. So the store's own
+    node will never listen at that address."""
 
 
 class Binding(ABC):
@@ -86,15 +86,16 @@ class Binding(ABC):
 
     _known: Incarnation | None = None
     _left: tuple[Incarnation, ...] = ()
-    """The incarnations that the client has left. Their members may come back, but they lack the client's later
-    writes."""
+    """The earlier incarnations of the cluster that the client has switched away from. Their members may come back,
+    but they lack the client's later writes."""
 
     @abstractmethod
     def check(self, address: str, answer: pb.ClusterInfoRep) -> None:
         """Raise WrongCluster unless the server that gave this answer belongs to the cluster."""
 
     def follow(self, answer: pb.ClusterInfoRep) -> None:
-        """Switch to the incarnation of this answer, after `check` has raised OtherIncarnation for it."""
+        """Switch to the cluster incarnation that gave this answer. Call this after `check` has raised
+        OtherIncarnation for the answer."""
         if self._known is not None:
             self._left += (self._known,)
         self._known = Incarnation.of(answer)
@@ -126,6 +127,6 @@ class FirstCluster(Binding):
             raise error
         else:
             raise WrongCluster(
-                f"{address} belongs to {found}, which is not the one that this client first reached, {known}: correct"
+                f"{address} belongs to {found}, but this client uses {known}, which it reached first: correct"
                 " the address, or make a new Client for the new cluster"
             )

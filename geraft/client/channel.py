@@ -20,9 +20,9 @@ from geraft.transport.protocol import failures
 from geraft.transport.protocol.grpc_mode import GeventMode, GrpcMode
 
 UPLOAD_BYTES = 32 * 1024
-"""A larger request uses the connection for large messages."""
+"""Size above which a request is sent over the connection for large messages."""
 LOOK_AGAIN_SECONDS = 0.05
-"""Pause between two searches for a leader by a call with wait_for_ready."""
+"""Pause before a call with wait_for_ready looks for the leader again."""
 
 
 class LeaderChannel(grpc.Channel):
@@ -30,7 +30,10 @@ class LeaderChannel(grpc.Channel):
     and is not moved afterwards."""
 
     def __init__(self, gateway: Callable[[], Gateway]) -> None:
-        """gateway: returns the gateway of the calling process."""
+        """Create the channel without connecting.
+
+        gateway: a function that returns the gateway of the calling process.
+        """
         self._gateway = gateway
         self._calls: dict[ref[Any], Gateway] = {}  # weak, as gRPC cancels a stream that is garbage-collected
         self._closed = False
@@ -150,8 +153,10 @@ class LeaderChannel(grpc.Channel):
             gateway.not_leader(address, "")
 
     def _leader(self, deadline: float | None, patient: bool) -> tuple[Gateway, str]:
-        """Return the leader's address. Blocks for at most a second, or with `patient` until there is a leader or the
-        deadline passes."""
+        """Return the gateway and the leader's address.
+
+        Blocks for at most a second. If `patient` is True, blocks until there is a leader or the deadline passes.
+        """
         while True:
             if self._closed:
                 raise FailedCall(grpc.StatusCode.CANCELLED, "the channel was closed")
@@ -169,7 +174,7 @@ class LeaderChannel(grpc.Channel):
 
 
 class FailedCall(grpc.RpcError, grpc.Call, grpc.Future):  # type: ignore[type-arg]
-    """A call that was never sent. Like gRPC's own call objects, it is also the error that it raises."""
+    """A call that was never sent. Like gRPC's own call objects, it is an exception too, and raises itself."""
 
     def __init__(self, code: grpc.StatusCode, details: str) -> None:
         super().__init__(f"{code.name}: {details}")
@@ -332,7 +337,8 @@ class _CallOnGrpcHub:
 
 
 class _RequestsFromUserHub:
-    """An iterator over a stream's requests for use on gRPC's hub. It produces each request in the user hub."""
+    """An iterator over the requests of a streaming call, for use on gRPC's hub. It runs the user's iterator in the
+    user hub to get each request."""
 
     def __init__(self, requests: Iterable[Any], host: HubCallbacks) -> None:
         self._requests = iter(requests)

@@ -34,10 +34,11 @@ from geraft.transport.protocol.lazy_grpc import grpc
 
 
 def _close_dropped(gateway: Gateway) -> None:
-    """Close the connections of a client that was garbage-collected, as its hub would otherwise keep the sockets open.
+    """Close the connections of a client that was garbage-collected, because its hub would otherwise keep the sockets
+    open.
 
-    This runs in its own thread: garbage collection may start anywhere, even in code that holds a lock which closing
-    needs.
+    The work runs in a separate thread to avoid a deadlock: garbage collection may start anywhere, even while the
+    current thread holds a lock that closing needs.
     """
     if not gateway.closed and not gateway.forked:
         with suppress(NodeStopped):  # no thread can be started: the process ends
@@ -65,14 +66,14 @@ class Client(ClusterMethods, RightsCalls):
     is not retried, and raises OutcomeUnknown.
 
     exactly_once: also retry writes that may have happened, but apply each of them only once. The client opens a session
-    in the replicated state at its first write, and numbers its writes (Raft dissertation 6.3). Off by default, as the
-    number of sessions is limited, and many writes are idempotent: see docs/client.md.
+    in the replicated state at its first write, and numbers its writes (Raft dissertation 6.3). Off by default, because
+    the number of sessions is limited, and many writes are idempotent: see docs/client.md.
 
     group: the group to use, if the server processes host several groups. Servers without this group are skipped; if no
     server has it, calls raise UnknownGroup at their time limit.
 
-    read_from: the server that reads are sent to: "leader", or "any" for all members in turn. A server that does not
-    lead asks the leader first, except for stale reads.
+    read_from: the server that reads are sent to: "leader", or "any" for all members in turn. A server that is not the
+    leader first gets the read index from the leader, except for stale reads.
 
     secret: the secret of the cluster, which allows every call. By default the variable GERAFT_SECRET, unless tls is
     given; "" for none.
@@ -118,7 +119,8 @@ class Client(ClusterMethods, RightsCalls):
         self._exactly_once = exactly_once
         self._closed = False
         self._acts_for: tuple[Client, str, str] | None = None
-        """The client whose connections this one shares, and the arguments that were passed to its acting_for."""
+        """For a client that acting_for created: the original client, whose connections it shares, and the arguments
+        `who` and `client`. None for any other client."""
         self._binding = self._make_binding()
         self._slot()
 
@@ -203,7 +205,8 @@ class Client(ClusterMethods, RightsCalls):
         self._closed = True
 
     def acting_for(self, who: str, client: str = "") -> Self:
-        """Return a client that makes calls on behalf of another client. For servers that forward requests.
+        """Return a client that makes calls on behalf of another client. This is meant for servers that forward their
+        clients' requests.
 
         The result shares the connections of this client, so it need not be closed. It has no session, so it does not
         repeat writes that may have happened.
@@ -219,17 +222,23 @@ class Client(ClusterMethods, RightsCalls):
     def session(self) -> Session:
         """Return a session, whose writes are applied exactly once. Sends no messages yet."""
         if self._acts_for is not None:
-            raise ConfigError("a client that acts for another one has no sessions: use the client itself")
+            raise ConfigError("a client from acting_for() has no sessions: call session() on the original client")
         return super().session()
 
     def leader_elsewhere(self) -> Client | None:
-        """Return this client, as the leader runs in another process. For internal use."""
+        """Return the client through which the leader is called. For internal use.
+
+        For a Client this is always the client itself, because the leader runs in another process.
+        """
         return self
 
     def _wait_for_topics(
         self, topics: bytes, after: int, seconds: float, answered: Callable[[int, BaseException | None], None]
     ) -> None:
-        """As RemoteRoute.wait_for_topics, for geraft.watches.listener."""
+        """Ask the leader to answer once an entry after the index `after` notifies one of the topics.
+
+        Used by geraft.watches.listener. See RemoteRoute.wait_for_topics for the arguments.
+        """
         self._remote().wait_for_topics(topics, after, seconds, answered)
 
     def channel(self) -> grpc.Channel:
@@ -246,13 +255,13 @@ class Client(ClusterMethods, RightsCalls):
 
         After a change of the leader, calls may go to the old leader for up to a second. Streams stay on the server
         where they began. If your method needs the leader and its node does not lead, return UNAVAILABLE: the next call
-        then looks for the leader again. A call to a silent server ends after 2 s; requests over 32 KiB, and request
-        streams with one answer, wait 40 s. Closing the channel does not close the client.
+        then looks for the leader again. A call to a silent server fails after 2 s. The limit is 40 s for requests over
+        32 KiB, and for request streams with one answer. Closing the channel does not close the client.
 
-        A call with one answer blocks only its greenlet. In a patched process so does a stream, and request iterators
-        and callbacks run in your hub. In an unpatched process, waiting for a stream blocks the thread.
-        grpc.intercept_channel works. grpc.channel_ready_future does not, as the channel has several connections: use
-        wait_for_ready=True.
+        A call with one answer blocks only its greenlet. In a patched process a stream also blocks only its greenlet,
+        and request iterators and callbacks run in your hub. In an unpatched process, waiting for a stream blocks the
+        thread. grpc.intercept_channel works. grpc.channel_ready_future does not, because the channel has several
+        connections: use wait_for_ready=True.
         """
         from geraft.client.channel import LeaderChannel  # imported here, as it loads gRPC
 
@@ -291,8 +300,8 @@ class Client(ClusterMethods, RightsCalls):
     # Status and administration
 
     def unreached(self, address: str, timeout_seconds: float | None = None) -> dict[str, str]:
-        """Let the server at the address connect to every other member, and return the reason for each failure by member
-        id.
+        """Make the server at the address try to connect to every other member. Returns the reason for each failed
+        connection, as a dict by member id.
 
         Raises Unreachable, and Rejected if the server's release does not support this check.
         """
@@ -310,14 +319,19 @@ class Client(ClusterMethods, RightsCalls):
         return self._take_snapshot(address, timeout_seconds)
 
     def backup(self, address: str = "", timeout_seconds: float = 600.0, *, only_leader: bool = False) -> Backup:
-        """Let the leader, or the server at the address, create a snapshot, and return it as the bytes of a backup file.
+        """Let the leader, or the server at the address, create a snapshot, and return it as the bytes of a backup
+        file.
 
             with open("monday.geraft", "wb") as file:
                 file.writelines(client.backup().pieces)
 
-        A backup of the leader includes every write that was answered before. Blocks until the first bytes arrive.
-        timeout_seconds: limit for the whole transfer. Raises SnapshotFailed, NoLeader and Unreachable; with an address
-        and only_leader also NotLeader.
+        A backup of the leader includes every write that was answered before this call. Blocks until the first bytes
+        arrive.
+
+        timeout_seconds: the time limit for the whole transfer.
+        only_leader: if True, raise NotLeader unless the server at the address is the leader.
+
+        Raises SnapshotFailed, NoLeader and Unreachable.
         """
         check_timeout(timeout_seconds)
         metadata = self._remote().metadata

@@ -42,8 +42,9 @@ class ClusterMethods(MembershipMethods, ProcessBound):
 
     Every method may be called from any thread and any greenlet, patched or not, and blocks only its caller.
 
-    timeout_seconds: None stands for 5 s, or for the timeout that was passed to the Client. address: "host:port" of the
-    server to ask. By default a node answers itself, and a Client asks the leader, or any server if there is no leader.
+    timeout_seconds: the time limit of a call. None means 5 s, or the timeout that was passed to the Client.
+    address: "host:port" of the server to ask. By default a node answers itself, and a Client asks the leader, or any
+        server if there is no leader.
     """
 
     is_node: ClassVar[bool]
@@ -64,7 +65,7 @@ class ClusterMethods(MembershipMethods, ProcessBound):
 
     @abstractmethod
     def _has_ended(self) -> bool:
-        """Whether the object was stopped or closed, or has failed, which ends its feeds."""
+        """Return whether the object was stopped or closed, or has failed. Its feeds end when this is true."""
 
     def _slot(self) -> RouteSlot:
         return self._slots.made() or self._slots.get(self._open)
@@ -79,12 +80,15 @@ class ClusterMethods(MembershipMethods, ProcessBound):
     # Writes
 
     def apply(self, command: bytes, timeout_seconds: float | None = None, *, wait_for_leader: bool = True) -> bytes:
-        """Write: append the command to the log of the cluster. Blocks until it is applied, and returns the app's reply.
+        """Write: append the command to the log of the cluster. Blocks until it is applied, and returns the app's
+        reply.
 
         A follower forwards the call once, to the leader that it knows. A caller in another process repeats a write that
-        certainly did not happen. wait_for_leader: if there is no leader, or the leader's app is stuck at an entry, wait
-        until the timeout. If False, raise NoLeader, Unreachable or ProposalDropped at once, with the reason. An
-        exactly-once write that was already sent is still repeated.
+        certainly did not happen.
+
+        wait_for_leader: what to do if there is no leader, or the leader's app is stuck at an entry. If True, wait until
+        the timeout. If False, raise NoLeader, Unreachable or ProposalDropped at once, with the reason; an exactly-once
+        write that was already sent is still repeated.
 
         Raises NothingHappened errors (NoLeader, NotLeader, Unreachable, ProposalDropped, NodeStopped: retry freely),
         CommandTooLarge, Refused with the message of the app, AnswerLost if the write was applied but its answer is not
@@ -157,11 +161,12 @@ class ClusterMethods(MembershipMethods, ProcessBound):
         min_index: make a stale read that waits until the asked node has applied the entry with this index. Pass the
         index that commit returned, and the read sees that write on any node.
 
-        max_age_seconds: make a stale read that sees every write that was answered at least this long ago. This costs
-        one request to the leader per max_age_seconds.
+        max_age_seconds: make a stale read that sees every write that was answered at least max_age_seconds ago. This
+        costs one request to the leader per max_age_seconds.
 
-        address: the server for a stale read. read_from: "leader", or "any" for all members in turn, as in Client.
-        wait_for_leader: as in apply.
+        address: the server that answers a stale read.
+        read_from: the server to send the read to: "leader", or "any" for all members in turn. See Client.
+        wait_for_leader: if False, fail at once if there is no leader. See apply.
 
         In the process that runs the node, process_read may run in the calling thread, where the timeout does not
         interrupt it (see RaftApp.reads_in_callers).
@@ -191,7 +196,7 @@ class ClusterMethods(MembershipMethods, ProcessBound):
             check_read_from(read_from)
         if address:
             if level not in LOCAL_CONSISTENCIES:
-                raise ConfigError('address is for consistency="stale": other reads depend on the leader')
+                raise ConfigError('address requires consistency="stale", because other reads depend on the leader')
             address = checked_address(address)
         spreads = read_from == "any"
         answer: bytes = self._remote().ask(
@@ -289,7 +294,7 @@ class ClusterMethods(MembershipMethods, ProcessBound):
         A feed that does not exist is no error. A consumer that still reads the feed gets FeedTaken. Raises
         NothingHappened errors, and OutcomeUnknown.
 
-        shared: as in feed.
+        shared: True if the feed was opened with shared=True, so that it has one position for the whole cluster.
         store_id: to drop the feed of another node, that node's store id as shown by status.
         """
         if shared and store_id:
@@ -299,7 +304,8 @@ class ClusterMethods(MembershipMethods, ProcessBound):
         self.ask_feed(drop_request(name, store_id=store_id, of_node=of_node, timeout_seconds=seconds))
 
     def ask_feed(self, ask: FeedRequest, *, address: str = "") -> FeedPage:
-        """Answer one request of a Feed. For internal use."""
+        """Return the next page of items for a Feed, from this process's route or from the server at the address. For
+        internal use."""
         if address:
             return self._remote().ask_feed_at(address, ask)
         return self._slot().call(lambda route: route.ask_feed(ask))
@@ -354,8 +360,8 @@ class ClusterMethods(MembershipMethods, ProcessBound):
         """Transfer leadership to a voter, by default the one with the longest log (Raft dissertation 3.10).
 
         A follower forwards the call once, to the leader that it knows. Blocks until a new term begins, or the attempt
-        is aborted after an election timeout. New writes wait meanwhile. If the leader has returned a time from
-        lease_seconds(), it first keeps leading until that time has passed.
+        is aborted after an election timeout. New writes wait meanwhile. If lease_seconds() has reported an exclusive
+        lease on the leader, the transfer waits until that lease has expired.
 
         Raises TransferFailed if the leader keeps its role, NoLeader or Unreachable if there is none, and OutcomeUnknown
         if the target may have taken over or may still do so.
@@ -383,20 +389,20 @@ class Session:
         with node.session() as session:
             session.apply(b"deposit 10")
 
-    apply and commit of the node raise OutcomeUnknown if the leader changes before the answer arrives. A session repeats
-    the write with the same number until its outcome is known or the timeout is over, also if another process takes the
-    node over meanwhile. Any number of threads and greenlets can share one session, for the life of the process. A
-    forked child opens one of its own. Each session counts towards Config.sessions_max.
+    Without a session, apply and commit raise OutcomeUnknown if the leader changes before the answer arrives. A session
+    repeats the write with the same number until its outcome is known or the timeout is over, also if another process
+    takes the node over meanwhile. Any number of threads and greenlets can share one session, for the life of the
+    process. A forked child opens one of its own. Each session counts towards Config.sessions_max.
 
-    With each write the session confirms the answers that it has received, and the nodes delete them. All other
-    deletions depend on the log and never on a clock; they follow the settings that the leader had when the session was
-    opened.
+    The nodes store the answer of each write, in case the write is repeated. With each write the session confirms the
+    answers that it has received, and the nodes delete these answers. All other deletions depend on the log and never on
+    a clock. They follow the settings that the leader had when the session was opened.
 
-    Beyond sessions_max the least recently used session expires. Sessions without a write expire first, then sessions
-    with one write if they hold more than a quarter of the places. So a client that opens sessions in a loop expires its
-    own sessions. Beyond session_table_bytes_max the largest sessions lose their oldest answers, and then sessions with
-    thousands of unconfirmed writes expire. If a session has expired, a write that was never sent is repeated in a new
-    session.
+    If there are more than sessions_max sessions, the least recently used session expires. Sessions without a write
+    expire first, then sessions with one write, provided that their group has more than a quarter of all sessions. So a
+    client that opens sessions in a loop expires its own sessions. If the session table exceeds session_table_bytes_max,
+    the largest sessions lose their oldest answers, and then sessions with thousands of unconfirmed writes expire. If a
+    session has expired, a write that was never sent is repeated in a new session.
     """
 
     def __init__(self, node: ClusterMethods) -> None:

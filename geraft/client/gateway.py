@@ -6,12 +6,12 @@ If no leader is known, it probes all seeds and known members at the same time. S
 members is never replaced by an empty one.
 
 The client's binding checks every answer to a request for the leader, and a server of another cluster counts as
-unreachable. A stream makes this request over its own connection before it sends calls. A unary request names the store
-of the server that was checked, and any other server rejects it.
+unreachable. A stream asks for the leader over its own connection before it sends calls, so that its server is checked.
+A unary request carries the store name of the checked server, so that any other server rejects the request.
 
-The gateway gives up a leader that does not answer a poll within POLL_PATIENCE_SECONDS. Status and admin requests go to
-another server after that time, or after half of their timeout. A TLS handshake has its own time limit, and the
-handshakes with each server are limited separately for requests for the leader and for calls (see
+A leader that does not answer a poll within POLL_PATIENCE_SECONDS counts as unreachable. Status and admin requests go to
+another server after that time, or after half of their timeout. A TLS handshake has its own time limit. The number of
+concurrent handshakes with each server is limited, with one limit for requests for the leader and one for calls (see
 transport/protocol/dialer.py). For calls of Client.channel, the server is checked only when the gateway looks for the
 leader.
 """
@@ -68,30 +68,32 @@ log = Logger(__name__)
 T = TypeVar("T")
 
 PROBE_SECONDS = 1.0
-"""How long a probe of all servers waits for answers. This and the following limits do not include a TLS handshake."""
+"""Time that a probe, which asks all servers for the leader, waits for answers. Neither this limit nor those below
+include the TLS handshake."""
 LOST_SECONDS = 3 * PROBE_SECONDS
-"""A probe or request for the leader that is still open after this time counts as lost. This happens when a signal
+"""Time after which an unfinished probe or request for the leader counts as lost. A request gets lost if a signal
 handler interrupts the sending thread."""
 DETOUR_SECONDS = 3.0
-"""If this client can't reach the leader for this long, its calls go through another member. The time is longer than an
-election takes."""
+"""Time for which the leader must be unreachable from this client before its calls go through another member. It is
+longer than an election takes."""
 FULL_SECONDS = 3.0
-"""How long a server is avoided after it has reached its limit of clients. Meanwhile other members forward the calls to
-it."""
+"""Time for which a server is avoided after it has reached its limit of clients. Meanwhile the calls go to other
+members, which forward them."""
 POLL_SECONDS = 1.0
 """Interval at which the leader is polled for the cluster information, while there are calls."""
 POLL_PATIENCE_SECONDS = 2.0
-"""A server that takes longer to answer counts as unreachable."""
+"""Time limit for the answer to a poll. A server that takes longer counts as unreachable."""
 POLL_IDLE_SECONDS = 5.0
-"""Polling stops after this time without a call."""
+"""Time without a call after which polling stops."""
 GRPC_SECONDS = 60.0
 """How long gRPC is used for a server that does not support frames. Then frames are tried again, as the server may have
 been upgraded."""
 POLL_LOST_MAX = 3
 """How many unreachable servers are asked at each poll."""
 CHECKED_SECONDS = 2 * POLL_SECONDS
-"""How long a check of a server's cluster is valid for unary requests. Only servers of releases before 0.3.0 need this
-limit, as they ignore the store that a request names.
+"""Time for which unary requests rely on the last check that a server belongs to the client's cluster.
+
+Only servers of releases before 0.3.0 need this limit, because they ignore the store name that each request carries.
 """
 
 
@@ -109,7 +111,8 @@ def parse_seeds(seeds: Seeds) -> tuple[str, ...]:
 
 
 def patience_until(deadline: float) -> float:
-    """Return the deadline for one server's answer, which leaves time to ask the other servers."""
+    """Return an earlier deadline for the first server's answer, so that time remains to ask other servers before
+    `deadline`."""
     now: float = monotonic()
     return now + min((deadline - now) / 2, POLL_PATIENCE_SECONDS)
 
@@ -120,9 +123,9 @@ class ServerConnection:
     There is one stream for calls that the server must answer itself, and one for calls that it may forward. The streams
     use geraft's own frames. gRPC is used for servers that do not support frames, and for requests of admins and tools.
 
-    hub: runs the connections.
+    hub: the hub that runs the connections.
     group: the group on the server that all calls are for.
-    check_server: as in CallStream.
+    check_server: a function that checks the server's cluster information before any call is sent; see CallStream.
     """
 
     def __init__(
@@ -146,7 +149,8 @@ class ServerConnection:
     def submit(self, calls: list[Call], *, forwarded: bool) -> None:
         """Send the calls. Never blocks.
 
-        forwarded: a server that is not the leader answers NotLeader instead of forwarding the calls.
+        forwarded: if True, mark the calls as already forwarded. A server that is not the leader then answers NotLeader
+        instead of forwarding them.
         """
         stream = self._streams.get(forwarded)
         if stream is None or stream.broken or self._closed:
@@ -240,12 +244,13 @@ class ServerConnection:
 
     @property
     def waits_over_grpc(self) -> bool:
-        """Whether calls wait for answers over gRPC, where an unresponsive server is not detected."""
+        """Return whether any call is waiting for its answer on a gRPC stream. Such a stream does not detect an
+        unresponsive server."""
         return any(isinstance(stream, GrpcCallStream) and stream.unanswered for stream in list(self._streams.values()))
 
     def is_silent(self) -> None:
-        """End the gRPC streams of a server that did not answer a poll, as they would not detect that. Safe in any
-        thread."""
+        """Handle a server that did not answer a poll: end its gRPC streams, which can't detect an unresponsive
+        server themselves. Safe in any thread."""
         for stream in list(self._streams.values()):
             if isinstance(stream, GrpcCallStream):
                 stream.give_up()
@@ -255,8 +260,12 @@ class LeaderProbe:
     """One request for the leader to many servers at the same time, shared by all callers that need it."""
 
     def __init__(self, asked: Sequence[str], silent: Iterable[str]) -> None:
-        """silent: servers that have not answered recently. The probe waits for them only if it asks no other
-        servers."""
+        """Create the record of a probe.
+
+        asked: the addresses of the servers that are asked.
+        silent: the addresses of servers that have not answered recently. The probe waits for their answers only if no
+            other server is asked.
+        """
         self.asked = asked
         self.began_at = monotonic()
         self._awaited = (set(asked) - set(silent)) or set(asked)
@@ -268,7 +277,8 @@ class LeaderProbe:
     def complete(self) -> bool:
         """Whether all awaited servers have answered or failed.
 
-        If only servers of other clusters have answered, the probe also waits for the silent servers.
+        Servers that have not answered recently are normally not awaited. They are awaited if all answers so far came
+        from other clusters.
         """
         awaited = self.asked if self._met_other_cluster and not self.answers else self._awaited
         return all(address in self.answers or address in self.errors for address in awaited)
@@ -288,8 +298,8 @@ class LeaderProbe:
     def no_answer_error(self) -> GeraftError:
         """Return the error for a probe without answers.
 
-        UnknownGroup if every server has only other groups, AccessDenied if all of them reject the client, WrongCluster
-        if any belongs to another cluster, else Unreachable.
+        The error is UnknownGroup if no server has the client's group, AccessDenied if all servers reject the client,
+        and WrongCluster if any server belongs to another cluster. Otherwise it is Unreachable.
         """
         for kind in (UnknownGroup, AccessDenied):
             if all(isinstance(self.errors.get(address), kind) for address in self.asked):
@@ -317,9 +327,10 @@ class OpenQuestion:
 
 
 class CheckedServer(NamedTuple):
-    """The result of a check that found a server in the client's cluster, with the time of the check.
+    """A record that a server was found to belong to the client's cluster.
 
-    metadata: names the server's store in unary requests.
+    at: the time of the check.
+    metadata: the gRPC metadata for unary requests, which restricts them to the store of that server.
     """
 
     at: float
@@ -329,8 +340,10 @@ class CheckedServer(NamedTuple):
 class Gateway:
     """Finds the leader, and keeps the connections. Safe in any thread and greenlet.
 
-    seeds: addresses, or a function that returns them and is called for each probe. group: the server group to use; a
-    server that lacks it counts as unreachable. binding: decides which servers belong to the cluster.
+    seeds: the addresses of some servers, or a function that returns them. The function is called each time all servers
+        are asked for the leader.
+    group: the group to use on the servers. A server without this group counts as unreachable.
+    binding: the object that decides which servers belong to the client's cluster.
     """
 
     def __init__(
@@ -385,7 +398,8 @@ class Gateway:
 
     @property
     def takes_first_cluster(self) -> bool:
-        """Whether the gateway binds to the first cluster that it reaches, instead of to the cluster of a store."""
+        """Return whether the gateway accepts the first cluster that it reaches. If not, it accepts only the cluster
+        of a given store."""
         return isinstance(self._binding, FirstCluster)
 
     @property
@@ -457,10 +471,10 @@ class Gateway:
             self._learn(address, answer)
 
     def ask_checked(self, address: str, deadline: float, ask: Callable[[Metadata], T]) -> T:
-        """Check that the server belongs to the client's cluster, then call `ask` with the metadata for a request to it.
+        """Check that the server belongs to the client's cluster, then return ask(metadata).
 
-        The check may block for a request for the leader. Raises WrongCluster, and the errors of `who_leads` and of
-        `ask`.
+        The metadata restricts a request to the checked server. The check may block while it asks that server for the
+        leader. Raises WrongCluster, and the errors of `who_leads` and of `ask`.
         """
         try:
             return ask(self._metadata_for(address, deadline))
@@ -515,8 +529,8 @@ class Gateway:
     def _to_poll(self) -> list[str]:
         """Return the servers to poll: the leader, or else a server that answered recently.
 
-        Some unreachable servers are included, to detect when they are back, and so are servers with calls that wait
-        over gRPC.
+        The list also includes some unreachable servers, to detect when they are back. It includes every server with
+        unanswered calls over gRPC too, because those streams do not detect an unresponsive server.
         """
         with self._lock:
             lost = list(self._unreachable_since)
@@ -559,10 +573,11 @@ class Gateway:
     # The leader
 
     def route(self, deadline: float) -> tuple[ServerConnection, bool]:
-        """Return the server for a call, and whether it is the leader. Any other server will forward the call.
+        """Return the connection to use for a call, and whether its server is the leader. If it is not, it will
+        forward the call.
 
-        Probes the servers if no leader is known, which blocks until the deadline at most. Raises NoLeader, the errors
-        of LeaderProbe.no_answer_error, and NodeFull if every reachable server has reached its limit of clients.
+        If no leader is known, asks all servers, which blocks until the deadline at most. Raises NoLeader, the errors of
+        LeaderProbe.no_answer_error, and NodeFull if every reachable server has reached its limit of clients.
         """
         leader = self._leader
         if leader:
@@ -582,10 +597,13 @@ class Gateway:
         raise NoLeader(f"no leader: {probe.describe()}")
 
     def find_leader(self, deadline: float | None, *, surely: bool = False) -> str:
-        """Return the address of the leader, for requests that only it can process; probes the servers if necessary.
+        """Return the address of the leader, for requests that only the leader can process. Asks all servers if
+        necessary.
 
-        surely: verify that the leader is alive. Blocks for one or two seconds at most, plus the time of TLS handshakes.
-        Raises NoLeader, Unreachable, and the errors of LeaderProbe.no_answer_error.
+        surely: if True, verify that the leader is alive.
+
+        Blocks for one or two seconds at most, plus the time of TLS handshakes. Raises NoLeader, Unreachable, and the
+        errors of LeaderProbe.no_answer_error.
         """
         question_seconds = PROBE_SECONDS + self.dialer.handshake_seconds
         until = monotonic() + 2 * question_seconds if deadline is None else deadline
@@ -607,7 +625,8 @@ class Gateway:
         return leader
 
     def _route_around_full(self, leader: str) -> tuple[ServerConnection, bool]:
-        """Return the leader; or a member that forwards the call, while the leader has reached its limit of clients."""
+        """Return the connection to the leader and True. While the leader has reached its limit of clients, return
+        the connection to another member, which forwards the call, and False."""
         if not self._is_full(leader):
             return self.connection(leader), True
         others = [address for address in self.servers if address != leader and not self._is_full(address)]
@@ -636,10 +655,12 @@ class Gateway:
         raise probe.no_answer_error()
 
     def answering_leader(self, deadline: float) -> str:
-        """Return the presumed leader, for a unary request that can't be repeated elsewhere; "" if there is none.
+        """Return the address of the presumed leader, for a unary request that can't be repeated elsewhere; "" if
+        there is none.
 
-        If the leader was not checked recently, it must first answer a check within a part of the remaining time. A
-        leader that misses this limit is still returned if no other server answers.
+        If the leader was not checked recently, it is checked first, with only a part of the time until the deadline. If
+        it does not answer in that time, all servers are asked for the leader. If none of them answers, the former
+        leader is returned anyway.
         """
         leader = self._leader
         if not leader:
@@ -666,7 +687,10 @@ class Gateway:
         return self.connection(sound[next(self._turn) % len(sound)])
 
     def not_leader(self, address: str, hint: str) -> None:
-        """Record that the server does not lead. hint: the address of the leader, "" if the server does not know it."""
+        """Record that the server is not the leader.
+
+        hint: the leader's address as that server reports it; "" if it reports none.
+        """
         with self._lock:
             if self._leader in ("", address):
                 self._leader = hint if hint != address else ""
@@ -732,11 +756,12 @@ class Gateway:
             finish(waiters, [None] * len(waiters))
 
     def _ask_for_leader(self, probe: LeaderProbe, address: str) -> None:
-        """Ask the server for the leader. If a request of an earlier probe is still open, use its answer for this probe
+        """Ask the server for the leader. If a request of an earlier probe is still open, use its answer for this
+        probe
         instead.
 
-        A probe may end at once, and callers repeat it many times a second. With TLS, a new connection for each probe
-        would fill the server's queue of handshakes, and all requests would time out there.
+        Open requests are reused because callers may start many probes a second. With TLS, a new connection for each
+        probe would fill the server's queue of handshakes, and all requests would time out there.
         """
         with self._lock:
             earlier = self._open_questions.get(address)
@@ -841,11 +866,14 @@ class Gateway:
         metadata: Metadata = (),
         of_any_cluster: bool = False,
     ) -> Any:
-        """Send one unary request to one server; blocks until it answers. Raises Unreachable, WrongCluster and the
-        errors of the server.
+        """Send one unary request to one server, and block until it answers.
 
-        changes_something: raise OutcomeUnknown if there is no answer, unless the server was never reached. metadata: in
-        addition to that of the gateway. of_any_cluster: the server may belong to another cluster.
+        changes_something: True if the request changes state. A missing answer then raises OutcomeUnknown, unless the
+            server was never reached.
+        metadata: gRPC metadata to send in addition to the gateway's own.
+        of_any_cluster: if True, the server may belong to another cluster.
+
+        Raises Unreachable, WrongCluster and the errors of the server.
         """
         self.check()
 
@@ -880,7 +908,8 @@ class Gateway:
         changes_something: bool = False,
         metadata: Metadata = (),
     ) -> None:
-        """Send a unary request without blocking, where gRPC may be used. Calls answered(...) once, in any thread."""
+        """Send a unary request without blocking. Call this only where gRPC may be used. `answered` is called once,
+        in any thread."""
 
         def failed(error: Exception) -> None:
             has_secret = self.dialer.has_secret

@@ -34,19 +34,20 @@ RETRY_SECONDS_MAX = 0.1
 """Longest pause between repetitions of a request. The first repetition follows at once, and then the pause doubles each
 time."""
 PENDING_SECONDS = 0.2
-"""Pause before a request is repeated while a change is pending, as that change may be the caller's own."""
+"""Pause before a request is repeated that failed because another change is pending. The request is repeated because
+the pending change may be the caller's own."""
 ANSWER_SECONDS = 0.1
-"""The client waits this much longer than the request's timeout, because the server's answer contains the reason for a
-timeout."""
+"""Extra time that the client waits after the request's timeout, so that it receives the server's answer with the
+reason for the timeout."""
 
 
 class AdminSender:
     """Sends an admin request to any server, which forwards it to the leader once.
 
-    A request without an answer is repeated. This is safe because the leader just confirms a change that is already
-    done. Only a leadership transfer without a target is not repeated.
+    A request without an answer is repeated. This is safe because the leader reports success for a change that is
+    already done. Only a leadership transfer without a target is not repeated.
 
-    metadata: names the client on whose behalf the request is made, if any.
+    metadata: gRPC metadata that names the client on whose behalf the request is made, if any.
     """
 
     def __init__(self, gateway: Gateway, metadata: Metadata, cluster_info: Callable[[], ClusterInfo]) -> None:
@@ -107,8 +108,10 @@ class AdminSender:
         self._gateway.check()  # raises NodeStopped if the client was closed meanwhile
 
     def _choose_server(self, attempt: int, deadline: float) -> str:
-        """Return the leader if it is known. Otherwise return a different server at each attempt, as a server that
-        answers may have been removed from the cluster."""
+        """Return the address of the leader if it is known, else that of a different server at each attempt.
+
+        Servers are rotated because a server that answers may have been removed from the cluster.
+        """
         gateway = self._gateway
         if leader := gateway.answering_leader(deadline):
             return leader
@@ -125,7 +128,10 @@ class AdminSender:
 
 
 def _final(error: GeraftError, uncertain: bool) -> GeraftError:
-    """Return the final error for the caller. uncertain: at least one attempt was not answered."""
+    """Return the error that the caller gets after the last attempt.
+
+    uncertain: True if at least one attempt was not answered, so that the request may have taken effect.
+    """
     if not uncertain or isinstance(error, OutcomeUnknown):
         return error
     return OutcomeUnknown(f"an answer was lost, so the change may still happen: check the members; last error: {error}")

@@ -59,7 +59,8 @@ T = TypeVar("T")
 FEED_GRACE_SECONDS = 2.0
 """Time that a node has to answer a feed request, in addition to the wait time in the request."""
 ROUTE_SECONDS = 0.1
-"""How long a caller that waits for topics looks for the leader. After that it falls back to polling."""
+"""Time limit for finding the leader before a WAIT call (wait_for_topics) is sent. If no leader is found, the caller
+falls back to polling."""
 QUESTION_SECONDS = 0.5
 """Minimum timeout of each attempt of a repeated request, so that the last attempt fails with the real reason instead of
 a timeout."""
@@ -69,10 +70,11 @@ class RemoteRoute(Route):
     """Sends each call to the server that the gateway chooses, and reports the result to the gateway.
 
     timeout_seconds: the timeout of requests that do not have their own.
-    spreads_reads: send reads to all members in turn.
-    exactly_once: send all writes in a session.
-    caller, metadata: name the client on whose behalf the calls are made.
-    explain: called with each Unreachable error of a read or write; it may raise an error with a better reason.
+    spreads_reads: if True, send reads to all members in turn.
+    exactly_once: if True, send all writes in a session.
+    caller, metadata: the identity of the client on whose behalf the calls are made, for calls and for unary requests.
+    explain: a function that is called with each Unreachable error of a read or write. It may raise an error with a
+        better reason instead.
     """
 
     def __init__(
@@ -135,7 +137,8 @@ class RemoteRoute(Route):
         return answers
 
     def _write_all(self, commands: list[bytes], deadline: float) -> list[Any]:
-        """Write the commands; those that certainly did not happen are retried."""
+        """Write the commands, and return the reply or the error of each. A command is retried only if it was
+        certainly not applied."""
         answers: list[Any] = [None] * len(commands)
         left = [*range(len(commands))]
 
@@ -189,9 +192,10 @@ class RemoteRoute(Route):
         spreads: bool = False,
         until: float = 0.0,
     ) -> Any:
-        """Send a write or read once, and report the result to the gateway.
+        """Send a write or read once, return its answer, and report the result to the gateway.
 
-        address, spreads: as in `ask`.
+        address: the server to ask; "" to let the gateway choose.
+        spreads: if True and there is no address, ask the members in turn instead of the leader.
         until: a later deadline, which applies to a read while its large answer is arriving.
         """
         gateway = self.gateway
@@ -259,7 +263,10 @@ class RemoteRoute(Route):
         return not (is_final or self.gateway.closed or interpreter_is_ending())
 
     def _may_retry_at_once(self, error: BaseException) -> bool:
-        """As may_retry, for a caller that does not wait for a leader."""
+        """Return whether to retry after this error, for a caller with wait_for_leader=False.
+
+        The result is that of may_retry, except that NoLeader, Unreachable and ProposalDropped are not retried.
+        """
         return not isinstance(error, NoLeader | Unreachable | ProposalDropped) and self.may_retry(error)
 
     # Reads
@@ -295,7 +302,7 @@ class RemoteRoute(Route):
         """Repeat a call that changes nothing until it is answered.
 
         address: the server to ask.
-        spreads: if there is no address, ask the members in turn instead of the leader.
+        spreads: if True and there is no address, ask the members in turn instead of the leader.
         """
         deadline = monotonic() + timeout_seconds
         time = AttemptTime(deadline)
@@ -320,9 +327,14 @@ class RemoteRoute(Route):
     def wait_for_topics(
         self, topics: bytes, after: int, seconds: float, answered: Callable[[int, BaseException | None], None]
     ) -> None:
-        """Send a WAIT call once. Raises NothingHappened errors if it can't be sent.
+        """Send one WAIT call, which the leader answers once an entry after the index `after` notifies one of the
+        topics.
 
-        answered: gets the index or the error, on any thread; must not block.
+        seconds: the timeout of the call.
+        answered: a function that receives the commit index or the error. It is called in any thread, and must not
+            block.
+
+        Raises NothingHappened errors if the call can't be sent.
         """
         self.gateway.use()
         connection, direct = self.gateway.route(monotonic() + ROUTE_SECONDS)
@@ -374,7 +386,8 @@ class RemoteRoute(Route):
     # The node and its cluster
 
     def choose_server(self, deadline: float) -> str:
-        """Return the leader, or another server if the leader is unknown or silent. For requests that are sent once."""
+        """Return the address for a request that is sent only once: the leader, or another server if the leader is
+        unknown or does not respond."""
         return self.gateway.answering_leader(deadline) or self.gateway.any_server(deadline).address
 
     def ask_any(self, deadline: float, ask: Callable[[str, float], T]) -> T:
@@ -402,8 +415,8 @@ class RemoteRoute(Route):
     def status_at(self, address: str, deadline: float, *, is_named: bool = False) -> NodeStatus:
         """Return the status of one server.
 
-        is_named: the user has specified the server. Then it may belong to another cluster, unless the client is bound
-        to a store.
+        is_named: True if the user has specified the server. The server may then belong to another cluster, unless the
+        client is restricted to the cluster of a given store.
         """
         of_any_cluster = is_named and self.gateway.takes_first_cluster
         try:
@@ -449,7 +462,8 @@ class RemoteRoute(Route):
         return self._repeat(timeout_seconds, ask)
 
     def _repeat(self, timeout_seconds: float, ask: Callable[[float], T]) -> T:
-        """Call ask(seconds left) until it succeeds, while its errors allow a retry."""
+        """Call `ask` with the remaining seconds until it succeeds, and return its result. Only errors that allow a
+        retry are retried."""
         deadline = monotonic() + timeout_seconds
         return retry_until(deadline, lambda: ask(max(deadline - monotonic(), QUESTION_SECONDS)), self.may_retry)
 

@@ -23,10 +23,12 @@ from geraft.threads.waiters import sleep
 
 RETRY_SECONDS = 0.02
 RETRY_SECONDS_MAX = 0.25
-"""Longest pause between attempts. The pause starts at the minimum and doubles each time."""
+"""Longest pause between attempts. The pause starts at RETRY_SECONDS and doubles each time."""
 LEADER_PAUSE_FRACTION = 1 / 8
-"""While there is no leader, the pause is this fraction of the time waited so far. So an election is noticed with a
-delay of at most this fraction of its duration."""
+"""Pause between attempts while there is no leader, as a fraction of the time waited so far.
+
+So the client notices the end of an election with a delay of at most this fraction of the election's duration.
+"""
 ATTEMPT_SECONDS = 2.0
 """Time limit of the first attempt of a call that is safe to repeat; it doubles with each attempt."""
 NOT_APPLIED_ERRORS = (NothingHappened, AccessDenied, CommandTooLarge)
@@ -88,7 +90,7 @@ def _names_next_server(error: BaseException | None) -> bool:
 
 
 def exponential_pause(seconds: float, times: int, seconds_max: float) -> float:
-    """Return the pause after this many doublings. A very large number causes no overflow."""
+    """Return `seconds` doubled `times` times, but at most seconds_max. A very large `times` causes no overflow."""
     return min(math.ldexp(seconds, min(times, 64)), seconds_max)
 
 

@@ -48,10 +48,11 @@ class RightsCalls(ABC):
         read: prefixes of the keys that the client may read. "" means all keys.
         write: prefixes of the keys that the client may read and write.
 
-        A list or watch needs the right to read its whole prefix. A named feed needs the right to write its name,
-        because reading moves the stored position; a feed without a name needs no key. A feed omits commands for keys
-        that the client may not read. Rules are replicated, and survive a recovery and a restored backup. Calls that a
-        rule forbids are logged once a minute for each client, without the key.
+        To list or watch a prefix, a client needs the right to read all keys with that prefix. To read a named feed, a
+        client needs the right to write the feed's name as a key, because reading moves the stored position. A feed
+        without a name needs no such right. A feed omits commands for keys that the client may not read. Rules are
+        replicated, and survive a recovery and a restored backup. Calls that a rule forbids are logged once a minute for
+        each client, without the key.
 
         Raises ConfigError, NothingHappened errors, OutcomeUnknown, and Rejected if the servers do not authenticate
         clients.

@@ -4,18 +4,15 @@ RaftNode, OpenedNode and Client inherit their calls from ClusterMethods, which c
 the route of the process. There are four routes:
 
 LocalRoute: used by the process that runs the node. It puts calls into the node's inbox; some reads run in the caller's
-    thread.
-RemoteRoute: used by a Client, and by any call that specifies its server. It sends calls to the server that the gateway
-    chooses, with retries.
-DirectoryRoute: used by a process that is attached to a directory. It is a RemoteRoute whose stale reads, feeds and
-    status requests go to the directory's node.
-ParentRoute: used by a forked child of a RaftNode. It does the same with the parent's node. Calls that control the node
-    raise NodeForked.
+thread. RemoteRoute: used by a Client, and by any call that specifies its server. It sends calls to the server that the
+gateway chooses, with retries. DirectoryRoute: used by a process that is attached to a directory. It is a RemoteRoute
+whose stale reads, feeds and status requests go to the directory's node. ParentRoute: used by a forked child of a
+RaftNode. It works like DirectoryRoute, with the parent's node. Calls that control the node raise NodeForked.
 
-Each process creates its own slot at its first call, so a forked child uses nothing of its parent. A takeover or a
-hand-over puts another route into the slot. A call that gets NodeStopped from the replaced route has changed nothing,
-and starts again on the new route. A Session belongs to the slot, so it repeats a write on the new route with the same
-session and number.
+Each process creates its own slot at its first call, so a forked child uses nothing of its parent. The route in the slot
+is replaced when the process takes over the node of its directory, or hands that node over. A call that gets NodeStopped
+from the replaced route has changed nothing, and starts again on the new route. A Session belongs to the slot, so it
+repeats a write on the new route with the same session and number.
 """
 
 from __future__ import annotations
@@ -71,7 +68,8 @@ class Route(ABC):
 
     @abstractmethod
     def attempt_all(self, calls: list[Call]) -> list[Any]:
-        """Send the writes once, and return the answer or the error of each. Raises if none was sent."""
+        """Send each write once, and return the answer or the error of each. Raises an error only if no write was
+        sent."""
 
     @abstractmethod
     def may_retry(self, error: BaseException) -> bool:
@@ -90,7 +88,7 @@ class Route(ABC):
     ) -> bytes:
         """Return the app's answer.
 
-        consistency: the result of checked_consistency, which is REACHED if there is a min_index.
+        consistency: the level that checked_consistency returned. It is REACHED if there is a min_index.
         """
 
     @abstractmethod
@@ -98,7 +96,8 @@ class Route(ABC):
 
     @abstractmethod
     def ask_index(self, consistency: Consistency, min_index: int, timeout_seconds: float) -> int:
-        """Return the last applied index, as soon as it is high enough for a read of this consistency."""
+        """Wait until the node has applied enough entries to answer a read of this consistency, and return its last
+        applied index."""
 
     @abstractmethod
     def ask_feed(self, ask: FeedRequest) -> FeedPage: ...
@@ -126,17 +125,19 @@ class Route(ABC):
 
 
 class RouteSlot:
-    """Holds the current route of a RaftNode, OpenedNode or Client in one process. A forked child creates its own slot.
+    """Holds the current route of a RaftNode, OpenedNode or Client in one process. A forked child creates its own
+    slot.
 
-    A takeover or a hand-over assigns another route, while calls may still be under way on the old route.
+    The route is replaced when the process takes over the node of its directory, or hands that node over. Calls may
+    still be running on the old route at that time.
     """
 
     def __init__(self, route: Route) -> None:
         self.route = route
 
     def call(self, method: Callable[[Route], T]) -> T:
-        """Return method(route). If the route is replaced during the call, the call may be repeated: see
-        `replacement`."""
+        """Return method(route). If the call raises NodeStopped and the route was replaced meanwhile, repeat it on
+        the new route."""
         route = self.route
         try:
             return method(route)
@@ -144,10 +145,10 @@ class RouteSlot:
             return method(self.replacement(route, error))
 
     def replacement(self, route: Route, error: NodeStopped) -> Route:
-        """Return the new route on which to repeat a call that failed with this error, which must mean that nothing
-        happened.
+        """Return the route that has replaced `route`, so that the caller can repeat a failed call there.
 
-        Raises the error if the route has not been replaced.
+        error: the error of that call, which must mean that the call had no effect. It is raised if the route has not
+        been replaced.
         """
         if self.route is not route:
             return self.route

@@ -14,24 +14,27 @@ from geraft.threads.native import monotonic, native_lock
 from geraft.threads.waiters import Waiter, fail, finish
 
 Attempt = Callable[[CallKind, bytes, SessionWrite, float], Any]
-"""attempt(kind, command, session, deadline): send the write once; return its answer, or raise the errors of a call."""
+"""Function that sends a write once, and returns its answer or raises the errors of a call. Its arguments are the
+kind, the command, the session data and the deadline."""
 
 AttemptAll = Callable[[list[Call]], list[Any]]
 
 BATCH_WRITES_MAX = 200
-"""Maximum number of writes that one caller sends at a time, as all callers share the session's limit of open writes."""
+"""Maximum number of writes that one caller sends at a time. It is limited because all callers share the session's
+limit of unconfirmed writes."""
 CLOSE_SECONDS = 1.0
 GONE_SECONDS = 5.0
-"""A call counts as ended this long after its deadline, even if an exception keeps its stack frame alive."""
+"""Time after its deadline at which a call counts as ended, even if an exception still keeps its stack frame alive."""
 LOOK_SECONDS = 0.25
-"""How often callers that wait for the session check whether its opening is still in progress."""
+"""Interval at which waiting callers check that the caller which opens the session is still running."""
 
 
 class _RunningCall:
-    """A marker object that lives as long as a call runs. Other callers watch it through weak references.
+    """A marker object that exists as long as a call runs. Other callers hold weak references to it, to detect the
+    end of the call.
 
-    A signal handler may raise anywhere, even in cleanup code. This object is still released then, together with the
-    stack frame of the call.
+    Cleanup code can't report that reliably, because a signal handler may raise even there. This object is freed in any
+    case, together with the stack frame of the call.
     """
 
     __slots__ = ("__weakref__", "until")
@@ -49,16 +52,21 @@ def _is_running(holder: RunningCallRef) -> bool:
 
 
 class _Opening(NamedTuple):
-    """A session that is being opened. waiting: the other callers that wait for the session."""
+    """The state of a session while it is being opened.
+
+    holder: a weak reference to the call that opens the session.
+    waiting: the waiters of the other callers that need the session.
+    """
 
     holder: RunningCallRef
     waiting: list[Waiter]
 
 
 class _NumberedWrite(NamedTuple):
-    """The identity of a write in its session.
+    """The identity of a write: its session, and its number in that session.
 
-    outstanding: the running writes of that session. Keeping them here ensures that a later session is not affected.
+    outstanding: that session's table of running writes. The write keeps its own reference to the table, so that it
+    can't change the table of a later session.
     """
 
     session: int
@@ -67,11 +75,15 @@ class _NumberedWrite(NamedTuple):
 
 
 class WriteSession:
-    """A session of the replicated state, opened with the first write, and again after it has expired.
+    """A client session in the replicated state. It is opened at the first write, and opened again after it has
+    expired.
 
-    attempt: sends a call once. may_retry: whether a call that changed nothing may succeed when it is repeated. Safe in
-    any thread and greenlet; each waits only for its own write. An exception of a signal handler in one caller does not
-    affect the others.
+    Safe in any thread and greenlet; each caller waits only for its own write. If a signal handler raises in one caller,
+    the other callers are not affected.
+
+    attempt: a function that sends a call once.
+    may_retry: a function that returns whether an error means that the call changed nothing, and may succeed when it is
+        repeated.
     """
 
     def __init__(self, attempt: Attempt, may_retry: Callable[[BaseException], bool]) -> None:
@@ -99,9 +111,9 @@ class WriteSession:
     def write(self, kind: CallKind, command: bytes, deadline: float) -> Any:
         """Apply a command exactly once; blocks until its outcome is known.
 
-        Attempts that failed or whose outcome is unknown are repeated with the same number until the deadline. Raises
-        NothingHappened errors if no attempt can have been applied, else OutcomeUnknown; SessionExpired at once if the
-        session expired after an attempt that may have been applied.
+        Attempts that failed or whose outcome is unknown are repeated with the same number until the deadline. At the
+        deadline, raises a NothingHappened error if no attempt can have been applied, else OutcomeUnknown. Raises
+        SessionExpired at once if the session expired after an attempt that may have been applied.
         """
         now = monotonic()
         until = now + ATTEMPT_SECONDS if deadline - now > ATTEMPT_SECONDS + RETRY_SECONDS_MAX else deadline
@@ -124,9 +136,9 @@ class WriteSession:
     def write_all(self, kind: CallKind, commands: list[bytes], deadline: float, attempt: AttemptAll) -> list[Any]:
         """Write all commands like `write`, but send their first attempts in one batch.
 
-        The result has an error in place of the answer of each command that failed.
+        Returns the answer of each command, or its error if the command failed.
 
-        attempt: sends calls once, and returns their answers.
+        attempt: a function that sends calls once, and returns their answers.
         """
         answers: list[Any] = []
         while len(answers) < len(commands):
@@ -170,7 +182,8 @@ class WriteSession:
     # For the writes
 
     def _take_number(self, held: _RunningCall) -> _NumberedWrite:
-        """Return the next number of the open session. The caller holds the lock."""
+        """Assign the next write number of the open session, and register the write as running. The caller holds the
+        lock."""
         number, outstanding = self._next_number, self._outstanding
         self._next_number = number + 1
         outstanding[number] = weakref.ref(held)
@@ -190,7 +203,11 @@ class WriteSession:
         self._answered_below = lowest
 
     def begin(self, deadline: float, held: _RunningCall) -> _NumberedWrite:
-        """Return the number of a new write. Opens the session if necessary, once for all waiting callers."""
+        """Assign a number to a new write, and return the write's identity.
+
+        Opens the session first if necessary. If several callers need the session, one of them opens it and the others
+        wait.
+        """
         while True:
             waiter: Waiter | None = None
             with self._lock:
@@ -260,10 +277,11 @@ class WriteSession:
 
 
 class _WriteAttempts:
-    """A write and its attempts.
+    """The state of one write across all attempts to send it.
 
-    unknown: the error of an attempt that may have been applied.
-    name, failed: the identity and the error of a first attempt that was already made.
+    name: the write's session and number, if a first attempt was already made in a batch; else None.
+    failed: the error of that first attempt.
+    unknown: the error of an attempt that may have been applied; None if there was no such attempt.
     """
 
     def __init__(

@@ -12,7 +12,7 @@ from geraft.threads.native import monotonic
 
 BATCH_COMMANDS_MAX = 1000
 BATCH_BYTES_MAX = 4 * 1024 * 1024
-"""Size limit for the commands of one caller that are sent at a time."""
+"""Size limit for one batch of commands, which a caller sends at once."""
 
 
 def check_command(command: bytes) -> None:
@@ -20,7 +20,7 @@ def check_command(command: bytes) -> None:
     if not isinstance(command, bytes):
         raise ConfigError(f"a command must be bytes, not {type(command).__name__}")
     if isinstance(command, ReadOnlyRequest):
-        raise ConfigError("this is a query, and writing it would run a command with the same bytes: pass it to read")
+        raise ConfigError("a query was passed to a write, which would run its bytes as a command: pass it to read()")
 
 
 def split_into_batches(commands: Iterable[bytes], bytes_max: int) -> list[list[bytes]]:

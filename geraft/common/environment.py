@@ -20,9 +20,11 @@ def typed(text: str) -> str:
 
 
 def typed_path(text: str) -> str:
-    """Clean a path by `typed` and expand ~. Raises ValueError for an unexpanded variable or an unpaired quote.
+    """Strip quotes and spaces from a path like `typed`, and expand ~. Raises ValueError for an unexpanded variable
+    or an unpaired quote.
 
-    If something exists at exactly that text, returns the text unchanged: an earlier release may have created it there.
+    If a file or directory has exactly the given text as its path, the text is returned unchanged, because an earlier
+    release may have created it.
     """
     if os.path.lexists(text):
         return text
@@ -35,7 +37,9 @@ def typed_path(text: str) -> str:
 def from_environment(name: str, read: Callable[[str], Value], default: Value, what: str) -> Value:
     """Parse an environment variable with `read`; return the default if it is unset or empty.
 
-    If `read` raises ValueError, raises ConfigError with the variable, its value, and `what`, the kind of value needed.
+    Raises ConfigError, with the variable's name and value, if `read` raises ValueError.
+
+    what: a description of the expected value, for that error message.
     """
     text = typed(os.environ.get(name, ""))
     if not text:

@@ -53,7 +53,8 @@ _used_by = 0
 """Id of the process that has used gRPC. In a forked child it is the parent's id, until the child loads its own copy of
 gRPC."""
 _inherited: list[ModuleType] = []
-"""Libraries of parent processes. Never freed: their destructors would wait for threads that do not run here."""
+"""The gRPC libraries that were inherited from parent processes. They are never freed, because their destructors
+would wait for threads that do not exist in this process."""
 
 
 _grpc_objects: weakref.WeakSet[Any] = weakref.WeakSet()
@@ -67,7 +68,8 @@ def keep_after_fork(made: Made) -> Made:
 
 
 def never_free(made: object) -> None:
-    """Keep the channel or server until the process ends, as gRPC could not free it."""
+    """Keep a reference to the channel or server until the process ends, for cases in which gRPC can't free it
+    safely."""
     ctypes.pythonapi.Py_IncRef(ctypes.py_object(made))
 
 
@@ -83,8 +85,8 @@ def _keep_grpc_objects() -> None:
 
 
 _listeners: weakref.WeakKeyDictionary[Any, tuple[frozenset[str], int]] = weakref.WeakKeyDictionary()
-"""The listening addresses of each gRPC server of this process: its IP addresses and port, or the path of a Unix socket
-and 0."""
+"""The listening addresses of each gRPC server of this process. A value is either a set of IP addresses and the port,
+or the path of a Unix socket and 0."""
 
 
 def register_listener(server: object, addresses: Iterable[str], port: int) -> None:
@@ -109,9 +111,9 @@ def unregister_private_descriptor(descriptor: int) -> None:
 def _close_connections_of_parent() -> None:
     """In a forked child: close the parent's listeners and accepted connections.
 
-    A child that kept them would occupy the port after the death of its parent, and peers would not notice that death.
-    Each descriptor is replaced by a pipe that is never ready, because the parent's gRPC state still refers to the
-    number.
+    If the child kept them open, the port would stay in use after the parent exits, and peers would not detect the exit.
+    Each descriptor is replaced by a pipe that is never ready, because the gRPC state that was inherited from the parent
+    still uses the descriptor's number.
     """
     silent, _ = os.pipe()  # the write end stays open
     for descriptor in _private_descriptors:
@@ -180,7 +182,8 @@ os.register_at_fork(
 
 
 def import_grpc() -> ModuleType:
-    """Import grpc. A fork waits until that is done: a child would wait for ever for the importing thread."""
+    """Import grpc and return the module. A concurrent fork waits until the import is done. Otherwise the child would
+    wait for ever for the importing thread, which does not exist there."""
     with _import_lock:
         import grpc
     return grpc
@@ -198,7 +201,7 @@ def set_grpc_environment() -> None:
 def prepare_grpc() -> None:
     """Import gRPC and make it usable in this process. Call before making a channel or server.
 
-    Costs nothing if repeated. Raises NodeForked as reload_grpc_after_fork does.
+    Costs nothing if repeated. Raises NodeForked if a forked child can't load gRPC again (see reload_grpc_after_fork).
     """
     global _used_by
     set_grpc_environment()

@@ -20,12 +20,16 @@ from geraft.names import printable
 
 LINES_MAX = 30
 LINES_SECONDS = 10.0
-"""One line of code logs at most LINES_MAX warnings and errors within this time. The rate is limited because clients can
-cause some of these records."""
+"""Period of the rate limit for logging: each line of code logs at most LINES_MAX warnings and errors per period. The
+rate is limited because clients can cause some of these records."""
 
 
 class LogLine(NamedTuple):
-    """One log record. at: Unix time. name: the name of the logger."""
+    """One log record.
+
+    at: the Unix time of the record.
+    name: the name of the logger.
+    """
 
     at: float
     level: int
@@ -34,7 +38,8 @@ class LogLine(NamedTuple):
 
     @property
     def sentence(self) -> str:
-        """The name of `message` in 0.2.0, which geraft-web of that release reads."""
+        """Return `message`. This was the field's name in release 0.2.0, and geraft-web of that release still reads
+        it."""
         return self.message
 
 
@@ -47,7 +52,7 @@ RECORD_BYTES = 500
 ERROR_BYTES = 20_000
 """Estimated memory of an exception with its frames. RECORD_BYTES is the estimate for a record without its text."""
 _KEPT_TYPES = (str, bytes, int, float, type(None), BaseException)
-"""Values whose text does not change while their record waits."""
+"""Types of log arguments that can be formatted later, because their text does not change while the record is queued."""
 
 
 @dataclass(slots=True)
@@ -71,7 +76,9 @@ class PendingRecord:
     def detach(self, thread_name: str) -> int:
         """Capture the calling thread and the current text of the values, so that the record can be written later.
 
-        Returns the record's estimated size in bytes. thread_name: "" for a thread of the user's program.
+        Returns the record's estimated size in bytes.
+
+        thread_name: the name of geraft's calling thread; "" for a thread of the user's program.
         """
         self.thread = threading.get_ident(), thread_name or threading.current_thread().name
         size_bytes = RECORD_BYTES + ERROR_BYTES * sum(
@@ -123,13 +130,14 @@ submit: Callable[[PendingRecord], None] = PendingRecord.write
 
 
 class Logger:
-    """Logs as logging.getLogger(name) does, with the same name, level and handlers.
+    """A logger that behaves like logging.getLogger(name), with the same name, level and handlers.
 
-    It can't be disabled. logging.config disables all existing loggers by default, so a site that configures logging
-    after it has started the node would lose all errors. To log less, set the level of "geraft".
+    Unlike a standard logger, it can't be disabled. The reason is that logging.config disables all existing loggers by
+    default, so a site that configures logging after it has started the node would lose all errors. To log less, set the
+    level of "geraft".
 
-    Strings and exceptions among the values may contain text of other parties: line breaks and control characters are
-    escaped.
+    Line breaks and control characters in string and exception arguments are escaped, because these arguments may
+    contain untrusted text.
     """
 
     def __init__(self, name: str) -> None:
@@ -178,7 +186,7 @@ class Logger:
 
 
 def _shown(value: object) -> object:
-    """Return the value, or its escaped text if that has characters that are not printable."""
+    """Return the value unchanged, or its escaped text if the text has characters that are not printable."""
     if not isinstance(value, str | BaseException):
         return value
     text = str(value)

@@ -1,6 +1,7 @@
 """Keeps the import paths of released modules that have moved into sub-packages.
 
-Programs import them, and pickles name them: a `Token` in a cache, for example. Both paths give the same module object.
+The old paths must keep working because programs import them and pickles refer to them, for example a `Token` in a
+cache. The old and the new path give the same module object.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ MOVED = {
     ),
     "geraft.structures.queueing": "queue_state queues workers",
 }
-"""For each sub-package, the modules that a release had in the parent package."""
+"""For each sub-package, the names of its modules that were in the parent package in an earlier release."""
 
 PRESENT_PATHS = {
     f"{package.rpartition('.')[0]}.{name}": f"{package}.{name}"
@@ -65,7 +66,8 @@ class _MovedModuleImporter:
         """Let Python create a placeholder."""
 
     def exec_module(self, placeholder: ModuleType) -> None:
-        """Replace the placeholder: an import returns what `sys.modules` holds after this call."""
+        """Replace the placeholder in `sys.modules` with the moved module. An import returns whatever `sys.modules`
+        holds after this call."""
         sys.modules[placeholder.__name__] = import_module(PRESENT_PATHS[placeholder.__name__])
 
 

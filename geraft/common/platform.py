@@ -4,8 +4,8 @@ Each choice is made once, at import, by checking which names this Python provide
 that are weaker on macOS.
 
 Source for F_FULLFSYNC and the struct of F_OFD_SETLK:
-https://github.com/apple-oss-distributions/xnu/blob/main/bsd/sys/fcntl.h
-Source for the TCP options, which set the same limit in seconds as on Linux (geraft's own timeouts come first):
+https://github.com/apple-oss-distributions/xnu/blob/main/bsd/sys/fcntl.h Source for the TCP options, which set the same
+time limit as on Linux (geraft's own timeouts expire earlier):
 https://github.com/apple-oss-distributions/xnu/blob/main/bsd/netinet/tcp.h
 """
 
@@ -37,21 +37,24 @@ _HAS_PROC = os.path.isdir("/proc/self/fd")
 # Clock ---------------------------------------------------------------------------------------------------------------
 
 _CLOCK: int = time.CLOCK_MONOTONIC_RAW if _ON_MACOS else getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-"""The system clock behind `monotonic`. CLOCK_MONOTONIC of macOS also runs while the machine sleeps, but it can go back
-by some microseconds. Source: clock_gettime(3) of macOS; https://github.com/erlang/otp/pull/5825"""
+"""The system clock that `monotonic` reads.
+
+On macOS it is CLOCK_MONOTONIC_RAW. CLOCK_MONOTONIC also runs while the machine sleeps there, but it can go back by some
+microseconds. Source: clock_gettime(3) of macOS; https://github.com/erlang/otp/pull/5825
+"""
 
 monotonic: Callable[[], float] = partial(time.clock_gettime, _CLOCK)
 """The clock of deadlines, elections and leases.
 
-It keeps running while the machine is suspended, as the clocks of the other machines do. time.monotonic stops during
-that time, so a leader that wakes up would trust a lease that has expired.
+It keeps running while the machine is suspended, like the clocks of the other machines. time.monotonic stops during that
+time, so a leader that wakes up would trust a lease that has expired.
 """
 
 # Files ---------------------------------------------------------------------------------------------------------------
 
 FSYNC_REACHES_DISK = not _ON_MACOS
-"""Whether fsync writes through the drive's cache. If not, data that a C library has synced becomes durable only after
-sync_file of any file on the same drive."""
+"""Whether fsync flushes the drive's cache. If not, data that a C library has synced with fsync is durable only after
+sync_file was called for some file on the same drive."""
 NO_FULL_SYNC = frozenset({errno.ENOTSUP, errno.ENOTTY, errno.EINVAL})
 
 
@@ -138,7 +141,8 @@ def copy_file(source: str, descriptor: int) -> None:
 
 @contextmanager
 def _short_directory() -> Iterator[str]:
-    """Create a directory as make_short_directory does. It must be empty at the end of the context."""
+    """Yield a new directory from make_short_directory, and remove it at the end of the context. It must be empty by
+    then."""
     directory = make_short_directory()
     try:
         yield directory
@@ -149,7 +153,8 @@ def _short_directory() -> Iterator[str]:
 def make_short_directory() -> str:
     """Create a directory for temporary files, accessible to this user only, and return its path.
 
-    On a system without /proc paths for descriptors, the path is short enough to hold a Unix socket. Raises ConfigError.
+    On a system without /proc/self/fd, the path is short enough that a Unix socket in the directory stays within the
+    length limit for socket paths. Raises ConfigError.
     """
     import tempfile
 
@@ -163,30 +168,33 @@ def make_short_directory() -> str:
             return directory
         os.rmdir(directory)
         reason = OSError(errno.ENAMETOOLONG, os.strerror(errno.ENAMETOOLONG), directory)
-    raise ConfigError(f"a node needs a directory for temporary files ({reason}): set TMPDIR to one with room")
+    raise ConfigError(
+        f"a node needs a directory for temporary files ({reason}): set TMPDIR to a directory with free space"
+    )
 
 
 # Sockets -------------------------------------------------------------------------------------------------------------
 
 TCP_NOTSENT_LOWAT = 0x201 if _ON_MACOS else 25
-"""Number of this option; not every Python release names it."""
+"""Number of the socket option TCP_NOTSENT_LOWAT, which not every Python release defines."""
 MSG_NOSIGNAL: int = getattr(_socket, "MSG_NOSIGNAL", 0)
-"""Flag for sending without SIGPIPE. Python ignores that signal, so it matters only if the program has changed that."""
+"""Flag for sending without raising SIGPIPE. Python ignores SIGPIPE by default, so the flag matters only if the
+program has changed that default."""
 SOCKET_PATH_BYTES_MAX = 103
 """Longest path of a Unix socket on all systems: macOS has room for 104 bytes, and Linux for 108."""
 SOCKET_NAME_BYTES = 40
-"""Bytes that the path from make_short_directory leaves free for the name of a socket."""
+"""Number of bytes that remain for a socket's file name after the directory path from make_short_directory."""
 _TCP_USER_TIMEOUT = 18
-"""Linux's number; not every Python release names it."""
+"""Number of the socket option TCP_USER_TIMEOUT on Linux, which not every Python release defines."""
 _PERSIST_TIMEOUT, _TCP_RXT_CONNDROPTIME = 0x40, 0x80
-"""Numbers of macOS, in its netinet/tcp.h; Python does not name them."""
+"""Numbers of two TCP socket options of macOS, from its netinet/tcp.h. Python does not define them."""
 
 
 def close_when_silent(sock: _socket.socket, probe_seconds: int, silent_seconds: int) -> None:
-    """Let the system close a TCP connection whose other end is silent or accepts no data. Raises OSError.
+    """Make the operating system close a TCP connection whose other end is silent or accepts no data. Raises OSError.
 
-    probe_seconds: after this long without data the system probes the other end repeatedly.
-    silent_seconds: the connection is closed after this long.
+    probe_seconds: the idle time before the first keep-alive probe, and the interval between probes.
+    silent_seconds: the time without a response after which the connection is closed.
     """
     sock.setsockopt(_socket.SOL_SOCKET, _socket.SO_KEEPALIVE, 1)
     sock.setsockopt(_socket.IPPROTO_TCP, _socket.TCP_KEEPINTVL, probe_seconds)
@@ -226,7 +234,7 @@ class PrivateSocket:
 
     Raises the errors of `listen`, and ConfigError if no temporary directory can be created.
 
-    listen: called with a path to listen on, in a directory that only this user can access.
+    listen: a function that is called with a path to listen on, in a directory that only this user can access.
     """
 
     def __init__(self, listen: Callable[[str], object]) -> None:
@@ -251,9 +259,10 @@ class PrivateSocket:
             os.rmdir(self._directory)
 
     def connect(self, caller: str) -> _socket.socket:
-        """Connect to the server on behalf of a caller. gRPC identifies the caller by the last word of this name.
+        """Connect to the server on behalf of a caller, and return the socket. Raises OSError.
 
-        Raises OSError.
+        caller: the name to bind the connecting socket to. The gRPC server identifies the caller by the last word of
+        this name.
         """
         made = _socket.socket(_socket.AF_UNIX, _socket.SOCK_STREAM)
         made.setblocking(False)
@@ -312,7 +321,7 @@ class WakeUp:
 
 
 ONE = (1).to_bytes(8, sys.byteorder)
-"""Written to an eventfd, it increases the counter by one."""
+"""The number 1 as eight bytes. Writing it to an eventfd increases the counter by one."""
 
 # Threads and processes -----------------------------------------------------------------------------------------------
 
@@ -321,7 +330,7 @@ LISTS_THREADS = _HAS_PROC
 
 
 def thread_exists(id: int) -> bool:
-    """Whether this process has a thread with this id of the operating system."""
+    """Return whether this process has a thread with this operating system id."""
     return os.path.exists(f"/proc/self/task/{id}")
 
 
@@ -333,7 +342,7 @@ def context_switches() -> int:
 
 
 def cpu_seconds_of_thread(id: int) -> float | None:
-    """Return the CPU time of the thread of this process that has this id of the operating system.
+    """Return the CPU time of a thread of this process, given its operating system id.
 
     Does not release the interpreter lock. Returns None if the thread has ended, and on macOS.
     """
@@ -347,7 +356,7 @@ def cpu_seconds_of_thread(id: int) -> float | None:
 
 
 _CLOCK_OF_THREAD = 6
-"""CPUCLOCK_PERTHREAD_MASK | CPUCLOCK_SCHED of Linux."""
+"""The flag bits of Linux for a thread's CPU clock id: CPUCLOCK_PERTHREAD_MASK | CPUCLOCK_SCHED."""
 
 
 def cpu_seconds_of(process: int) -> float:

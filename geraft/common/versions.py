@@ -17,7 +17,7 @@ class FeatureLevel(NamedTuple):
     """One row of FEATURE_LEVELS.
 
     release: the first release that supports the level.
-    enables: a description of the changes from this level on.
+    enables: descriptions of the changes that this level introduces.
     wire_version, log_version: the versions that members of this level report in their status, for tools of release
         0.1.0.
     """
@@ -76,7 +76,7 @@ FEATURE_LEVELS = (
 FEATURE_LEVEL = FEATURE_LEVELS[-1].number
 """The highest level that this release supports."""
 IDENTITY_LEVEL = 3
-"""From this level on a cluster has an identity."""
+"""The feature level from which a cluster has a cluster identity."""
 WIRE_VERSION = FEATURE_LEVELS[-1].wire_version
 LOG_VERSION = FEATURE_LEVELS[-1].log_version
 
@@ -87,15 +87,16 @@ def allowed_level(feature_level_max: int) -> int:
 
 
 def level_of_log_version(log_version: int) -> int:
-    """Return the highest level supported by a member whose status has a log version but no feature levels."""
+    """Return the highest feature level of a member whose status reports only a log version and no feature levels."""
     return max(level.number for level in FEATURE_LEVELS if level.log_version <= log_version)
 
 
 class MemberLevels(NamedTuple):
     """The feature levels of one member.
 
-    release: its geraft release, "" before 0.1.0. supported: highest level of that release. allowed: highest level that
-    its settings permit.
+    release: the member's geraft release; "" for a release before 0.1.0.
+    supported: the highest level that this release supports.
+    allowed: the highest level that the member's settings permit.
     """
 
     release: str
@@ -106,7 +107,8 @@ class MemberLevels(NamedTuple):
 def describe_cluster_level(statuses: Iterable[Mapping[str, Any]]) -> str:
     """Describe the feature level of a cluster as text; "" if no member answered.
 
-    statuses: for each member the fields of its NodeStatus, or its address and an error.
+    statuses: one mapping for each member, with the fields of its NodeStatus, or with its address and an error if it did
+    not answer.
     """
     members: dict[str, MemberLevels | None] = {}
     level = 0
@@ -152,7 +154,10 @@ def _why_level_is_blocked(member: MemberLevels, level: int) -> str:
 
 
 def describe_releases(releases: Mapping[str, str]) -> str:
-    """Describe which nodes run which release; "" if all run the same. releases: by node id, "" if unknown."""
+    """Describe which nodes run which release; "" if all run the same one.
+
+    releases: the release of each node, by node id; "" if it is unknown.
+    """
     nodes: dict[str, list[str]] = {}
     for id, release in releases.items():
         nodes.setdefault(release or "an earlier release", []).append(id)

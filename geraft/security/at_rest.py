@@ -25,7 +25,7 @@ MAGIC = b"geraft encrypted 1\n"
 KEY_BYTES = 32
 SALT_BYTES = 32
 KEY_NAME_BYTES = 8
-"""Length of the key's digest in the file, which identifies the key among several."""
+"""Length of the key digest that is stored in each file. The digest shows which of several keys encrypted the file."""
 HEAD_BYTES = len(MAGIC) + KEY_NAME_BYTES + SALT_BYTES
 TAG_BYTES = 16
 
@@ -69,7 +69,10 @@ class EncryptedRepository(SnapshotRepository):
 
 
 def seal(chunks: Iterable[bytes], keys: Keys, name: str) -> Iterator[bytes]:
-    """Encrypt the data with the first key. name: identifies the data; `unseal` needs the same name."""
+    """Encrypt the data with the first key, and yield the encrypted bytes.
+
+    name: a name that identifies the data. `unseal` needs the same name to decrypt it.
+    """
     key, salt = _checked(keys)[0], os.urandom(SALT_BYTES)
     cipher = _cipher(key, salt, name)
     yield MAGIC + _name_of(key) + salt
@@ -78,8 +81,11 @@ def seal(chunks: Iterable[bytes], keys: Keys, name: str) -> Iterator[bytes]:
 
 
 def unseal(stored: Iterator[bytes], keys: Keys, name: str) -> Iterator[bytes]:
-    """Decrypt data sealed under this name. Raises StorageCorrupt, possibly only at the end, and StorageFailed if its
-    key is missing."""
+    """Decrypt data that `seal` encrypted with the same name, and yield the plaintext.
+
+    Raises StorageFailed if the key is missing. Raises StorageCorrupt for damaged data, possibly only after earlier
+    pieces were yielded.
+    """
     head = b""
     while len(head) < HEAD_BYTES and (more := next(stored, b"")):
         head += more

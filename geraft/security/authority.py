@@ -40,9 +40,9 @@ RESERVED_NAMES = frozenset({AUTHORITY_KEY, AUTHORITIES, CLIENT_AUTHORITIES, TOKE
 AUTHORITY_DAYS = 3650
 DAYS = 365
 LAST = datetime(9999, 1, 1, tzinfo=UTC).timestamp()
-"""About the latest date that can be displayed."""
+"""Approximately the latest date that can be displayed, in seconds since 1970."""
 SLOW_CLOCKS = timedelta(hours=1)
-"""The validity of a certificate begins this long before it is issued, as some clocks are slow."""
+"""Time by which the start of a certificate's validity is backdated, so that machines with slow clocks accept it."""
 ALWAYS = datetime(1970, 1, 1, tzinfo=UTC), datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC)
 """Validity period of a certificate that is always valid, whatever the clock shows."""
 
@@ -74,7 +74,8 @@ class CertificateAuthority:
 
     @classmethod
     def derived(cls, cluster: str, secret: bytes, old_secret: bytes = b"") -> CertificateAuthority:
-        """Return the authority of a secret. Its key and name are equal in all processes and all releases.
+        """Derive a certificate authority from a secret. Its key and name are the same in all processes and all
+        releases.
 
         The authority of old_secret is trusted as well, and cross-signs the new one. So a process that has only one of
         the two secrets accepts the issued certificates.
@@ -129,8 +130,8 @@ class CertificateAuthority:
     def issue(self, identity: TlsIdentity, days: float | None = DAYS) -> tuple[bytes, bytes]:
         """Issue a certificate, and return it with its key, in PEM. A client's certificate can't be used by a server.
 
-        The certificate is useless without its authority. So it expires no later than the authority, and its owner gets
-        the expiry warning in time. Raises ConfigError if the authority has expired.
+        The certificate expires no later than the authority, because it is useless without the authority. This way its
+        owner gets the expiry warning in time. Raises ConfigError if the authority has expired.
 
         days: the validity period; None for a certificate that is always valid.
         """
@@ -160,8 +161,11 @@ class CertificateAuthority:
 
 
 def save_credentials(directory: str, identity: TlsIdentity, authority: CertificateAuthority, days: float) -> str:
-    """Issue credentials into a directory beside the authority, and return its path. A member also gets the tokens and
-    the authorities of clients."""
+    """Issue a certificate and key, write them to a subdirectory of the authority's directory, and return that
+    subdirectory.
+
+    For a member, the file of tokens and the authorities for clients are copied there too.
+    """
     target = credentials_directory(identity, directory)
     write_credentials(target, *authority.issue(identity, days), authority.pem)
     for name in (TOKENS, CLIENT_AUTHORITIES) if identity.is_member else ():
@@ -188,10 +192,11 @@ def write_credentials(
 
 
 def save_token(directory: str, name: str, role: SecurityRole | None, days: int) -> str:
-    """Create a client's token in a directory beside the authority, and return its path.
+    """Create a client's token, write it to a subdirectory of the authority's directory, and return that
+    subdirectory.
 
-    The new list of tokens is also written to the members' credential directories there, from which running nodes read
-    it. Raises ConfigError, also if there is no token to withdraw.
+    The updated list of tokens is also written to each member's subdirectory, where running nodes read it. Raises
+    ConfigError, also if there is no token to withdraw.
 
     role: the client's role; None to withdraw the token.
     """
@@ -243,7 +248,8 @@ def credentials_directory(identity: TlsIdentity, directory: str) -> str:
 class CertificateSummary(NamedTuple):
     """Contents of a certificate.
 
-    identity: None if the certificate names neither a member nor a client, as an authority's certificate does.
+    identity: the member or client that the certificate names; None if it names neither, like an authority's
+    certificate.
     """
 
     identity: TlsIdentity | None
@@ -305,7 +311,7 @@ def identity_for(role: SecurityRole, name: str, cluster: str) -> TlsIdentity:
 
 def _check_cluster(cluster: str) -> None:
     if not check_text(cluster, "the cluster"):
-        raise ConfigError("an authority belongs to one cluster, which its certificate names: name the cluster")
+        raise ConfigError("the cluster name is empty, but every authority belongs to one cluster: name the cluster")
 
 
 def _derived_key_and_name(cluster: str, secret: bytes) -> tuple[ec.EllipticCurvePrivateKey, x509.Name]:
@@ -324,7 +330,10 @@ def _derived_key_and_name(cluster: str, secret: bytes) -> tuple[ec.EllipticCurve
 def _signed_authority(
     made: x509.CertificateBuilder, issuer_key: ec.EllipticCurvePrivateKey, *, path_length: int
 ) -> x509.Certificate:
-    """Complete the certificate of an authority. path_length: number of authorities that may be below it."""
+    """Add the extensions of an authority to the certificate, sign it, and return it.
+
+    path_length: the maximum number of intermediate authorities below this one.
+    """
     made = made.add_extension(x509.BasicConstraints(ca=True, path_length=path_length), critical=True)
     made = made.add_extension(_usage(signs_certificates=True), critical=True)
     issuer = x509.AuthorityKeyIdentifier.from_issuer_public_key(issuer_key.public_key())
@@ -338,7 +347,11 @@ def _builder(
     days: float | None,
     last: datetime | None = None,
 ) -> x509.CertificateBuilder:
-    """Builder with the fields that all certificates have. days: None for no limit. last: latest time of expiry."""
+    """Return a certificate builder with the fields that all certificates have.
+
+    days: the validity period; None for no limit.
+    last: the latest allowed time of expiry, which may shorten the period.
+    """
     now = datetime.now(UTC)
     begin, end = ALWAYS if days is None else (now - SLOW_CLOCKS, now + timedelta(days=days))
     return (

@@ -7,8 +7,8 @@ These URIs are subject alternative names, with each part percent-encoded. A memb
 which a gRPC client verifies it. They are derived from the member's id and never resolved, so addresses may change
 freely.
 
-The DNS names have only lower-case letters, digits and dashes. An id or cluster name with other characters is replaced
-there by `x--` and the first 40 digits of its SHA-256.
+The DNS names have only lower-case letters, digits and dashes. In a DNS name, an id or cluster name with other
+characters is replaced by `x--` and the first 40 digits of its SHA-256.
 """
 
 from __future__ import annotations
@@ -52,7 +52,10 @@ class InvalidIdentity(ValueError):
 
 
 class TlsIdentity(NamedTuple):
-    """A member or client of a cluster. name: the client's name, or the member's id."""
+    """The identity of a member or client of a cluster.
+
+    name: the client's name, or the member's id.
+    """
 
     cluster: str
     role: SecurityRole
@@ -73,13 +76,16 @@ class TlsIdentity(NamedTuple):
 
 
 def identity_from_certificate(certificate: Mapping[str, Any]) -> TlsIdentity:
-    """Identity in a verified certificate, as ssl returns it. Raises InvalidIdentity."""
+    """Return the identity that a verified certificate names. Raises InvalidIdentity.
+
+    certificate: the dict that the ssl module's getpeercert() returns.
+    """
     uris = [value for kind, value in certificate.get("subjectAltName", ()) if kind == "URI"]
     return identity_from_uris(uris)
 
 
 def identity_from_uris(uris: list[str]) -> TlsIdentity:
-    """Identity among these URIs. Raises InvalidIdentity."""
+    """Return the identity in the single geraft:// URI among these URIs. Raises InvalidIdentity."""
     ours = [uri for uri in uris if uri.startswith("geraft:")]
     if len(ours) != 1:
         named = "several" if ours else "none"

@@ -35,12 +35,13 @@ class SecretTls(Tls):
     """Credentials that are derived from the secret of a cluster. Nodes and clients create this object from their
     argument `secret`.
 
-    The secret determines the key of an authority, with which the process issues its own certificate in memory. The
-    certificate never expires, so wrong clocks do no harm. An expiry would protect nothing, as a process with the secret
-    can issue a new certificate at any time.
+    The key of a certificate authority is derived from the secret. With that key the process issues its own certificate,
+    in memory. The certificate never expires, so wrong clocks do no harm. An expiry would protect nothing, because a
+    process with the secret can issue a new certificate at any time.
 
-    secret: one secret, or "new,old" during a rotation. member: id of the node; "" for a client, whose role is admin.
-    plain: as in Tls.
+    secret: one secret, or "new,old" during a rotation.
+    member: the id of the node; "" for a client, whose role is admin.
+    plain: how connections without TLS are treated; see Tls.
 
     Raises ConfigError, whose message never contains the secret.
 
@@ -70,7 +71,7 @@ class SecretTls(Tls):
         return f"<Tls of {self._member or 'a client'} from a secret>"
 
     def of_member(self, id: str) -> Self:
-        """Return the credentials of this member that are derived from the same secret."""
+        """Return credentials for the member with this id, derived from the same secret."""
         if id == self._member:
             return self
         other = copy.copy(self)
@@ -104,7 +105,10 @@ def credentials_from(tls: Tls | str | os.PathLike[str] | None, secret: str | Non
     """Return the credentials for the arguments `tls` and `secret`. If neither is given, use the secret in the
     environment.
 
-    secret: "" ignores the environment. member: id of the node; "" for a client. Raises ConfigError.
+    secret: the secret of the cluster. Pass "" to ignore a secret in the environment.
+    member: the id of the node; "" for a client.
+
+    Raises ConfigError.
     """
     if tls is None:
         secret = _secret_in_environment() if secret is None else secret
@@ -143,7 +147,10 @@ def _secret_in_environment() -> str:
 
 
 def _split(secret: str, what: str) -> list[bytes]:
-    """Split a value into its one or two secrets. what: the name of the value in the message of a ConfigError."""
+    """Split a value into its one or two secrets. Raises ConfigError.
+
+    what: the name of the value, for the error message.
+    """
     if not isinstance(secret, str):
         raise ConfigError(f"{what} must be a str, not {type(secret).__name__}")
     parts = list(dict.fromkeys(filter(None, (part.strip(_PADDING) for part in re.split("[,\n]", secret)))))
@@ -159,5 +166,6 @@ def _split(secret: str, what: str) -> list[bytes]:
 
 
 def _client_name() -> str:
-    """Name of a client in the audit log: user and machine. The client chooses it, so it proves nothing."""
+    """Return this client's name for the audit log, made of the user and the machine. The client chooses the name
+    itself, so it proves nothing."""
     return re.sub("[^!-~]", "_", f"{os.environ.get('USER') or os.getuid()}@{os.uname().nodename}")[:64]

@@ -20,12 +20,14 @@ class BadSignature(Exception):
 
 
 class SignedPickles:
-    """Pickles values, and signs each value together with its place, which is its cache and key (see place_of). So
-    access to the port of a node is not enough to run code in a process that reads a value, or to move a value to
-    another key.
+    """Pickles and signs values for a cache.
 
-    salt: separates these signatures from other uses of the keys. secret_keys: the key that signs, then earlier keys
-    whose signatures are still accepted. If there are no keys, no signature is valid, and dumps must not be called.
+    The signature covers the value and its "place", which is the cache name and the key (see place_of). So an attacker
+    who can write to a node can neither run code in a process that reads a value, nor move a value to another key.
+
+    salt: a text that separates these signatures from other uses of the secret keys.
+    secret_keys: the key that signs, followed by earlier keys whose signatures are still accepted. If there are no keys,
+        no signature is valid, and dumps must not be called.
     """
 
     def __init__(self, salt: str, secret_keys: Iterable[str | bytes]) -> None:
@@ -38,7 +40,11 @@ class SignedPickles:
         return self._signature(place, pickled, self._keys[0]) + pickled
 
     def loads(self, place: str, data: object) -> Any:
-        """Return the value that dumps encoded for the same place. Raises BadSignature before anything is unpickled."""
+        """Verify and unpickle data from `dumps`, and return the value.
+
+        Raises BadSignature, before anything is unpickled, unless the data was signed for the same place (cache name and
+        key).
+        """
         if type(data) is bytes:
             signature, pickled = data[:SIGNATURE_BYTES], data[SIGNATURE_BYTES:]
             for key in self._keys:
@@ -47,17 +53,18 @@ class SignedPickles:
         raise BadSignature
 
     def _signature(self, place: str, pickled: bytes, key: bytes) -> bytes:
-        """Return the same digest as Django's salted_hmac with SHA-256, because existing stored values are signed with
-        it."""
+        """Return the signature of a pickle. It must equal Django's salted_hmac with SHA-256, because values that are
+        already stored were signed that way."""
         return hmac.digest(sha256(f"{self._salt} {place}".encode() + key).digest(), pickled, "sha256")
 
 
 def place_of(cache_name: str, key: object) -> str:
-    """Return the place of a key: a name that is unique among all caches of a cluster."""
+    """Return a name for the key that is unique among all caches of a cluster. SignedPickles takes this name as
+    `place`."""
     return f"({cache_name!r}, {key!r})"
 
 
 def begin_of(key: str) -> str:
-    """Return at most the first half of the key, for logs. The whole key of a session would give access to the
-    session."""
+    """Return at most the first half of the key, for logs. The whole key must not be logged, because a session's key
+    gives access to the session."""
     return ascii(key[: min(len(key) // 2, KEY_CHARACTERS_MAX)] + "...")

@@ -27,7 +27,7 @@ def text_of(content: bytes) -> str:
 def pem_in(content: bytes, kind: str) -> bytes:
     """Return the blocks of a PEM file, without the text around them. Raises ValueError.
 
-    kind: at least one block's name must end with this, such as CERTIFICATE or PRIVATE KEY.
+    kind: the required type, such as CERTIFICATE or PRIVATE KEY. The label of at least one block must end with it.
     """
     blocks = list(_BLOCK.finditer(text_of(content)))
     if not any(block[1].endswith(kind) for block in blocks):

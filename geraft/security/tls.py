@@ -49,7 +49,7 @@ EXPIRED = 10
 """OpenSSL's error code for an expired certificate."""
 DAY = 86_400.0
 WARNED_SECONDS = 30 * DAY
-"""A member's certificate causes warnings this long before it expires."""
+"""Time before the expiry of a member's certificate at which warnings begin."""
 PROTOCOLS = ["geraft", "http/1.1", "h2"]
 """Application protocols offered in the TLS handshake, in order of preference.
 
@@ -63,7 +63,7 @@ class TlsCredentials:
     """The validated contents of the credential files at one moment. The key matches the certificate.
 
     authorities: the authorities for members.
-    client_authorities: the authorities for clients; the same as for members unless clients have their own.
+    client_authorities: the authorities for clients. They equal `authorities` unless clients have separate ones.
     tokens: the tokens that a node accepts.
     token: the token that a client uses in place of a certificate.
     """
@@ -99,11 +99,11 @@ class TlsCredentials:
 
     @property
     def dialling(self) -> ssl.SSLContext:
-        """Context for outgoing connections in frames. The other end is identified by its member id, whatever its host
-        name.
+        """Return the SSL context for outgoing connections in frames. The server is verified by its member id, not by
+        its host name.
 
-        Raises AccessDenied if this process's certificate has expired, as the other end would close the connection
-        without a reason.
+        Raises AccessDenied if this process's certificate has expired. Otherwise the server would close the connection
+        without giving a reason.
         """
         if self._shown_until < time.time():
             raise AccessDenied(
@@ -146,20 +146,21 @@ class TlsCredentials:
 
     @cached_property
     def roots(self) -> frozenset[bytes]:
-        """DER of all authorities."""
+        """The certificates of all trusted authorities, in DER."""
         return self._member_roots | _roots(self.client_authorities)
 
     def may_name_members(self, chain: Sequence[bytes]) -> bool:
         """Return whether a certificate with this verified chain (DER) may identify a member.
 
-        The whole chain matters because the authority for members may have issued the authority for clients, as in a
-        company with one root.
+        The chain must end at an authority for members, and must not contain an authority for clients. Checking the root
+        is not enough: in a company with one root, the authority for members may have issued the authority for clients.
         """
         return chain[-1] in self._member_roots and (self.roots - self._member_roots).isdisjoint(chain)
 
     @cached_property
     def own_certificate(self) -> dict[str, Any]:
-        """This process's certificate as other members see it, obtained by a TLS handshake of the process with itself.
+        """Return this process's certificate as other members see it. To get it, the process does a TLS handshake
+        with itself.
 
         Raises ssl.SSLError if other members would reject the certificate.
         """
@@ -185,11 +186,11 @@ class Tls:
         RaftNode(..., tls="certs/n1")
         Client("10.0.0.1:7001", tls=Tls("certs/ops"))
 
-    directory: has ca.crt, tls.crt and tls.key in PEM, as `geraft certs` writes them and orchestrators mount them. The
-    path of each file can also be passed separately. An optional clients-ca.crt is the authority for clients; ca.crt is
-    then for members alone, and clients-ca.crt can't issue certificates for members. A client may have a file `token` in
-    place of certificate and key. The files are watched: valid changes take effect within seconds, and invalid ones are
-    logged and ignored.
+    directory: a directory with ca.crt, tls.crt and tls.key in PEM. `geraft certs` writes this layout, and orchestrators
+    mount it. The path of each file can also be passed separately. An optional clients-ca.crt is the authority for
+    clients; ca.crt is then for members alone, and clients-ca.crt can't issue certificates for members. A client may
+    have a file `token` in place of certificate and key. The files are watched: valid changes take effect within
+    seconds, and invalid ones are logged and ignored.
 
     plain: treatment of connections without TLS while a running cluster changes to TLS (docs/security.md). "refuse"
     rejects them; "accept" accepts them from everybody and allows every call; "dial" does the same, and also connects to
@@ -269,7 +270,8 @@ class Tls:
             )
 
     def server_name(self, id: str = "") -> str:
-        """DNS name to expect in a server's certificate: that of this member, or of any member."""
+        """Return the DNS name to expect in a server's certificate: the name of the member `id`, or without an id the
+        name that all members have."""
         return member_dns_name(self.credentials.identity.cluster, id) if id else SERVER_NAME
 
     # Reloading of the files
@@ -297,7 +299,9 @@ class Tls:
         """Log a warning if a member's certificate expires soon: within a month, or within a third of its lifetime if
         that is shorter.
 
-        The warning is logged once a day, and again when the certificate has expired. now: seconds since 1970.
+        The warning is logged once a day, and again when the certificate has expired.
+
+        now: the current time, in seconds since 1970.
         """
         credentials = self._credentials
         if "own_certificate" not in vars(credentials):
@@ -353,7 +357,10 @@ class Tls:
 
 
 def checked_plain(given: str, what: str = "plain") -> Plain:
-    """Validate and return a value of `plain`. what: the name of the value in the message of a ConfigError."""
+    """Validate and return a value of Tls's argument `plain`. Raises ConfigError.
+
+    what: the name of the value, for the error message.
+    """
     if given not in get_args(Plain):
         raise ConfigError(f'{what} must be "refuse", "accept" or "dial", not {given!r}')
     return cast(Plain, given)
@@ -406,7 +413,7 @@ def _content(path: str) -> bytes:
 
 
 def _pem(path: str, kind: str) -> bytes:
-    """As pem_in, for the file at the path. Raises ConfigError."""
+    """Read the PEM file at the path and return its blocks, like pem_in. Raises ConfigError."""
     try:
         return pem_in(_content(path), kind)
     except ValueError as error:

@@ -19,7 +19,10 @@ from geraft.security.text_files import text_of
 
 
 class ClientToken(NamedTuple):
-    """A token as a node stores it. digest: of the secret, in hexadecimal."""
+    """A token as a node stores it.
+
+    digest: the SHA-256 of the token's secret, in hexadecimal.
+    """
 
     digest: str
     role: SecurityRole

@@ -36,7 +36,8 @@ class ThreadBackend(Protocol):
 
     @property
     def blocked_by_caller(self) -> bool:
-        """Whether the caller blocks all threads of this backend until it returns."""
+        """Return whether no thread of this backend can run until the caller returns, so that waiting for one would
+        deadlock."""
 
     @property
     def stall_reason(self) -> str:
@@ -49,8 +50,8 @@ class ThreadBackend(Protocol):
 
     @property
     def ident(self) -> int:
-        """Threading ident of the native thread on which all greenlets of this backend run; 0 if there is no such
-        thread."""
+        """Return the threading ident of the native thread that runs all greenlets of this backend; 0 if there is no
+        such thread."""
 
     @property
     def silent_seconds(self) -> float:
@@ -80,8 +81,8 @@ HUB_STALLED_SECONDS = 1.0
 
 
 class UserHubGreenlets:
-    """Greenlets of the user hub. They are raw greenlets, because some programs kill all `gevent.Greenlet` objects when
-    they exit."""
+    """A backend that runs work in greenlets of the user hub. It uses raw greenlets, because some programs kill all
+    `gevent.Greenlet` objects when they exit."""
 
     def __init__(self, mailbox: HubCallbacks) -> None:
         self._mailbox = mailbox
@@ -156,8 +157,8 @@ def user_code_backend() -> ThreadBackend:
 
 
 def forward_interrupt(error: BaseException) -> None:
-    """Pass a Ctrl-C on to the main greenlet. It hit one of geraft's greenlets only because that greenlet was
-    running."""
+    """Pass a Ctrl-C on to the main greenlet. Python raises KeyboardInterrupt in whichever greenlet is running, which
+    may be one of geraft's."""
     hub: Any = existing_hub()
     if isinstance(error, KeyboardInterrupt) and hub is not None and hub is not gevent.getcurrent():
         hub.handle_system_error(type(error), error)

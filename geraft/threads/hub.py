@@ -40,7 +40,7 @@ class HubThread:
     """A native thread with a gevent hub, in which the greenlets of a node or client run.
 
     patched: whether the process is monkey-patched. gRPC then works in gevent mode on this hub, and every gRPC object
-    must be created, used and closed by greenlets of it.
+    must be created, used and closed in this hub's greenlets.
     """
 
     def __init__(self) -> None:
@@ -61,7 +61,8 @@ class HubThread:
     def start(self, timeout_seconds: float = 30.0) -> None:
         """Start the thread and block until its hub runs. Several threads may call this at once.
 
-        Raises NodeStopped if the thread can't be started, and ConfigError as check_fork_hooks does.
+        Raises NodeStopped if the thread can't be started, and ConfigError if uWSGI does not run Python's fork hooks
+        (see check_fork_hooks).
         """
         check_fork_hooks()
         started = Waiter()
@@ -140,7 +141,7 @@ class HubThread:
         return bool(native_ident() == self._ident)
 
     def post(self, run: Callable[..., object], *args: Any) -> None:
-        """Call the function soon in the hub's own greenlet, so it must not block. Safe in any thread."""
+        """Schedule the function to run in the hub's own greenlet. The function must not block. Safe in any thread."""
         self.check()
         self._callbacks.post(run, *args)
 
@@ -211,8 +212,8 @@ os.register_at_fork(after_in_child=_renew_lock)
 def acquire_hub() -> HubThread:
     """Return a running hub for a node or client: a new hub, or the shared hub in a monkey-patched process.
 
-    Raises NodeForked as reload_grpc_after_fork does, and GrpcHubTaken if gRPC's gevent mode belongs to a hub of the
-    user's program, where geraft's calls would block for ever.
+    Raises NodeForked if a forked child can't load gRPC again (see reload_grpc_after_fork). Raises GrpcHubTaken if
+    gRPC's gevent mode belongs to a hub of the user's program, because geraft's calls would then block for ever.
     """
     global _shared
     reload_grpc_after_fork()
@@ -249,11 +250,11 @@ def acquire_hub() -> HubThread:
 
 
 _callers: HubThread | None = None
-"""In an unpatched process: the hub that all clients share, while there are any."""
+"""In an unpatched process: the hub that all clients share; None while there is no client."""
 
 
 def acquire_client_hub() -> HubThread:
-    """Return a running hub for one client, shared by all clients of the process. Raises as acquire_hub does."""
+    """Return a running hub for one client. All clients of the process share it. Raises the errors of acquire_hub."""
     global _callers
     if monkey.is_module_patched("threading"):
         return acquire_hub()
@@ -288,9 +289,9 @@ def release_hub(hub: HubThread, timeout_seconds: float = 5.0) -> bool:
 def _park_hubs() -> None:
     """At the exit of the interpreter: block the threads of all running hubs for ever.
 
-    A thread that is running a greenlet when the interpreter is torn down is unwound on the wrong stack, and the process
-    dies of SIGSEGV. Nodes stop their own hubs if there is time; the shared hub has no owner. This handler runs after
-    those of the nodes.
+    This prevents a crash. If a thread runs a greenlet while the interpreter is torn down, the thread is unwound on the
+    wrong stack, and the process dies of SIGSEGV. This handler runs after the exit handlers of the nodes. Nodes stop
+    their own hubs there if time allows, but nothing stops the shared hub.
     """
     shared = _shared
     runs = shared is not None and not shared._stopped and shared._generation == fork_generation()

@@ -70,8 +70,8 @@ class Inbox:
     def close(self) -> list[Any]:
         """Close the inbox. The first call returns the items that the loop has not taken.
 
-        A thread that puts an item later finds the inbox closed and calls take_back. So each item is handled once: by
-        the loop, by the caller of close, or by the thread that put it.
+        A thread that puts an item later finds the inbox closed, and must remove its item with take_back. So each item
+        is handled exactly once: by the loop, by the caller of close, or by the thread that put it.
         """
         left: list[Any] = []
         if not self.closed:

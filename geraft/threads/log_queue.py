@@ -1,8 +1,9 @@
 """The queue between geraft's loggers and the handlers of `logging`, which may block.
 
-Threads and greenlets of geraft only queue their records. A writer runs while the queue has records. It is a native
-thread, or in a monkey-patched process a greenlet of the user hub, because `logging` uses gevent's locks there. Other
-threads call the handlers themselves, unless that would overtake a queued record or block in a full pipe.
+Threads and greenlets of geraft only queue their records. While the queue has records, a writer passes them to the
+handlers. The writer is a native thread. In a monkey-patched process it is a greenlet of the user hub instead, because
+`logging` uses gevent's locks there. Threads of the user's program call the handlers themselves, unless that would
+overtake a queued record or block in a full pipe.
 
 A record keeps the time, thread name, context variables and values of its logging call, and records keep their order. A
 slow handler delays a record for the other handlers too. Stopping a node waits up to 1 s for queued records, and
@@ -10,7 +11,7 @@ pytest's caplog waits for them whenever it is read. Uncaught errors in geraft's 
 
 In a patched process the writer waits for a full pipe without blocking the user hub. But if the pipe is almost full, a
 record that is longer than the free space (on Linux a traceback of more than 4 KiB) blocks the hub until the reader
-continues. So does a handler that computes, or that blocks without gevent.
+continues. A handler also blocks the hub while it computes, or makes a blocking call that gevent has not patched.
 """
 
 from __future__ import annotations
@@ -35,9 +36,10 @@ from geraft.threads.user_hub import known_user_hub, own_greenlet_name
 log = Logger(__name__)
 
 WAITING_BYTES_MAX = 4 * 1024 * 1024
-"""Limit for queued records. Above it records are dropped, until half of the queue is written."""
+"""Size limit for all queued records. Above the limit new records are dropped, until the queue has shrunk to half of
+the limit."""
 STUCK_SECONDS = 3.0
-"""Longest wait for the queue at exit. A flush does not wait for a writer that has already spent this long on one
+"""Longest wait for the queue at exit. A flush also stops waiting once the writer has spent this time on a single
 record."""
 POLL_SECONDS = 0.005
 
@@ -61,8 +63,8 @@ class _Queued:
 class LogQueue:
     """Records that wait for the handlers. Safe in any thread.
 
-    It takes no lock that could block, as signal handlers and finalizers may log. So its counters may be slightly
-    inexact.
+    The queue takes no lock that could block, because signal handlers and finalizers may log. As a result its counters
+    may be slightly inexact.
     """
 
     def __init__(self) -> None:
@@ -131,7 +133,7 @@ class LogQueue:
             self._waiting.popleft()
 
     def flush(self, timeout_seconds: float) -> None:
-        """Wait until the records that are queued now are written, at most for this long."""
+        """Wait until the records that are queued now are written, at most for timeout_seconds."""
         try:
             last = self._waiting[-1]
         except IndexError:
@@ -148,7 +150,8 @@ class LogQueue:
         self._closed = True
 
     def free_handlers(self) -> None:
-        """Replace the locks that a hanging writer may hold. logging.shutdown would wait for them for ever."""
+        """Give new locks to the handlers that a hanging writer may be using. Otherwise logging.shutdown would wait
+        for the old locks for ever."""
         with suppress(IndexError):
             for handler in self._waiting[0].record.handlers():
                 handler.createLock()
@@ -182,13 +185,16 @@ def submit_record(record: PendingRecord) -> None:
 
 
 def flush_logs(timeout_seconds: float) -> None:
-    """Wait until the handlers have got all records logged so far, at most for this long."""
+    """Wait until the handlers have received all records logged so far, at most for timeout_seconds."""
     _queue.flush(timeout_seconds)
 
 
 def _reset_after_fork() -> None:
-    """In a forked child: drop the queued records, which the parent writes. gevent keeps running a copy of the parent's
-    writer."""
+    """In a forked child: drop the queued records, because the parent writes them.
+
+    gevent keeps a copy of the parent's writer greenlet running in the child, which would write the records a second
+    time.
+    """
     global _queue
     _queue.close()
     _queue = LogQueue()

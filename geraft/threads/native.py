@@ -42,10 +42,10 @@ _own_threads: dict[int, tuple[int, str]] = {}
 """Running threads of geraft: threading ident -> operating system id and name."""
 
 _ending: set[int] = set()
-"""Operating system ids of geraft's threads that have left the interpreter but may still exist."""
+"""Operating system ids of geraft's threads that have finished running Python code, but may not have exited yet."""
 
 ENDING_COUNT_MAX = 256
-"""When _ending grows beyond this size, the ids of threads that no longer exist are removed from it."""
+"""Size of _ending above which the ids of threads that no longer exist are removed from it."""
 
 ENDING_SECONDS_MAX = 0.5
 """Longest time for which a fork waits for ending threads."""
@@ -57,10 +57,10 @@ ENDING_SECONDS = 0.01
 
 
 def _let_threads_end() -> None:
-    """Before a fork: wait until threads that have left the interpreter are gone.
+    """Before a fork: wait until the threads that have finished running Python code have exited.
 
-    An ending thread holds greenlet's lock for a moment. A child forked at that moment would inherit the lock as held
-    for ever, and hang at its exit.
+    An exiting thread holds a lock of the greenlet library for a moment. A child that is forked at that moment would
+    inherit a lock that is never released, and would hang at its own exit.
     """
     if not LISTS_THREADS:
         if _ending:
@@ -95,14 +95,14 @@ os.register_at_fork(before=_let_threads_end, after_in_child=_count_fork)
 def fork_generation() -> int:
     """Return a number that differs between a process and each of its forked children.
 
-    An object that was created under another number belongs to the parent, and its threads do not run in this process.
+    An object can store this number when it is created. If the number differs later, the object was inherited from the
+    parent, and its threads do not run in this process.
     """
     return _forks
 
 
 def fork_lock() -> Any:
-    """Return a lock that guards objects which a forked child creates again. The lock is always free right after a
-    fork."""
+    """Return a lock for objects that a forked child has to create again. The lock is always free right after a fork."""
     return _fork_lock
 
 
@@ -142,7 +142,8 @@ def interpreter_is_ending() -> bool:
 
 
 RESERVE_THREADS = 4
-"""Threads kept in reserve for the end of the interpreter. Each is reused when its work is done."""
+"""Number of threads that are started in advance, for work during interpreter shutdown, when no thread can be
+started. Each is reused when its work is done."""
 
 
 class _Reserve:

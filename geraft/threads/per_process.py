@@ -75,10 +75,11 @@ class PerProcess(Generic[T]):
         node = PerProcess(lambda: RaftNode(...).start())
         node.get().apply(b"deposit 10")
 
-    A web application is also imported where it serves no requests: by the parent of a reloader, by a management
+    A web application is also imported by processes that serve no requests: by the parent of a reloader, by a management
     command, by a master that forks its workers. A node or a client must live in the process that uses it, so the first
-    request creates it. make: returns the object. Its exceptions reach the caller of get(), and the next call tries
-    again.
+    request creates it.
+
+    make: a function that creates the object. Its exceptions reach the caller of get(), and the next call tries again.
     """
 
     def __init__(self, make: Callable[[], T]) -> None:

@@ -39,7 +39,8 @@ class ThreadPool:
 
     @property
     def blocked_by_caller(self) -> bool:
-        """Whether the caller blocks all threads of the pool until it returns."""
+        """Return whether no thread of the pool can run until the caller returns, so that waiting for one would
+        deadlock."""
         return self._kind.blocked_by_caller
 
     @property
@@ -117,7 +118,8 @@ class SerialQueue:
     An empty queue occupies no thread. A queue that never becomes empty gives up its thread after an item if other work
     is waiting for a thread. The class has the methods of SimpleQueue that workers use.
 
-    process: takes items until the queue is empty or should_yield is true. It runs on one thread at a time.
+    process: a function that takes and processes items until the queue is empty or should_yield is true. It runs on one
+    thread at a time.
     """
 
     def __init__(self, pool: ThreadPool, process: Callable[[], None]) -> None:

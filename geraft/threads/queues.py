@@ -1,4 +1,5 @@
-"""A queue and a lock for native threads and greenlets of any hub: they block only the caller that waits."""
+"""A queue and a lock for native threads and greenlets of any hub. A waiting greenlet does not block the other
+greenlets of its thread."""
 
 from __future__ import annotations
 
@@ -14,13 +15,15 @@ from geraft.threads.waiters import Waiter, finish
 
 
 class CooperativeQueue:
-    """A queue from which native threads and greenlets of any hub may take items. A waiting greenlet does not block its
+    """A queue from which native threads and greenlets of any hub may take items. A waiting greenlet does not block
+    its
     thread.
 
     It has the methods of SimpleQueue that geraft uses. SimpleQueue is faster if all consumers are native threads.
 
-    generation: the fork_generation() of the process whose threads take the items. In a forked child gevent keeps
-    running copies of all greenlets; get() ends these copies, as the work belongs to the parent.
+    generation: the fork_generation() of the process that consumes the items. In a forked child, gevent keeps running
+    copies of the parent's greenlets. There get() raises GreenletExit to end such a copy, because the work belongs to
+    the parent.
     """
 
     def __init__(self, generation: int | None = None) -> None:
@@ -72,7 +75,8 @@ class CooperativeQueue:
                 raise Empty
 
     def _leave(self, taker: Waiter) -> None:
-        """Stop waiting. If this consumer was woken meanwhile, wake another one, because this one takes no item."""
+        """Remove a consumer that stops waiting without taking an item. If it was already woken for an item, wake
+        another consumer instead."""
         self._forget(taker)
         if self._items:
             self._wake_one()

@@ -14,7 +14,7 @@ from typing import Any
 from gevent import monkey
 
 CHAIN_MAX = 10
-"""Length of the chain of exceptions (`__cause__`, `__context__`) that is searched."""
+"""Maximum number of chained exceptions (`__cause__`, `__context__`) that are searched."""
 
 
 def raised_by_signal_handler(error: BaseException | None) -> bool:

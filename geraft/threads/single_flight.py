@@ -12,18 +12,20 @@ class SingleFlight:
     """Runs work once for all concurrent callers: the first caller runs it, the others wait. Safe in any thread or
     greenlet.
 
-    No lock is held during the work. The work may switch greenlets, and if another greenlet of the same thread then
-    waited for the lock, it would block the thread for ever. A forked child starts the work again.
+    No lock is held during the work, to avoid a deadlock: the work may switch to another greenlet of the same thread,
+    and that greenlet could block the thread on the lock. A forked child starts the work again.
     """
 
     def __init__(self) -> None:
         self._flight: tuple[int, list[Waiter]] | None = None
 
     def run(self, work: Callable[[], object], patience_seconds: float | None = None) -> bool:
-        """Run the work and return True, or wait for another caller's execution and return False.
+        """Run the work and return True. If another caller is already running it, wait for that caller and return
+        False.
 
-        The other execution may have failed. patience_seconds: longest wait for it. Exceptions of the work reach the
-        caller that runs it.
+        False does not mean that the work succeeded: an exception of the work is raised only in the caller that runs it.
+
+        patience_seconds: the longest wait for the other caller; None for no limit.
         """
         waiter = Waiter()
         mine: tuple[int, list[Waiter]] | None = None

@@ -1,9 +1,9 @@
 """Reads the stack of another thread, without reading source files and without triggering a garbage collection.
 
-Python creates the object of a frame when it is first asked for, and Python 3.11 may collect garbage during that
-allocation. The collection runs finalizers, which can let other threads run. In sys._current_frames() the process then
-freezes, because the call holds the lock of the list of threads (CPython issue 106883). In `frame.f_back` it crashes if
-the other thread has left the frame.
+Python creates a frame object at the first access to the frame, and Python 3.11 may collect garbage during that
+allocation. The collection runs finalizers, which can let other threads run. If this happens in sys._current_frames(),
+the process deadlocks, because that call holds the lock on the list of threads (CPython issue 106883). If it happens in
+`frame.f_back` and the other thread leaves the frame, the process crashes.
 
 No frame may be kept while other threads run: if a thread ends with a suspended greenlet, greenlet frees the memory of
 its frames. So iterators written in C read the whole stack in one call, and return only code objects and line numbers.

@@ -2,7 +2,7 @@
 
 It checks four times a second. A watched hub only records when it expects to run next.
 
-The detector reads no files, not even the source lines of a stack. Each read would release the interpreter lock, and if
+The detector reads no files, not even the source lines of a stack. Each read would release the interpreter lock. If
 another thread is computing, getting the lock back takes sys.getswitchinterval(). The detector would report that delay
 as a stall.
 """
@@ -39,8 +39,11 @@ CHECK_SECONDS = 0.25
 STALL_SECONDS = 0.5
 """Shortest time without progress that is reported."""
 SWITCHES_MIN = 5
-"""Minimum number of voluntary context switches that shows that the detector's thread was waiting for the interpreter
-lock. A waiting thread wakes up every sys.getswitchinterval(), 200 times a second."""
+"""Number of voluntary context switches from which the detector concludes that its own thread was waiting for the
+interpreter lock.
+
+A thread that waits for this lock wakes up every sys.getswitchinterval(), which is 200 times a second.
+"""
 DESCRIPTIONS = {
     "hub": "the hub of a node",
     "app": "the hub in which the app runs",
@@ -52,7 +55,8 @@ _sleep = monkey.get_original("time", "sleep")
 
 
 class Stall(NamedTuple):
-    """A hub, the interpreter or the process has made no progress for `seconds`, so far.
+    """A report that a hub, the interpreter or the process has made no progress for `seconds`. The stall may still
+    continue.
 
     what: one of "hub" (the node's own hub, which sends its heartbeats), "app" (the user hub of a monkey-patched
         process, where the app runs), "interpreter" (a thread held the interpreter lock) and "process" (the process was
@@ -76,7 +80,7 @@ class WatchedHub:
     """A node's hub and the threads of its app, as the detector watches them.
 
     thread: ident of the hub's thread.
-    stalled: called once per stall, in the detector's thread.
+    stalled: a function that is called once per stall, in the detector's thread.
     app_threads: the backend on which the app runs.
     pause_seconds: longest pause that does not count as a stall; at least STALL_SECONDS.
     """
@@ -119,7 +123,8 @@ class StallDetector:
         self._running = False
 
     def add(self, hub: WatchedHub) -> None:
-        """Watch the hub. Safe in any thread. Without effect if no thread can be started any more."""
+        """Watch the hub. Safe in any thread. Does nothing if the interpreter can no longer start the detector's
+        thread."""
         with self._lock:
             if self._generation != fork_generation():  # the parent's thread does not run in a forked child
                 self._generation, self._running, self._hubs = fork_generation(), False, []
@@ -203,10 +208,12 @@ def _report(stall: Stall, affected: list[WatchedHub]) -> None:
 def _find_cause(seconds: float, switches: int, before: CpuTime, main_thread: int) -> Stall:
     """Find out why the detector's own thread ran late, after `seconds` without progress.
 
-    A thread that waits for the interpreter lock wakes up repeatedly; a process that gets no CPU time does not. The
-    thread that used the CPU is the one that held the lock, and its stack is still close to the code that did so.
+    Many context switches mean that the thread was waiting for the interpreter lock, because such a thread wakes up
+    repeatedly. Few switches mean that the process got no CPU time. In the first case, the thread that used the CPU is
+    the one that held the lock. Its current stack is reported, because it is still close to the code that caused the
+    stall.
 
-    switches: context switches of this thread during the stall.
+    switches: the number of context switches of the detector's thread during the stall.
     before: CPU time before the stall.
     main_thread: ident of the main thread, in a monkey-patched process.
     """

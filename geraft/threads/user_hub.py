@@ -1,6 +1,6 @@
 """The user hub: in a monkey-patched process, the gevent hub that runs the greenlets of the user's program.
 
-Code that takes patched locks, and that includes logging, must run there and not on geraft's own threads.
+Code that takes gevent's patched locks must run there, and not on geraft's own threads. This includes `logging`.
 
 A fold yields to the hub's other greenlets between commands; the app's snapshot() and restore() do not.
 """
@@ -21,8 +21,8 @@ from geraft.threads.native import existing_hub, native_thread_id, on_own_thread,
 from geraft.threads.waiters import HubCallbacks, Waiter, callbacks_of, run_and_answer
 
 _user_hub: HubCallbacks | None = None
-"""Callbacks of the user hub of this monkey-patched process. The hub of the main thread is preferred once geraft has
-seen it."""
+"""The HubCallbacks of the user hub, in a monkey-patched process. If geraft is called from several hubs, the main
+thread's hub is preferred."""
 
 
 def _reset_after_fork() -> None:
@@ -37,9 +37,10 @@ os.register_at_fork(after_in_child=_reset_after_fork)
 
 
 def user_hub_callbacks() -> HubCallbacks | None:
-    """Return the callbacks of the hub that runs the calling greenlet, or of the user hub for a native thread.
+    """Return the HubCallbacks of the calling greenlet's hub. If the caller is a native thread, return the
+    HubCallbacks of the user hub, or None if that hub is not known yet.
 
-    Only for monkey-patched processes. Returns None if no user hub was seen yet.
+    Call this only in a monkey-patched process.
     """
     global _user_hub
     hub: Any = existing_hub()
@@ -57,8 +58,8 @@ def user_hub_callbacks() -> HubCallbacks | None:
 def run_off_hub(run: Callable[..., Any], *args: Any) -> Any:
     """Call a function that blocks its whole thread, without blocking the other greenlets of the caller's hub.
 
-    In a monkey-patched process a greenlet's call runs on a native thread, so the function must not use patched modules.
-    Otherwise this is a plain call.
+    If the caller is a greenlet in a monkey-patched process, the function runs on a native thread, so it must not use
+    patched modules. Otherwise the function is called directly.
     """
     hub = existing_hub()
     if hub is None or hub is gevent.getcurrent() or not monkey.is_module_patched("threading"):
@@ -78,7 +79,10 @@ def run_in_user_hub(run: Callable[..., Any], *args: Any) -> Any:
 
 
 def _run_through(start: Callable[[Callable[[], None]], None], run: Callable[..., Any], args: Any) -> Any:
-    """Run the call through `start`, wait for it, and return its result or raise its error."""
+    """Call run(*args) in another thread or greenlet, wait for it, and return its result or raise its error.
+
+    start: a function that schedules its argument in that thread or greenlet.
+    """
     waiter = Waiter()
     start(lambda: run_and_answer(waiter, run, *args))
     waiter.wait(None)

@@ -42,7 +42,7 @@ def check_threads_enabled() -> None:
         enabled = _is_on(options.get("enable-threads")) or (threads.isdigit() and int(threads) > 1)
     if not enabled and "gevent" not in options:
         raise ConfigError(
-            "uWSGI runs without threads, so a node would stand still between two requests: start uWSGI with"
+            "uWSGI runs without threads, so a node would be suspended between requests: start uWSGI with"
             " --enable-threads (enable-threads = true), or run the node beside it with geraft serve and use a Client"
         )
 
@@ -51,9 +51,9 @@ def run_at_exit(stop: Callable[[], None], timeout_seconds: float) -> None:
     """Run a function from a Python exit handler. In a uWSGI process it runs on a new native thread, where greenlets
     still work.
 
-    uWSGI ends a worker by exit() in a signal handler. When Python's exit handlers run, the thread-local variables of
-    the main thread are gone, including greenlet's. A greenlet switch in that thread would crash the process before its
-    node has transferred leadership.
+    uWSGI ends a worker by calling exit() in a signal handler. When Python's exit handlers run, the main thread's
+    thread-local variables are already destroyed, including those of the greenlet library. A greenlet switch in that
+    thread would crash the process before its node has transferred leadership.
     """
     if "uwsgi" not in sys.modules:
         stop()

@@ -1,8 +1,9 @@
 """Answers that cross threads: a Waiter blocks its creator until another thread answers.
 
-A thread may not touch the event loop of another thread's hub. HubCallbacks is the only way in: it queues functions and
-wakes the hub once per batch, with `async_watcher.send()`, the one libev call that is safe there. gevent's
-run_callback_threadsafe loses updates of the loop's reference count, and the hub ends at random.
+A thread may not touch the event loop of another thread's hub. Other threads reach a hub only through HubCallbacks,
+which queues functions and wakes the hub once per batch. It uses `async_watcher.send()`, the only libev call that is
+safe from another thread. gevent's run_callback_threadsafe is not used: it loses updates of the loop's reference count,
+which makes the hub exit at random.
 """
 
 from __future__ import annotations
@@ -18,9 +19,9 @@ from geraft.errors import ConfigError
 from geraft.threads.native import existing_hub, monotonic, native_lock
 
 DEADLINE_STEP_SECONDS = 0.05
-"""Resolution of timeouts of PRECISE_SECONDS and more."""
+"""Timer resolution for long waits: a timeout of PRECISE_SECONDS or more is rounded up to a multiple of this time."""
 PRECISE_SECONDS = 1.0
-"""A wait that is shorter than this gets its own timer."""
+"""Timeout below which a wait gets its own precise timer, instead of the hub's shared timer."""
 TIMEOUT_SECONDS_MAX = 1e8
 """Longest allowed timeout: about three years, which every clock and lock can handle."""
 
@@ -60,7 +61,7 @@ class HubCallbacks:
         self._timer: Any = None
 
     def post(self, run: Callable[..., object], *args: Any) -> None:
-        """Call the function soon in the hub's own greenlet, so it must not block. Safe in any thread."""
+        """Schedule the function to run in the hub's own greenlet. The function must not block. Safe in any thread."""
         self._items.append((run, args))
         if not self._awake:
             self._woken_at = monotonic()
@@ -77,8 +78,11 @@ class HubCallbacks:
         return monotonic() - self._woken_at if self._items else 0.0
 
     def reset_after_fork(self) -> None:
-        """In a forked child: clear a pending wake-up. A thread of the parent may have been about to wake the hub, and
-        that thread does not run in the child."""
+        """In a forked child: clear the flag for a pending wake-up.
+
+        A thread of the parent may have set the flag just before the fork. That thread does not run in the child, so it
+        would never wake the hub.
+        """
         self._awake = False
 
     def _drain(self) -> None:
@@ -95,7 +99,8 @@ class HubCallbacks:
             items.popleft()
 
     def due_in(self, seconds: float) -> set[Waiter]:
-        """Return the set of waiters to wake after that many seconds, rounded up to DEADLINE_STEP_SECONDS.
+        """Return the set to which a waiter adds itself to be woken after `seconds`, rounded up to
+        DEADLINE_STEP_SECONDS.
 
         All waiters of the hub share one timer, because a timer for each call would double the cost of a call.
         """
@@ -137,11 +142,12 @@ def callbacks_of(hub: Any) -> HubCallbacks:
 
 
 def wake_all(group: deque[Waiter], are_answered: bool) -> None:
-    """Remove each waiter from the group and let its wait() return. Runs in the hub of the waiting greenlets.
+    """Remove each waiter from the group, and switch to its greenlet so that its wait() returns. Runs in the hub of
+    the waiting greenlets.
 
-    The hub stays suspended in this function until the woken greenlet waits again, which may never happen. So neither
-    the group nor a variable may refer to the waiter at the switch; otherwise its command and answer would stay in
-    memory.
+    At each switch, neither the group nor a local variable may still refer to the waiter. The hub stays suspended in
+    this function until the woken greenlet waits again, which may never happen. A reference would keep the waiter's
+    command and answer in memory for that time.
     """
     while group:
         if are_answered:
@@ -156,10 +162,11 @@ def wake_all(group: deque[Waiter], are_answered: bool) -> None:
 
 
 class Waiter:
-    """A single answer, which any thread may set once. The creator, a native thread or a greenlet of any hub, waits for
-    it.
+    """A future for a single answer. Any thread may set the answer once. The creator waits for it, and may be a
+    native thread or a greenlet of any hub.
 
-    _deliver_to: the callbacks of the waiting greenlet's hub, None for a native thread, or the sink of a remote call.
+    _deliver_to: how the answer is delivered. For a greenlet this is the HubCallbacks of its hub, for a native thread it
+    is None, and for a RemoteCall it is the call's completion callback.
     """
 
     __slots__ = ("_deliver_to", "_greenlet", "_lock", "done", "error", "value")
@@ -238,8 +245,11 @@ class Waiter:
 
 
 def finish(waiters: Sequence[Waiter], values: Iterable[Any]) -> None:
-    """Set the value of each waiter. Each hub involved is woken once, and each sink is called once. Safe in any
-    thread."""
+    """Answer each waiter with the corresponding value. Safe in any thread.
+
+    The answers are delivered in batches: each hub is woken once, and each completion callback of remote calls is called
+    once.
+    """
     for waiter, value in zip(waiters, values, strict=True):
         waiter.value = value
     _deliver(waiters)

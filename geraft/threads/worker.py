@@ -91,7 +91,10 @@ class WorkerThread:
         return (self._pool or self._threads).stall_reason
 
     def run(self, run: Callable[[], Any], timeout_seconds: float, on_timeout: Callable[[], BaseException]) -> Any:
-        """Run the function on the thread after all queued items; return its result. Any other thread or greenlet."""
+        """Run the function on the worker's thread after all queued items, and return its result.
+
+        Call this from any thread or greenlet except the worker's own.
+        """
         waiter = Waiter()
 
         def answer() -> None:
@@ -108,7 +111,7 @@ class WorkerThread:
     def end_soon(self, last: Callable[[], object] | None = None) -> None:
         """Let the thread end after all queued items. Never blocks, and may be called again.
 
-        last: called at the very end, even after a crash.
+        last: a function that is called at the very end, even after a crash.
         """
         with self._lock:
             if self._ending or not self._started:
@@ -118,10 +121,10 @@ class WorkerThread:
         self.queue.put(END)
 
     def wait_until_ended(self, timeout_seconds: float) -> bool:
-        """After end_soon(): block until the thread has ended; return whether it did in time.
+        """Block until the thread has ended, and return whether it ended in time. Call this after end_soon().
 
-        Returns True at once if the worker never started, or if it can't end before this call returns, for example
-        because it made the call itself.
+        Returns True at once if the worker never started. Also returns True at once if waiting would deadlock, for
+        example because the caller is the worker itself.
         """
         waiter = Waiter()
         blocked_by_caller = (self._pool or self._threads).blocked_by_caller or self.inside
@@ -132,7 +135,7 @@ class WorkerThread:
         return waiter.wait(timeout_seconds)
 
     def end_here(self) -> None:
-        """Run the worker's final steps in the caller's thread. Call this after end_soon(), if no thread runs the
+        """Run the worker's final cleanup in the caller's thread. Call this after end_soon(), if no thread runs the
         worker."""
         self._finish()
 
@@ -179,7 +182,7 @@ class WorkerThread:
             self._thread = None  # the thread also runs other workers
 
     def _done(self, item: Any) -> bool:
-        """Process one item, or drop it after a crash; return whether it was the last."""
+        """Process one item, or drop it if the worker has crashed. Returns whether it was the last item."""
         if self._crashed:
             self.drop(item)
             return self._ending
@@ -221,15 +224,17 @@ class WorkerThread:
         return self.work(item)
 
     def work(self, item: Any) -> bool:
-        """Process one item of the worker's own kind. Subclasses override this.
+        """Process one work item, and return whether the end of the queue (END) was reached. Subclasses override
+        this.
 
-        The method may take more items from the queue. If the last item that it takes is of another kind, it must return
-        `self._take(item)` for that item.
+        The method may take more items from the queue, to process them as a batch. If it takes an item that is not a
+        work item, such as END or a function, it must stop and return `self._take(item)`.
         """
-        raise TypeError(f"{self.name} has no work of its own")
+        raise TypeError(f"{self.name} received a work item, but does not override work()")
 
     def drop(self, item: Any) -> None:
-        """Discard an item after a crash or when no time is left. This only answers the item's waiters."""
+        """Discard an item after a crash, or when no time is left to process it. This must only answer the item's
+        waiters."""
 
     def before_wait(self) -> None:
         """Called on the worker's own thread when it has emptied the queue; never on a thread of a pool. May block."""

@@ -34,7 +34,8 @@ class YieldTimer:
             self._yield_at = monotonic() + YIELD_AFTER_SECONDS
 
     def yielding(self, run: Callable[..., T]) -> Callable[..., T]:
-        """Return the function with a yield_if_due before each call, or unchanged on a native thread."""
+        """Return a wrapper that calls yield_if_due before each call of the function. On a native thread, return the
+        function itself."""
         if not self._has_neighbours:
             return run
 

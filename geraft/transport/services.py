@@ -28,7 +28,8 @@ class Services(Protocol):
 
     @property
     def is_undecided(self) -> bool:
-        """Whether the node has neither founded nor joined a cluster yet. While this is true, cluster_id may change."""
+        """Return whether the node has neither founded nor joined a cluster yet. While this is true, cluster_id may
+        change."""
 
     @property
     def node_id(self) -> str: ...
@@ -38,7 +39,7 @@ class Services(Protocol):
 
     @property
     def group(self) -> str:
-        """Group of the cluster if the process holds nodes of several groups; else ""."""
+        """Return the name of the node's group if the process holds nodes of several groups; else ""."""
 
     def admit(self, sender: str, sender_store: str) -> PeerRefusal | None:
         """Return why messages of this sender and store are rejected; None if they are accepted."""
@@ -53,7 +54,8 @@ class Services(Protocol):
         """Process a message of an admitted peer."""
 
     def deliver_note(self, note: QuiesceNote | MemberSupport) -> None:
-        """Process an admitted peer's note about quiescence or its feature level."""
+        """Process a notification from an admitted peer that is not a Raft message: about quiescence, or about its
+        feature level."""
 
     def answer_read_question(self, sender: str, sender_store: str, term: int) -> ReadIndexAnswer:
         """Answer an admitted peer's request for the read index in this term. Runs on the hub."""
@@ -79,7 +81,7 @@ class Services(Protocol):
         """Queue a forwarded admin request again, as its receiver is no longer the leader."""
 
     def read_feed(self, ask: FeedRequest) -> FeedPage:
-        """Return the next entries of a feed. Blocks for about the wait time that the consumer requested.
+        """Return the next entries of a feed. If there are none yet, block for about the wait time in the request.
 
         Raises the errors of feeds.items.Source.
         """
@@ -92,7 +94,7 @@ class Services(Protocol):
         """Access rules for keys as of the last applied entry; None if there are none."""
 
     def read_signals(self, after: int, wait_seconds: float) -> pb.ReadSignalsRep:
-        """Signals with a number above `after`. Blocks until there are some, at most for wait_seconds."""
+        """Return the signals with a number above `after`. Blocks until there are some, at most for wait_seconds."""
 
     def cluster_info(self) -> pb.ClusterInfoRep: ...
 
@@ -124,7 +126,7 @@ class Services(Protocol):
         """Newest recorded snapshot."""
 
     def take_snapshot(self) -> Waiter:
-        """Make a snapshot. The waiter gets its index."""
+        """Start to make a snapshot. Returns a waiter that receives the snapshot's index."""
 
     def peer_connected(self, peer: str, carrier: str) -> None:
         """Handle a replication stream that is up and that the peer has accepted. Earlier messages may have been lost.
@@ -133,7 +135,7 @@ class Services(Protocol):
         """
 
     def peer_disconnected(self, peer: str, reason: str) -> None:
-        """The replication stream to the peer is down."""
+        """Handle the end of the replication stream to the peer."""
 
     def peer_gone(self, peer: str) -> bool:
         """Handle the exit of the peer's process: no connection with it is open, and nothing listens at its port.
@@ -145,12 +147,12 @@ class Services(Protocol):
         """Report that the peer rejects this node, or that this node rejects the peer.
 
         reason: the cause, and what to do about it.
-        passing: the cause may be temporary.
+        passing: True if the cause may be temporary.
         """
 
 
 class SnapshotSink(Protocol):
-    """Receives the data of a snapshot. One thread or greenlet calls it; never blocks."""
+    """Receives the data of a snapshot. Only one thread or greenlet may call its methods, and they never block."""
 
     last_entry: EntryId
     offset: int
@@ -169,8 +171,11 @@ class SnapshotSink(Protocol):
         """Whether all data of the snapshot was received."""
 
     def begin(self, snapshot: Snapshot) -> bool:
-        """Accept the snapshot record at the head of a stream. Returns False if it is not the requested one, or differs
-        from that of an earlier stream."""
+        """Accept the snapshot record with which a stream begins.
+
+        Returns False if the record is not that of the requested snapshot, or differs from the record of an earlier
+        stream of this transfer.
+        """
 
     def put(self, chunk: bytes) -> None: ...
 

@@ -43,8 +43,10 @@ log = Logger(__name__)
 
 
 LINGER_SECONDS = 0.1
-"""A stopping node answers callers for this long, so that they get its error and use another node. A write whose stream
-ends without an answer would have an unknown outcome."""
+"""Time for which a stopping node keeps answering callers with an error, so that they switch to another node.
+
+If a stream ended without an answer, the outcome of its writes would be unknown to the caller.
+"""
 
 GONE_SECONDS = 2.0
 """Longest time for which the link to a removed member stays open for forwarded calls."""
@@ -73,12 +75,15 @@ class Transport:
         tls: Tls | None = None,
         insecure: bool = False,
     ) -> None:
-        """dial: addresses to connect to in place of the members' own.
-        hosted_handler: serves the node on a gRPC server of the host application, which is reachable at `listen`.
+        """Create the transport without starting it.
+
+        dial: a mapping from a member's address to the address that is used to connect to it.
+        hosted_handler: the handler that serves the node on a gRPC server of the host application. That server is
+            reachable at `listen`.
         multiplexer: the server and links that the node shares with nodes of other groups. Without hosted_handler and
             multiplexer the node gets its own server.
         tls: the node's credentials. Without them callers are not authenticated.
-        insecure: allows other machines to connect without TLS.
+        insecure: if True, other machines may connect without TLS.
         """
         self._services = services
         self._config = config
@@ -86,7 +91,8 @@ class Transport:
         self._mode = mode_for(hub)
         self._dialer = Dialer.of(config, dial, tls)
         self.find: Callable[[Mapping[str, str]], Mapping[str, str]] = lambda peers: peers
-        """Returns the current address of each peer. Some peers may have moved since the log recorded theirs."""
+        """Function that takes the peers' addresses from the log, by member id, and returns their current addresses.
+        The two differ for peers that have moved."""
         self._links: dict[str, PeerLink] = {}
         self._lock = native_lock()
         self._stopped = False
@@ -155,7 +161,8 @@ class Transport:
         self._server.start()
 
     def listen_unix(self, path: str) -> None:
-        """Also listen at this path for processes of the same user, if the node owns its port. Call it after `start`."""
+        """Also listen on a Unix socket at this path, for processes of the same user. Call this after `start`. Has no
+        effect unless the node has its own port."""
         if self._neighbours is None or not isinstance(self._server, RaftServer):
             return
         try:
@@ -185,8 +192,8 @@ class Transport:
         return min([ours, *(link.command_bytes_max for link in self._links.values())])
 
     def set_peers(self, peers: Mapping[str, str]) -> None:
-        """Set the other members: address by id. Never blocks: links open and close in the background. Safe in any
-        thread."""
+        """Set the other members, as a mapping from member id to address. Links open and close in the background.
+        Safe in any thread; never blocks."""
         peers = self.find(peers)
         with self._lock:
             if self._stopped:
@@ -212,7 +219,8 @@ class Transport:
             link.tune(config)
 
     def _connect(self, link: PeerConnectionOwner) -> PeerConnection:
-        """Open the connection for a peer link: either its own streams, or a share of the link to the peer's process."""
+        """Open the connection for a peer link. It has streams of its own, or with a multiplexer uses the shared link
+        to the peer's process."""
         if self._multiplexer is None:
             if port.OWN:
                 return FramedPeerConnection(link, self._mode, self._hub, self._config, self._dialer)
@@ -310,7 +318,7 @@ class Transport:
             link.request_status(take)
 
     def fetch_snapshot(self, leader_id: str, sink: SnapshotSink) -> None:
-        """Fetch a snapshot from a member into the sink. Safe in any thread; never blocks."""
+        """Fetch a snapshot from a member, and pass its data to `sink`. Safe in any thread; never blocks."""
         link = self._links.get(leader_id)
         if link is None:
             sink.fail(f"{leader_id} is not a peer of this node")
@@ -320,19 +328,22 @@ class Transport:
     # Quiescence, for processes with many groups
 
     def keepalive_of(self, peer: str) -> ProcessKeepalive | None:
-        """Signs of life of the peer's process; None if there are none at present."""
+        """Return the tracker of signs of life from the peer's process; None if no stream carries them at present."""
         link = self._links.get(peer)
         return link.keepalive if link is not None and link.up else None
 
     def offer_quiesce(self, peer: str, term: int, last_entry: EntryId, number: int) -> None:
-        """Ask a follower to become quiescent. The number 0 reports instead that this leader is no longer quiescent.
-        Safe in any thread; never blocks."""
+        """Ask a follower to become quiescent. Safe in any thread; never blocks.
+
+        number: the number of this offer, which the answer repeats. 0 instead reports that this leader is no longer
+        quiescent.
+        """
         link = self._links.get(peer)
         if link is not None:
             link.offer_quiesce(term, last_entry, number)
 
     def answer_quiesce(self, leader_id: str, term: int, number: int, quiescent: bool) -> None:
-        """Answer a leader's offer. Safe in any thread; never blocks."""
+        """Answer a leader's request to become quiescent. Safe in any thread; never blocks."""
         self.handlers.inbound.answer_quiesce(leader_id, term, number, quiescent)
 
     def report_unhealthy(self) -> None:

@@ -79,9 +79,8 @@ class AdminRpcs:
         names_cluster = isinstance(record, pb.AddServerReq | pb.RemoveServerReq)
         if names_cluster and record.cluster_id not in ("", self._services.cluster_id):
             raise MembershipRefused(
-                f"{record.id} holds the state of cluster {printable(record.cluster_id)}, and this is"
-                f" {self._services.cluster_id}:"
-                " start it over an empty store to join"
+                f"{record.id} holds the state of cluster {printable(record.cluster_id)}, but this cluster is"
+                f" {self._services.cluster_id}: start it over an empty store to join"
             )
         self._services.submit_admin_request(admin_request)
         did = describe_admin_request(admin_request)

@@ -108,7 +108,7 @@ def _checked_member(record: pb.Member) -> Member:
 
 
 def _checked_name(name: str) -> str:
-    """Check a name that may be empty."""
+    """Validate a node id that may be empty, and return it. Raises BadMessage."""
     return wire.checked_id(name) if name else ""
 
 

@@ -16,11 +16,11 @@ from geraft.transport.services import Services
 from geraft.transport.serving.authorization import Authorizer
 
 ON_BEHALF_OF_KEY = "geraft-for-bin"
-"""Metadata key of an RPC that a member makes on behalf of a user, as its web page does. Holds a description of that
-user."""
+"""Metadata key for the description of a user on whose behalf a member makes an RPC, for example from its web page."""
 WHO_CHARACTERS_MAX = 500
 ACT_CHARACTERS_MAX = 4000
-"""Limit for the text of one action: a membership change may name very many members."""
+"""Maximum length of the text of one action. A limit is needed because a membership change may name very many
+members."""
 
 
 def checked_act(record: pb.AdminAct) -> pb.AdminAct:
@@ -28,7 +28,7 @@ def checked_act(record: pb.AdminAct) -> pb.AdminAct:
     if record.HasField("access"):
         decode_checked_rule(record.access)
     if len(record.who) > ACT_CHARACTERS_MAX or len(record.did) > ACT_CHARACTERS_MAX:
-        raise BadMessage(f"the text of an admin action has at most {ACT_CHARACTERS_MAX} characters")
+        raise BadMessage(f"the text of an admin action is longer than {ACT_CHARACTERS_MAX} characters")
     return record
 
 
@@ -64,7 +64,7 @@ class AuditLog:
     def note(self, context: Context, did: str, *, forwarded: bool = False) -> None:
         """Ask the leader to record the caller's action in the log. Never blocks.
 
-        forwarded: the request came from another member, which records the action itself.
+        forwarded: True if the request came from another member. That member records the action itself.
         """
         identity = self._authorizer.caller(context)
         if identity is not None and not (forwarded and identity.is_member):

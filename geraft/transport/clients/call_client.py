@@ -1,8 +1,8 @@
-"""Client side of the stream that carries writes and reads, and its form over gRPC (rpc Call). The server side is
-call_server.py.
+"""Client side of the stream that carries writes and reads, and its implementation over gRPC (rpc Call). The server
+side is call_server.py.
 
-Each message carries all calls that are queued when it is sent, and answers are batched in the same way. So many calls
-share the cost of one message.
+Each message carries all calls that are queued when it is sent, and answers are batched in the same way. This lets many
+calls share the cost of one message.
 """
 
 from __future__ import annotations
@@ -44,7 +44,8 @@ log = Logger(__name__)
 
 PACK_BYTES = 1024 * 1024
 PACK_COUNT = 4096
-"""Limits for one message that carries several calls or answers. A larger call or answer travels alone."""
+"""Maximum number of calls or answers in one message. PACK_BYTES limits their total size; a call or answer above that
+size is sent in a message of its own."""
 ITEM_BYTES = 80
 """Upper bound for the encoding overhead of one call or answer in a message, without its payload and its group name."""
 SWEEP_SECONDS = 1.0
@@ -77,11 +78,12 @@ class CallStream(ABC):
 
     A write that was sent before the stream broke fails with OutcomeUnknown.
 
-    returned: receives calls that were certainly not executed here and may succeed elsewhere: calls that were never
-        sent, reads, and calls to a server that is not the leader. By default these calls fail with the error.
-    timeout_margin_seconds: the server's timeout is shorter than the caller's by this time, so that the server's error
-        arrives before the caller gives up.
-    peer: name of the server in errors.
+    returned: a callback for calls that this server certainly did not execute, and that may succeed elsewhere: calls
+        that were never sent, reads, and calls to a server that is not the leader. By default these calls fail with the
+        error.
+    timeout_margin_seconds: the time that is subtracted from the caller's timeout to get the server's timeout, so that
+        the server's error arrives before the caller gives up.
+    peer: the name of the server in error messages.
     waiting: queue of the calls to be sent.
     check_server: called with the server's cluster information before any call is sent. The information is requested
         over the stream's own connection.
@@ -107,7 +109,7 @@ class CallStream(ABC):
         self._packed_bytes_max = 0
         """Size of the largest call that is batched with other calls. Later calls may overtake a larger one."""
         self._own_returns: dict[Call, tuple[str, ReturnUnexecuted]] = {}
-        """Group and `returned` callback of each unanswered call that does not use the defaults of the stream."""
+        """The group and the `returned` callback of each unanswered call, if they differ from the stream's defaults."""
         self._waiting = waiting
         self._lock = native_lock()
         self._sent: dict[int, Call] = {}
@@ -143,10 +145,11 @@ class CallStream(ABC):
         return len(self._sent) + self._waiting.waiting_count + (self._next is not None)
 
     def submit(self, calls: list[Call], group: str = "", returned: ReturnUnexecuted | None = None) -> None:
-        """Send the calls. Each call is either answered once or passed to `returned`. Safe in any thread; never blocks.
+        """Send the calls. Each call is either answered once or passed to `returned`. Safe in any thread; never
+        blocks.
 
         group: the group on the server that the calls are for; by default the stream's group.
-        returned: receives these calls if they are not executed; by default the stream's callback.
+        returned: a callback that receives these calls if they are not executed; by default the stream's callback.
         """
         with self._lock:
             error = self._error
@@ -165,8 +168,10 @@ class CallStream(ABC):
         """Close the stream. Calls already sent fail as if the connection had broken. Safe in any thread."""
 
     def _break(self, error: GeraftError, taken: int | None = None) -> None:
-        """End the stream, and answer or return its calls. taken: how many calls the server has received, if it reported
-        that."""
+        """End the stream. Each unanswered call fails, or is passed to its `returned` callback.
+
+        taken: the number of calls that the server has received; None if the server did not report it.
+        """
         with self._lock:
             if self._error is not None:
                 return
@@ -262,15 +267,18 @@ class CallStream(ABC):
                 yield self._encoded(packed, number)
 
     def _send_low_priority(self, message: bytes) -> None:
-        """Send a message that later messages may overtake. Called only if _packed_bytes_max is below
-        _request_bytes_max."""
+        """Send a message that later messages may overtake.
+
+        This is called only for a call that is too large to be batched (_packed_bytes_max) but within the server's limit
+        (_request_bytes_max).
+        """
         raise NotImplementedError
 
     def _packed(self, first: Call) -> list[Call]:
-        """Take the calls for one message, beginning with the first. The caller holds the lock.
+        """Take the calls for one message from the queue, beginning with `first`. The caller holds the lock.
 
-        A signal handler may interrupt the sending thread after any step and never return to it. So at each step every
-        call is in the queue, in _next or in _sent.
+        A signal handler may raise in the sending thread between any two statements. To avoid losing a call, every call
+        is at all times in the queue, in _next or in _sent.
         """
         packed: list[Call] = []
         size = 0
@@ -381,7 +389,7 @@ class CallStream(ABC):
 _CALL = "/geraft.Raft/Call"
 _CLUSTER_INFO = "/geraft.Raft/RequestClusterInfo"
 ANSWER_SECONDS = 3.0
-"""Time limit for each answer that the server must send before the first call of a connection."""
+"""Time limit for each answer of the server while a connection is being set up, before the first call is sent."""
 
 
 class GrpcCallStream(CallStream):
@@ -389,7 +397,7 @@ class GrpcCallStream(CallStream):
 
     group: the group for calls that do not specify one.
     header: metadata that identifies the sending member and the receiver.
-    options: passed to CallStream.
+    options: further arguments for CallStream.
     """
 
     def __init__(
@@ -409,15 +417,15 @@ class GrpcCallStream(CallStream):
         self._group = group
         self._metadata: Any = (*group_metadata(group), *header, (BYTES_KEY, str(channel.message_bytes_max)))
         self._up = mode.outbox()
-        """Gets one item when the stream is up. Until then no call counts as sent."""
+        """A queue that receives one item when the stream is up. Until then no call counts as sent."""
         self._rpc: Any = None
         mode.spawn(self._run, name="geraft call stream")
 
     @property
     def is_narrow(self) -> bool:
-        """Assume that a large message is being transferred while the stream is up, as gRPC does not report transfers.
+        """Return True whenever the stream is up: gRPC does not report whether a large message is being transferred.
 
-        This is safe because a live server answers each call in time, at least with an error.
+        Assuming such a transfer is safe, because a live server answers each call in time, at least with an error.
         """
         return self.is_up
 
@@ -470,10 +478,11 @@ class GrpcCallStream(CallStream):
             self._break(error, taken)
 
     def _check_server_of(self, channel: Any) -> None:
-        """Check the cluster of the server that accepted the stream, and cancel the stream if the check fails.
+        """Check that the server which accepted the stream belongs to the expected cluster; otherwise cancel the
+        stream.
 
-        A channel has one connection at a time. So if a different server answers the check, the stream has already ended
-        and sends no call.
+        The check is a separate RPC on the same channel, and a channel has one connection at a time. So a different
+        server can answer the check only after the stream has ended, and then no call is sent.
         """
         if self._check_server is not None:
             try:
@@ -485,7 +494,7 @@ class GrpcCallStream(CallStream):
                 raise
 
     def _requests(self) -> Iterator[bytes]:
-        """Messages to send. gRPC iterates over them in its own thread or greenlet."""
+        """Yield the messages to send. gRPC iterates over them in its own thread or greenlet."""
         if not next(self._up, False):
             return
         for first in self._outbox:

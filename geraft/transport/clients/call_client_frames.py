@@ -38,7 +38,8 @@ from geraft.transport.protocol.wire import BadMessage
 log = Logger(__name__)
 
 ANSWER_BYTES_MAX = 1024 * 1024
-"""Largest answer to a request for the leader: the names and addresses of all members."""
+"""Size limit for the answer to a request for the leader. That answer contains the names and addresses of all
+members."""
 
 OnClusterInfo = Callable[[pb.ClusterInfoRep | None, GeraftError | None], None]
 """Callback that receives a server's cluster information, or the error if there is no answer. Called in any thread; must
@@ -48,8 +49,8 @@ not block."""
 class FramesUnsupported(Unreachable):
     """The server does not support frames, so the caller must use gRPC.
 
-    sure: True if the server answered in another protocol. False if it only closed the connection, which a stopping node
-    does too.
+    sure: True if the server answered in another protocol. False if the server only closed the connection, which may
+    also mean that the node is stopping.
     """
 
     def __init__(self, message: str, *, sure: bool) -> None:
@@ -58,9 +59,10 @@ class FramesUnsupported(Unreachable):
 
 
 def exchange_hello(connection: FrameConnection, peer: str, kind: int, hello: bytes) -> tuple[Frames, int, bytes]:
-    """Send the preface and a hello. Returns the frames that follow, and the kind and bytes of the answer.
+    """Send the preface and a hello, and read the server's answer.
 
-    Raises OSError, BadMessage, FramesUnsupported, and the error with which the server rejects the hello.
+    Returns an iterator over the following frames, the pb.ItemKind of the answer, and the encoded answer. Raises
+    OSError, BadMessage, FramesUnsupported, or the server's error if it rejects the hello.
     """
     connection.send_now(PREFACE + frame(kind, hello))
     try:
@@ -88,7 +90,7 @@ def exchange_hello(connection: FrameConnection, peer: str, kind: int, hello: byt
 
 
 def connection_error(peer: str, failed: Exception) -> GeraftError:
-    """The error for callers of a connection that ended with this exception."""
+    """Convert the exception that ended a connection into the error that its callers get."""
     match failed:
         case GeraftError():
             return failed
@@ -109,8 +111,10 @@ def ask_who_leads(
 ) -> None:
     """Ask the server at the address for the leader, over a new connection. Safe in any thread; never blocks.
 
-    `answered` is called once; its error is FramesUnsupported if gRPC must be used. timeout_seconds does not include the
-    TLS handshake, so the answer may come dialer.handshake_seconds later. Raises the errors of HubThread.post.
+    timeout_seconds: the time limit without the TLS handshake, which may take another dialer.handshake_seconds.
+    answered: a callback that is called once. It gets the error FramesUnsupported if gRPC must be used.
+
+    Raises the errors of HubThread.post.
     """
     hub.spawn(_ask, hub, dialer, address, group, timeout_seconds, answered)
 
@@ -161,7 +165,7 @@ CONNECT_SECONDS = 2.0
 LOOK_SECONDS = 0.5
 """Interval at which the hub checks for queued calls that no thread is sending."""
 RECEIVING_SECONDS = 1.0
-"""For this long after its last bytes a large answer counts as being transferred."""
+"""Time after the last received bytes of a large answer during which its transfer still counts as in progress."""
 
 
 class PendingCalls:
@@ -188,18 +192,20 @@ class PendingCalls:
 
 
 class FramedCallStream(CallStream):
-    """A CallStream in frames, over its own connection. Calls returned with FramesUnsupported were never sent.
+    """A CallStream that uses frames, over its own connection.
+
+    If the server does not support frames, the calls are not sent, and are returned with the error FramesUnsupported.
 
     A signal handler may raise in a sending thread at any point, and more than once. The hub then completes or aborts
-    the interrupted work, as no signal handler runs in the hub's thread.
+    the interrupted work, because no signal handler runs in the hub's thread.
 
-    gathers: the callers are greenlets of other hubs, and the calls made in one loop iteration of such a hub are sent
-        together.
-    id: id of the member that must answer; by default any member may.
+    gathers: True if the callers are greenlets of other hubs. The calls that such a hub makes in one loop iteration are
+        then sent together.
+    id: the id of the member that must answer; by default any member may.
     group: the group for calls that do not specify one.
-    header: identifies the caller, if it is a member.
-    store: rpcs.store_name of the node that must answer; by default any node may.
-    options: passed to CallStream.
+    header: the encoded pb.Header that identifies the caller, if the caller is a member.
+    store: the rpcs.store_name of the node that must answer; by default any node may.
+    options: further arguments for CallStream.
     """
 
     def __init__(
@@ -230,10 +236,10 @@ class FramedCallStream(CallStream):
             self._hello.header.ParseFromString(header)
         self._frames = FrameOutbox(hub)
         self._sending = native_lock()
-        """Held by the sending thread. Other threads leave their calls in the queue for it."""
+        """Lock that the sending thread holds. Other threads only queue their calls, and the lock holder sends them."""
         self._is_mid_message = False
-        """True while a message is being sent. If the lock is free at the same time, the sending thread was interrupted
-        and the message may be lost."""
+        """True while a message is being sent. If this is True while the _sending lock is free, the sending thread
+        was interrupted and the message may be lost."""
         self._crowd = Crowd(hub, lambda: self._number + len(self._calls.calls), self._send)
         self._has_thread_callers = False
         """Whether the newest call came from a native thread that waits for this call alone."""
@@ -374,8 +380,11 @@ class FramedCallStream(CallStream):
                 connection.release()
 
     def _exchange_frames(self, connection: FrameConnection) -> tuple[GeraftError, int | None]:
-        """Exchange frames until the server ends the stream. Returns the reason, and how many calls the server received
-        if it reported that. Raises OSError, BadMessage and GeraftError."""
+        """Exchange frames until the server ends the stream.
+
+        Returns the reason for the end, and the number of calls that the server received (None if not reported). Raises
+        OSError, BadMessage and GeraftError.
+        """
         with gevent.Timeout(ANSWER_SECONDS, TimeoutError(errno.ETIMEDOUT, "no answer to the hello")):
             hello = self._hello.SerializeToString()
             frames, _, encoded = exchange_hello(connection, self._peer, pb.ITEM_KIND_CALLER_HELLO_REQ, hello)

@@ -90,8 +90,10 @@ REFUSED_PAUSE_SECONDS = 0.005
 SENT_SECONDS = 20e-9
 """Approximate cost of sending one byte of a large answer when the socket has room."""
 OTHERS_MAX = 1000
-"""Maximum number of clients that one stream tracks when it carries their forwarded calls. Tracked clients are marked as
-gone when the stream ends."""
+"""Maximum number of clients that one stream tracks, if a member uses the stream to forward its clients' calls.
+
+When the stream ends, the tracked clients are marked as disconnected.
+"""
 
 WRITE_KINDS = frozenset(kind for kind, role in CALL_ROLES.items() if role is SecurityRole.WRITE)
 _KINDS = {int(kind): kind for kind in CallKind}
@@ -136,11 +138,11 @@ class InboundCallStream:
 
     One thread or greenlet runs `read`, and another one iterates over `answers`.
 
-    services_of: returns the node of a group, or the stream's own node for "". Raises UnknownGroup. Called in the thread
-        of `read`; must not block.
+    services_of: a function that returns the node of a group, or the stream's own node for "". It may raise
+        UnknownGroup. It is called in the thread of `read`, and must not block.
     message_bytes_max: largest message that both the caller and this server accept.
     share: the stream's share of the server's memory budget; released when all calls are answered.
-    cancel: ends the stream at once.
+    cancel: a function that ends the stream at once.
     identity: the caller's identity, as the Authorizer returns it.
     """
 
@@ -270,15 +272,18 @@ class InboundCallStream:
             self._services.submit(*ready)
 
     def _is_connected(self) -> bool:
-        """Whether the caller is still connected. Called while the stream waits for its turn."""
+        """Return whether the caller is still connected. Polled while this client has to wait for other clients to be
+        served."""
         return not self._outbox.closed
 
     def _yield_to_others(self) -> None:
         """Let other greenlets of this thread run."""
 
     def _take(self, item: pb.CallItem, forwarded: bool) -> pb.CallAnswer | None:
-        """Submit a call, or queue it to be submitted in a batch with adjacent calls. Returns the answer if the call is
-        refused."""
+        """Submit a call, or queue it so that consecutive calls are submitted in one batch.
+
+        Returns the answer if the call is rejected, else None.
+        """
         self._received += 1
         number = item.number
         if self._forbidden and item.kind in self._forbidden:
@@ -366,7 +371,8 @@ class InboundCallStream:
         return caller
 
     def _answer(self, calls: Sequence[RemoteCall]) -> None:
-        """Send the answers of finished calls. This method is the sink of every call of the stream."""
+        """Send the answers of finished calls. This is the completion callback (RemoteCall's `sink`) of every call of
+        the stream."""
         if followed:
             for call in calls:
                 followed.pop(call, None)
@@ -489,7 +495,10 @@ def _failed(number: int, error: BaseException) -> pb.CallAnswer:
 
 
 class CallService:
-    """Handler of rpc Call, and settings that all call streams share. services_of: as in InboundCallStream."""
+    """Handler of rpc Call. It also holds the settings that all call streams share.
+
+    services_of: a function that returns the node of a group; see InboundCallStream.
+    """
 
     def __init__(
         self,
@@ -537,10 +546,10 @@ class CallService:
             failures.abort(context, session.error, session.taken)
 
     def _is_of_member(self, context: Context) -> bool:
-        """Return whether the stream comes from another member, which forwards the calls of its clients.
+        """Return whether the stream was opened by another member, to forward the calls of its clients.
 
-        Raises WrongCluster if this cluster rejects the sending node: the leader of that node no longer has this
-        address.
+        Raises WrongCluster if this cluster rejects the sending node. That happens if the sender expects its leader at
+        this address, but the leader is no longer here.
         """
         try:
             header, proven_member = opening_header(context), self.authorizer.proven_member(context)
@@ -549,7 +558,10 @@ class CallService:
         return self.is_of_member(header, proven_member)
 
     def is_of_member(self, header: pb.Header | None, proven_member: str | None) -> bool:
-        """Like _is_of_member, but decide by the header and the identity of a connection."""
+        """Return whether a connection comes from another member, like _is_of_member.
+
+        The decision uses the connection's header and authenticated member id instead of a gRPC context.
+        """
         if header is None:
             return False
         try:
@@ -565,8 +577,8 @@ class CallService:
 class UnaryCallRpcs:
     """Handlers of RequestApply, RequestCommit, OpenSession and CloseSession.
 
-    Each RPC has two steps. A take_* method converts the request into a call, so that the request's memory can be freed.
-    Then the handler method answers that call.
+    Each RPC is served by two methods. First a method such as take_apply converts the encoded request into a Call, so
+    that the request's memory can be freed. Then the handler method answers that call.
     """
 
     def __init__(
@@ -641,15 +653,17 @@ class UnaryCallRpcs:
         return call
 
     def _caller(self, context: Context) -> RemoteCaller:
-        """Caller object that is marked as gone when the RPC ends."""
+        """Return a RemoteCaller that is marked as disconnected when the RPC ends."""
         caller = RemoteCaller(client_for_key_rules(self._authorizer.caller(context)), self._share(context).account)
         if not context.add_callback(caller.leave):
             caller.leave()
         return caller
 
     def _share(self, context: Context) -> BudgetShare:
-        """Return the memory budget share of the authenticated client, or the common share of all unauthenticated unary
-        calls."""
+        """Return the caller's share of the memory budget.
+
+        Each authenticated client has its own share. All unauthenticated unary calls use one common share.
+        """
         client = client_for_quotas(self._authorizer.caller(context))
         return (
             self._server_limits.budget.share(self._server_limits.budget.account(client))
@@ -662,8 +676,8 @@ class UnaryCallRpcs:
         return self._share(context).reserve_until_end(size_bytes, context)
 
     def _answered(self, call: Call, context: Context) -> Any:
-        """Submit the call and return the node's answer. A client that puts much load on the server first waits for its
-        turn."""
+        """Submit the call and return the node's answer. If the client puts much load on the server, first wait while
+        other clients are served."""
         account = call.caller.account if call.caller is not None else None
         if account is not None:
             account.wait_for_turn(lambda: context.is_active() and monotonic() < call.deadline)

@@ -27,16 +27,16 @@ log = Logger(__name__)
 SIGN_SECONDS = 0.3
 """Interval at which the server sends signs of life to a waiting caller."""
 ARRIVING_SECONDS = 1.0
-"""For this long after its last bytes a large request counts as being transferred."""
+"""Time after the last received bytes of a large request during which its transfer still counts as in progress."""
 
 
 class AnswerOutbox:
     """An outbox without a sender thread: the thread that puts an answer also sends it.
 
-    If another thread is packing answers at that moment, that thread sends the new answer too.
+    If another thread is encoding answers at that moment, that thread sends the new answer too.
 
     frames: the outbox of the connection.
-    session: the stream that packs the answers; set after construction.
+    session: the InboundCallStream that encodes the answers into messages; set after construction.
     """
 
     session: InboundCallStream
@@ -139,7 +139,7 @@ class FramedInboundCallStream(InboundCallStream):
             super()._sent(taken)
 
     def arriving(self, size_bytes: int) -> None:
-        """Note that this many bytes of a large request arrived."""
+        """Record that another size_bytes of a large request have arrived."""
         self._arrived_at = now = monotonic()
         slot = self.slot
         if slot is not None and (since := slot.idle_since) is not None:
@@ -163,7 +163,8 @@ class FramedInboundCallStream(InboundCallStream):
         return super()._is_connected()
 
     def sign_of_life(self) -> None:
-        """Send a sign of life unless one was sent recently; without it the caller would close the connection."""
+        """Send a keep-alive, unless one was sent recently. The caller closes a connection on which it receives
+        nothing."""
         now = monotonic()
         if now - self._sign_sent_at > SIGN_SECONDS and not self._frames.waiting_count:
             self._sign_sent_at = now
@@ -236,8 +237,11 @@ class FramedCallService:
             session.end()
 
     def _wait_for_close(self, frames: Frames) -> None:
-        """Read until the caller closes the connection. If this end closed it first, the system would discard the error
-        message."""
+        """Read until the caller closes the connection.
+
+        If the server closed the connection first, the operating system would discard the error message that was just
+        sent.
+        """
         with suppress(OSError, BadMessage, GeraftError):
             for _ in frames:
                 pass

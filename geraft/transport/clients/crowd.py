@@ -9,30 +9,38 @@ from geraft.threads.hub import HubThread
 from geraft.threads.native import monotonic
 
 CALLS_MIN = 4
-"""Minimum number of answers in one message for their threads to count as a crowd."""
+"""Minimum number of answers in one message for which the next calls of the answered threads are batched."""
 CALLS_MAX = 64
-"""This many queued calls are sent without waiting for the rest of the crowd, so that the server has work while the
-other threads run."""
+"""Number of queued calls at which the batch is sent without waiting for the remaining threads.
+
+This gives the server work while those threads run.
+"""
 SECONDS_PER_CALL = 0.0002
 SECONDS_MAX = 0.01
-"""Longest delay for a whole crowd. SECONDS_PER_CALL is the time that one thread needs to take its answer and call
-again."""
+"""Maximum time for which calls are delayed to form one batch.
+
+Up to this limit the delay is SECONDS_PER_CALL for each answered thread: the time that one thread needs to take its
+answer and call again.
+"""
 ABSENT_MAX = 3
 PAUSE_SECONDS = 0.1
-"""Calls are not delayed for this long after ABSENT_MAX crowds in a row whose threads did not call again. One such crowd
-is not enough, as its threads may only have been waiting for a CPU."""
+"""Time for which batching is switched off after it has been useless ABSENT_MAX times in a row.
+
+Batching was useless if the answered threads did not call again. A single such case proves nothing, because the threads
+may only have been waiting for a CPU.
+"""
 
 
 class Crowd:
     """Delays the calls of native threads on one stream, so that they are sent in one batch.
 
     A crowd is a set of threads that got their answers together and are about to call again. These threads get the GIL
-    one by one. If each sent its call alone, the server would make many small batches, each with its own sync and
-    replication. So calls stay in the queue until there are as many new calls as there were answers, or a timer expires.
-    Only the hub may call the methods, except for `holds`.
+    one by one. If each thread sent its call alone, the server would make many small batches, each with its own disk
+    sync and replication. So calls stay in the queue until there are as many new calls as there were answers, or a timer
+    expires. Only the hub may call the methods, except for `holds`.
 
-    count_calls: returns the number of the stream's calls so far, sent or queued.
-    send: sends the queued calls.
+    count_calls: a function that returns how many calls the stream has sent or queued so far.
+    send: a function that sends the queued calls.
     """
 
     def __init__(self, hub: HubThread, count_calls: Callable[[], int], send: Callable[[], None]) -> None:
@@ -47,7 +55,8 @@ class Crowd:
         self._paused_until = 0.0
 
     def holds(self, queued_count: int) -> bool:
-        """Whether a call that is in the queue already may stay there, as it will be sent soon. Safe in any thread."""
+        """Return whether the calling thread may leave its queued call unsent, because the call will soon be sent in
+        a batch. Safe in any thread."""
         return self._complete_count > 0 and queued_count < CALLS_MAX and self._count_calls() < self._complete_count
 
     def expect(self, answered_count: int) -> None:
@@ -67,7 +76,10 @@ class Crowd:
         self._complete_count = max(self._complete_count, count) + answered_count
 
     def _time_is_up(self) -> None:
-        """Send the queued calls. Threads that joined late and have not called yet form a new crowd."""
+        """Send the queued calls when the timer expires.
+
+        Threads that were answered after the timer began, and have not called again yet, form the next crowd.
+        """
         count = self._count_calls()
         late_count = min(self._complete_count - count, self._joined_count)
         self.end()  # before the send: a call that is queued after it is sent by its thread, or by the next timer

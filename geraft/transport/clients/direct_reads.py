@@ -7,8 +7,8 @@ A process has one direct connection, for one read at a time. It is only a shortc
 whenever the node does not answer over it, the caller uses its stream of calls (call_client.py), which batches reads.
 
 A node declines a read that needs another thread, more than one round trip to other members, or a wait of more than 0.1
-s. A query that exceeds ANSWER_SECONDS runs twice, as the caller repeats it over the stream. If the second run does not
-end within the caller's timeout, the caller uses the answer of the first run.
+s. A query that takes longer than ANSWER_SECONDS runs twice, because the caller repeats it over the stream. If the
+second run does not end within the caller's timeout, the caller uses the answer of the first run.
 """
 
 from __future__ import annotations
@@ -33,21 +33,30 @@ REQUEST = Struct("<BQ")
 REQUEST_BYTES_MAX = 64 * 1024
 """Size limit for a direct read. A larger request is sent over the stream of calls."""
 IDLE_SECONDS = 60.0
-"""A node closes a connection that has had no request for this long. A caller reconnects after half of this time."""
+"""Time without a request after which a node closes a direct connection. A caller reconnects after half of this time."""
 HELLO_SECONDS = 0.25
 ANSWER_SECONDS = 1.0
-"""Time limit for the answer to a read; HELLO_SECONDS limits the node's first answer on a connection. A direct read uses
-at most half of the caller's time, so that it can be repeated over the stream."""
+"""Time limit for the answer to a direct read. HELLO_SECONDS is the limit for the answer to the hello of a new
+connection.
+
+A direct read also uses at most half of the caller's timeout, so that time remains to repeat it over the stream of
+calls.
+"""
 PAUSE_SECONDS = 2.0
-"""Callers use the stream for this long after a connection has failed, or the node has declined that kind of read."""
+"""Time for which callers use the stream of calls instead of direct reads.
+
+The pause begins when a direct connection fails, or when the node declines that kind of read.
+"""
 CHECK_SECONDS = 1.0
-"""Interval at which a caller checks that the directory still has the socket that it is connected to."""
+"""Interval at which a caller checks that the socket in the node's directory is still the one it is connected to."""
 
 
 class LateRead:
-    """A read that the node has not answered in time. The node may be frozen, or the query may be slow everywhere.
+    """A direct read that the node has not answered in time. Either the node is frozen, or the query is slow on every
+    node.
 
-    The caller repeats the read over its stream. If too little time is left for that, this answer may have arrived.
+    The caller repeats the read over its stream of calls. If the repeated read times out, the caller uses this object to
+    check whether the first answer has arrived meanwhile.
     """
 
     def __init__(self, frames: BlockingFrames, message_bytes_max: int) -> None:
@@ -78,10 +87,13 @@ class DirectReads:
         self._path = path
         self._message_bytes_max = message_bytes_max
         self._idle: list[_DirectConnection] = []
-        """Holds the connection while no caller uses it. An interrupted caller does not put it back, as its answer may
-        still arrive."""
+        """A list that holds the connection while no caller uses it.
+
+        An interrupted caller does not put the connection back, because the answer to its request may still arrive
+        there.
+        """
         self._open: weakref.WeakSet[_DirectConnection] = weakref.WeakSet()
-        """Holds the connection whether or not a caller uses it."""
+        """A weak set that holds the connection, both while it is idle and while a caller uses it."""
         self._paused_until = dict.fromkeys(Consistency, 0.0)
         self._is_closed = False
 
@@ -158,7 +170,7 @@ class DirectReads:
             deadline = min(deadline, now + HELLO_SECONDS)
             frames.send(PREFACE + frame(pb.ITEM_KIND_DIRECT_HELLO_REQ, hello), deadline)
             if frames.receive(self._message_bytes_max, deadline, PREFACE)[0] != pb.ITEM_KIND_HELLO_REP:
-                raise BadMessage("the node has too many direct connections, or its release has none")
+                raise BadMessage("the node has too many direct connections, or its release does not support them")
         connection.valid_until = now + CHECK_SECONDS
         return connection.frames
 
@@ -171,7 +183,11 @@ class DirectReads:
 
 
 class _DirectConnection:
-    """A caller's connection. file: identifies the socket in the directory. valid_until: time of the next check."""
+    """A caller's connection for direct reads.
+
+    file: the identity of the socket file that the connection was opened to; None before it is connected.
+    valid_until: the time at which the connection and the socket file must be checked again.
+    """
 
     frames: BlockingFrames
 

@@ -36,8 +36,8 @@ _CONSISTENCIES = tuple(Consistency)
 
 
 class DirectReadService:
-    """Server side of direct reads. It serves only the socket in the node's directory, whose callers may read
-    everything."""
+    """Server side of direct reads. It serves only the Unix socket in the node's directory. Callers on that socket
+    may read everything."""
 
     def __init__(self, services: Services) -> None:
         self._services = services
@@ -97,7 +97,7 @@ class DirectReadService:
 
 
 def _duplicate(sock: socket) -> socket:
-    """Return a second descriptor of the connection, which its thread can close at any time."""
+    """Return a duplicate of the socket, which the serving thread can close at any time."""
     other = socket(fileno=os.dup(sock.fileno()))
     other.setblocking(False)
     return other

@@ -27,7 +27,7 @@ from geraft.transport.serving.limits import BUDGET_EXHAUSTED, CALL_BYTES
 WAIT_SECONDS_MAX = 30.0
 """Longest time that one request waits for new entries."""
 PAGE_BYTES_MAX = 1024 * 1024
-"""Limit for the part of the log that one answer reads, unless a single command is larger."""
+"""Maximum number of log bytes that are read for one answer, unless a single command is larger."""
 ITEM_BYTES = 20
 """Upper bound for the encoding overhead of one command in an answer, without the command and its reply."""
 FAILURE_BYTES = 8192
@@ -35,7 +35,10 @@ FAILURE_BYTES = 8192
 
 
 class FeedRpcs:
-    """Handlers of ReadFeed and ReadSignals. message_bytes_max: limit for an answer."""
+    """Handlers of the RPCs ReadFeed and ReadSignals.
+
+    message_bytes_max: the size limit for an answer.
+    """
 
     def __init__(self, services: Services, message_bytes_max: int, authorizer: Authorizer) -> None:
         self._authorizer = authorizer
@@ -165,10 +168,13 @@ def decode_page(record: pb.ReadFeedRep) -> FeedPage:
         indexes, commands = entries.indexes, entries.commands
         results: list[Any] = list(entries.replies) or [None] * len(commands)
         if not len(indexes) == len(commands) == len(results) or len(entries.failed) != len(entries.failures):
-            raise BadMessage(f"{len(commands)} commands with {len(indexes)} indexes and {len(results)} replies")
+            raise BadMessage(
+                f"the lists of a feed page differ in length: {len(commands)} commands, {len(indexes)} indexes"
+                f" and {len(results)} replies"
+            )
         for position, failure in zip(entries.failed, entries.failures, strict=True):
             if position >= len(results):
-                raise BadMessage(f"a failure of command {position} of {len(commands)}")
+                raise BadMessage(f"a feed page has an error for command {position}, but only {len(commands)} commands")
             results[position] = failures.error_from_failure(failure)
         term, time = entries.term, log_time_of(EntryTime(entries.elapsed_us, entries.wall_us), entries.generation)
         wire.checked_index(max(indexes, default=0))
@@ -180,5 +186,9 @@ def decode_page(record: pb.ReadFeedRep) -> FeedPage:
 
 
 def ask_by(ask_node: Callable[[str, Any, Any], Any], ask: FeedRequest) -> FeedPage:
-    """Read a page from a remote node. ask_node(method, request, type of the answer) sends the request."""
+    """Read a page of a feed from a remote node.
+
+    ask_node: a function that sends an RPC and returns its answer. Its arguments are the method name, the request and
+    the type of the answer.
+    """
     return decode_page(ask_node("ReadFeed", encode_ask(ask), pb.ReadFeedRep))

@@ -1,9 +1,10 @@
 """The standard health service (grpc.health.v1) and the reflection service.
 
-In native mode each Watch and reflection stream holds a thread, so the number of both is limited.
+In an unpatched process each Watch stream and each reflection stream occupies a thread, so their numbers are limited. At
+most WATCHES_MAX callers may watch the health of a node over gRPC.
 
-The same health is served over HTTP (http_server.py). In a RaftHost, /ready covers all groups and /ready/GROUP covers
-one. At most WATCHES_MAX callers may watch the health of a node over gRPC.
+The health status is also served over HTTP (http_server.py). In a RaftHost, /ready covers all groups and /ready/GROUP
+covers one.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ REFLECTION_SERVICE = "grpc.reflection.v1alpha.ServerReflection"
 NOT_RUNNING = "the node is starting or stopping"
 
 WATCHES_MAX = 64
-"""Limit for Watch streams."""
+"""Maximum number of concurrent Watch streams."""
 
 SERVING = pb.HealthCheckResponse.SERVING
 NOT_SERVING = pb.HealthCheckResponse.NOT_SERVING
@@ -36,10 +37,13 @@ SERVICE_UNKNOWN = pb.HealthCheckResponse.SERVICE_UNKNOWN
 
 
 class HealthService:
-    """Health of the services of one server, and of OVERALL. Safe in any thread."""
+    """Health status of each service of one server, and of the server as a whole (OVERALL). Safe in any thread."""
 
     def __init__(self, mode: GrpcMode, limit: ConcurrencyLimit) -> None:
-        """room: the concurrency limit for health checks."""
+        """Create the service, in which the whole server starts as NOT_SERVING.
+
+        limit: the concurrency limit for health checks.
+        """
         self._mode = mode
         self._limit = limit
         self._lock = native_lock()
@@ -152,7 +156,7 @@ class NodeHealth:
         self._update()
 
     def set_running(self, running: bool) -> None:
-        """Set whether the node takes part in its cluster. False when it begins to stop."""
+        """Set whether the node takes part in its cluster. A node sets False when it begins to stop."""
         self._running = running
         self._update()
 
@@ -162,7 +166,8 @@ class NodeHealth:
         self._update()
 
     def end(self) -> None:
-        """Remove the node's service. If the node is the only user of the HealthService, end that instead."""
+        """Remove the node's service from the HealthService. If the node is its only user, end the whole
+        HealthService instead."""
         if self._alone:
             self._health.end()
         else:

@@ -39,9 +39,9 @@ WsgiApplication = Callable[[dict[str, Any], Callable[..., Any]], Iterable[bytes]
 CHUNK_SECONDS = 900.0
 """Longest time that an application may take for one chunk of its response."""
 SMALL_BYTES = 16 * 1024
-"""A chunk up to this size needs no reservation in the memory budget."""
+"""Size up to which a chunk of a response needs no reservation in the memory budget."""
 SEND_BYTES = 256 * 1024
-"""A chunk is written to the connection in parts of this size."""
+"""Size of the parts in which a chunk of a response is written to the connection."""
 ROOM_SECONDS = 30.0
 """Longest time that a started response waits for memory for its next chunk."""
 LOOK_SECONDS = 0.05
@@ -51,7 +51,7 @@ application."""
 
 
 class RunBlocking(Protocol):
-    """Runs a function soon where it may block, as Services.run_blocking."""
+    """Callable that schedules a function on a thread where it may block, like Services.run_blocking."""
 
     def __call__(self, run: Callable[[], None], *, name: str) -> None: ...
 
@@ -79,9 +79,9 @@ class _NoRoom(Exception):
 class WsgiResponse:
     """The response to one request, which the hub iterates over.
 
-    The application produces a chunk while the hub waits, and waits while the hub sends it. So at most one chunk of each
-    response is in memory. The server's memory budget limits all responses together: without room for the first chunk
-    the client gets status 503. The response ends when the client disconnects.
+    The application and the hub alternate: the application produces one chunk, then waits until the hub has sent it. So
+    at most one chunk of each response is in memory. The server's memory budget limits all responses together. If the
+    budget has no room for the first chunk, the client gets status 503. The response ends when the client disconnects.
     """
 
     def __init__(
@@ -95,12 +95,12 @@ class WsgiResponse:
         request_bytes: int,
         on_first_chunk: Callable[[], object],
     ) -> None:
-        """Begin the response, in a greenlet of the hub.
+        """Begin the response. Call this in a greenlet of the hub.
 
-        slot: the connection's slot, which counts as idle again when the response ends.
-        share: the response's share of the memory budget. It holds request_bytes for the request until the response
-            ends.
-        on_first_chunk: called once, when the first chunk exists or the client has disconnected.
+        slot: the connection's concurrency slot, which counts as idle again when the response ends.
+        share: the response's share of the memory budget.
+        request_bytes: the memory that the request occupies in the share. It stays reserved until the response ends.
+        on_first_chunk: a function that is called once, when the first chunk exists or the client has disconnected.
         """
         self._application = application
         self._environ = environ
@@ -185,8 +185,10 @@ class WsgiResponse:
             self._send_chunk(None, failed=failed)
 
     def _refuse(self) -> None:
-        """Respond that there is no memory for the response. A request other than GET and HEAD may have changed
-        something, so it gets status 504."""
+        """Respond with an error because there is no memory for the real response.
+
+        A request other than GET and HEAD gets status 504 instead of 503, because it may already have changed something.
+        """
         only_reads = self._environ["REQUEST_METHOD"] in ("GET", "HEAD")
         status = "503 Service Unavailable" if only_reads else "504 Gateway Timeout"
         message = f"{BUDGET_EXHAUSTED}\n".encode()
@@ -233,29 +235,37 @@ def _cut_off() -> ConnectionResetError:
 
 READY = "/ready"
 REQUESTS_MAX = 16
-"""Maximum number of requests that are received at a time, as each may have some megabytes of headers. A further request
-replaces the oldest."""
+"""Maximum number of HTTP requests that are being received at a time. A further request evicts the oldest one.
+
+The number is limited because each request may have some megabytes of headers.
+"""
 PAGE_CONNECTIONS_MAX = 64
-"""Maximum number of connections that request pages. A further connection replaces an idle one."""
+"""Maximum number of connections that request pages. A further connection evicts an idle one."""
 PRODUCED_MAX = 6
 TURN_SECONDS = 10.0
-"""Longest time that a request waits for a slot to produce its response. PRODUCED_MAX is the number of these slots,
-which is limited because each response may be large."""
+"""Longest time that a request waits before the application may start to produce its response.
+
+At most PRODUCED_MAX responses are produced at a time, because each may be large.
+"""
 BODY_BYTES_MAX = 8 * 1024 * 1024
 BODY_SECONDS = 30.0
-"""Limits for the body of a request to a page: its size, and the time until it has arrived."""
+"""Time limit for receiving the body of a request for a page. BODY_BYTES_MAX limits the size of the body."""
 PART_BYTES = 64 * 1024
 IDLE_SECONDS = 60.0
-"""A connection without any progress is closed after this long."""
+"""Time without any progress after which a connection is closed."""
 
 
 class HttpServer:
     """Serves HTTP/1 on connections of a node's port. It runs on the hub, so it must not block.
 
-    application: the WSGI application for pages, which may block; run_blocking: runs the application. Without these two
-    arguments no pages are served. The application finds the caller in its environ: geraft.role (read, write, admin, or
-    "" for an unauthenticated caller), geraft.caller (a description), and geraft.client (the name for the access rules
-    for keys; "" if none can apply).
+    application: the WSGI application for pages, which may block.
+    run_blocking: a function that runs the application outside the hub.
+
+    Without these two arguments no pages are served. Three keys of the application's environ describe the caller:
+
+    geraft.role    read, write or admin; "" for an unauthenticated caller
+    geraft.caller  a description of the caller
+    geraft.client  the caller's name in the access rules for keys; "" if no rule can apply
     """
 
     def __init__(
@@ -274,8 +284,11 @@ class HttpServer:
         self._producing = BoundedSemaphore(PRODUCED_MAX)
 
     def serve(self, sock: socket, identified: Callable[[], object], encrypted: TlsSocket | None = None) -> None:
-        """Serve a connection. It may make one request within the time limit for unidentified connections, or any number
-        of requests for pages."""
+        """Serve an HTTP connection.
+
+        A client may make any number of requests for pages. Otherwise it may make one request, within the port's time
+        limit for unidentified connections.
+        """
         from gevent.pywsgi import WSGIServer
 
         unregister_private_descriptor(sock.fileno())
@@ -398,7 +411,7 @@ class _HttpConnection:
         return self._site._authorizer.identity_of(self._encrypted, token)
 
     def _describe_caller(self, identity: TlsIdentity | None) -> tuple[str, str, str]:
-        """Role, description and client name of the caller, as HttpServer documents them."""
+        """Return the caller's role, description and client name, for the environ keys that HttpServer documents."""
         if identity is not None:
             return "admin" if identity.is_member else identity.role.word, str(identity), client_for_key_rules(identity)
         if self._encrypted is not None:
@@ -412,11 +425,11 @@ class _HttpConnection:
 
 @cache
 def _handler() -> Any:
-    """Class of the HTTP handler. Loaded at its first use, as most nodes never need it."""
+    """Return the class of the HTTP handler. It is loaded at its first use, because most nodes never need it."""
     from gevent.pywsgi import WSGIHandler
 
     class Handler(WSGIHandler):
-        """An HTTP handler that does not log clients which stop receiving a response."""
+        """An HTTP handler that logs no error when a client stops receiving a response."""
 
         ignored_socket_errors: Any = (*WSGIHandler.ignored_socket_errors, "timed out")
 
@@ -441,7 +454,10 @@ class _BodyRejected(NamedTuple):
 
 
 def _receive_body(read: Callable[[int], bytes], share: BudgetShare) -> bytes | _BodyRejected:
-    """Receive the body of a request. If the body is returned, its size stays reserved in the share."""
+    """Receive the body of a request, and return it or the reason for its rejection.
+
+    The size of a returned body stays reserved in `share`.
+    """
     parts: list[bytes] = []
     size_bytes = 0
     is_complete = False

@@ -1,5 +1,5 @@
-"""Requests to servers that are known only by their address: to seeds before the node has joined, and to other members
-afterwards."""
+"""Requests to servers that are known only by their address. A node sends them to its seeds before it has joined, and
+to other members afterwards."""
 
 from __future__ import annotations
 
@@ -69,9 +69,12 @@ class SeedClient:
     def ask(
         self, addresses: Iterable[str], timeout_seconds: float = PROBE_SECONDS, *, use_dial: bool = True
     ) -> dict[str, pb.ClusterInfoRep | GeraftError]:
-        """Return the cluster information or the error of each server. Tries frames first, as gRPC takes long to load.
+        """Ask each server for its cluster information, and return the answer or the error by address.
 
-        use_dial: False ignores this node's `dial` mapping and connects to the addresses directly, as other servers do.
+        Frames are tried before gRPC, because gRPC takes long to load.
+
+        use_dial: if False, ignore this node's `dial` mapping and connect to the addresses directly, like other servers
+        do.
         """
         waiters = {address: Waiter() for address in addresses}
         for address, waiter in waiters.items():
@@ -133,9 +136,9 @@ class SeedClient:
 def shows_leader(answer: pb.ClusterInfoRep) -> bool:
     """Return whether the answer shows that the server's cluster has a leader.
 
-    A voter clears a silent leader when it campaigns, but a learner reports its last leader for ever, so a learner's
-    answer does not count. Releases before 0.3.0 do not identify the answering node, so any leader in their answers
-    counts.
+    A learner's answer does not count. A voter stops reporting a silent leader when it starts an election, but a learner
+    reports its last leader for ever. Before release 0.3.0 an answer does not identify the answering node, so any leader
+    in such an answer counts.
     """
     voter_ids = [voter.id for voter in answer.configuration.voters]
     return bool(answer.leader_id) and answer.node_id in ("", answer.leader_id, *voter_ids)

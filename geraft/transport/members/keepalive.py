@@ -14,10 +14,10 @@ from geraft.threads.native import monotonic
 class ProcessKeepalive:
     """Tracks the signs of life of another process, which arrive on one stream.
 
-    Nodes may stay quiescent as long as signs of life arrive. When they stop arriving, all those nodes are woken. Any
-    thread may call `seen` and `end`; the other methods run on the hub.
+    The registered nodes of this process may stay quiescent as long as signs of life arrive. When the signs stop, all
+    these nodes are woken. Any thread may call `seen` and `end`; the other methods run on the hub.
 
-    post: runs a function on the hub soon.
+    post: a function that schedules a callback on the hub.
     """
 
     def __init__(self, post: Callable[[Callable[[], None]], None], clock: Callable[[], float] = monotonic) -> None:
@@ -59,7 +59,8 @@ class ProcessKeepalive:
         return len(self._quiescent)
 
     def check(self, now: float) -> None:
-        """Wake all nodes if the last sign of life is older than the shortest patience_seconds."""
+        """Wake all nodes if the last sign of life is older than the shortest patience_seconds that any node has
+        registered."""
         if self._quiescent and now - self.seen_at > self._patience_seconds:
             self._wake_all()
 
@@ -71,9 +72,10 @@ class ProcessKeepalive:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class QuiesceOffer:
-    """A leader's request that this node, its follower, stay quiescent while `keepalive` receives signs of life.
+    """A leader's request that its follower, this node, become quiescent.
 
-    An offer with the number 0 means that the leader itself is no longer quiescent.
+    The follower may stay quiescent as long as `keepalive` receives signs of life from the leader's process. An offer
+    with the number 0 instead reports that the leader is no longer quiescent.
     """
 
     sender: str
@@ -85,7 +87,7 @@ class QuiesceOffer:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class QuiesceAnswer:
-    """Whether a follower is quiescent, in answer to the offer with this number."""
+    """A follower's answer to the QuiesceOffer with the same number: whether the follower is now quiescent."""
 
     sender: str
     number: int

@@ -1,7 +1,7 @@
 """Detection of peers that stopped responding, and of peers whose process has ended.
 
-KeepaliveTimeout closes connections without signs of life. The system still accepts data for a suspended process, so a
-successful write proves nothing.
+KeepaliveTimeout closes connections on which no signs of life arrive. A successful write does not prove that the peer is
+alive, because the operating system still accepts data for a suspended process.
 
 PeerExitDetector finds out quickly that a process has ended, which allows an election at once. A process that ended has
 no open connections, and the system refuses new ones to its port. These two signs do not occur with a suspended process,
@@ -26,11 +26,13 @@ from geraft.transport.protocol.dialer import is_refused
 from geraft.transport.protocol.frames import FrameConnection
 
 LISTEN_SECONDS = 0.5
-"""Interval of the checks. If nothing arrived since the last one, the other end is asked for a sign of life."""
+"""Interval at which a connection is checked. If nothing has arrived since the last check, the other end is asked for
+a sign of life."""
 SILENCES_MAX = 3
 """Number of consecutive checks without received data after which the connection is closed."""
 LATE_SECONDS = 0.1
-"""A check that runs later than this is ignored: the hub was blocked, and has not yet read the data that arrived."""
+"""Maximum delay of a check. A later check is skipped, because the hub was blocked and has not yet read the data that
+arrived."""
 SILENCE_REASON = f"it gave no sign of life for {SILENCES_MAX * LISTEN_SECONDS} s"
 
 
@@ -66,16 +68,17 @@ class KeepaliveTimeout:
 
 
 LOOKS_SECONDS = (0.0, 0.01, 0.02, 0.04, 0.08, 0.15)
-"""Pauses between the checks of a member: a process that ends closes its sockets one after the other."""
+"""Pauses between repeated checks whether a member's process has ended. Several checks are needed because an exiting
+process closes its sockets one after the other."""
 DIAL_SECONDS = 0.5
 
 
 class PeerExitDetector:
     """Reports members whose process has ended. Runs on the hub.
 
-    is_connected: returns whether any connection with a member is open.
-    address_of: returns the address of a member; "" if it has left the cluster.
-    gone: called with each member whose process has ended.
+    is_connected: a function that returns whether any connection with a member is open.
+    address_of: a function that returns the address of a member; "" if it has left the cluster.
+    gone: a function that is called with each member whose process has ended.
 
     A process with many groups is identified by its address instead of a member id.
     """

@@ -13,9 +13,9 @@ from geraft.common.versions import FEATURE_LEVELS, level_of_log_version
 from geraft.pb import geraft_pb2 as pb
 
 SELF_REPORTING_LEVEL = 2
-"""From this feature level on, message headers carry the sender's level."""
+"""Lowest feature level whose members report their level in every message header."""
 FRAMED_LEVEL = 1
-"""From this level on, members support frames."""
+"""Lowest feature level whose members support frames."""
 
 
 class MemberSupport(NamedTuple):
@@ -53,7 +53,8 @@ class SupportTracker:
         self._on_change = on_change
         self._reported: dict[str, tuple[int, int]] = {}
         self.framed = False
-        """Whether the following messages arrive in frames, which implies at least the level of release 0.1.0."""
+        """Whether the messages that are observed next arrive in frames. If so, their sender supports at least the
+        feature level of release 0.1.0."""
 
     def observe(self, header: pb.Header) -> None:
         """Note the header of a message from a member."""
@@ -69,6 +70,8 @@ class SupportTracker:
             self._on_change(MemberSupport(header.sender, level or None, allowed))
 
     def forget(self, member: str) -> None:
-        """Report the levels in the member's next message even if they are unchanged, as its process may have been
-        replaced."""
+        """Discard the member's known levels, because its process may have been replaced.
+
+        The levels in its next message are then reported even if they are unchanged.
+        """
         self._reported.pop(member, None)

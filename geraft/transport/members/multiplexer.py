@@ -50,7 +50,7 @@ log = Logger(__name__)
 
 CARRY_METHOD = "/geraft.Raft/Carry"
 MESSAGE_BATCH_BYTES = 1024 * 1024
-"""Approximate limit for one batch; a larger message travels alone."""
+"""Approximate size limit for one batch. A larger message is sent in a batch of its own."""
 MESSAGE_BATCH_ITEMS = 4096
 ITEM_BYTES = 16
 """Upper bound for the encoding overhead of one item in a batch, without its message."""
@@ -61,7 +61,8 @@ APPEND_KINDS = frozenset({pb.ITEM_KIND_APPEND_ENTRY_REQ, pb.ITEM_KIND_APPEND_ENT
 
 
 def message_batches(outbox: Outbox) -> Iterator[bytes]:
-    """Pack the outbox's items, (kind, bytes) each, into batches until the outbox is closed."""
+    """Yield encoded batches of the outbox's items until the outbox is closed. Each item is a pb.ItemKind and an
+    encoded message."""
     for kind, encoded in outbox:
         record = pb.MessageBatch()
         size_bytes = 0
@@ -136,7 +137,7 @@ class ProcessLink:
     """The link to one other process, shared by the peer links of all groups.
 
     users: number of peer links that use this link, counted by the multiplexer.
-    released: called each time a peer link stops using this link.
+    released: a function that is called each time a peer link stops using this link.
     """
 
     def __init__(
@@ -156,7 +157,7 @@ class ProcessLink:
         self.patient_channel = patient_channel
         self.message_bytes_max = config.message_bytes_max
         self.keepalive: ProcessKeepalive | None = None
-        """Signs of life of the process, while the second stream is up."""
+        """Tracker of the other process's signs of life; None unless the heartbeat stream is up."""
         self.users = 0
         self._lock = native_lock()
         self._links: dict[tuple[str, str], PeerConnectionOwner] = {}
@@ -226,9 +227,10 @@ class ProcessLink:
         return self._small.up
 
     def is_silent(self) -> None:
-        """End the append stream and the call stream after the heartbeat stream has ended.
+        """Handle an unresponsive process: end the append stream and the call stream, because the heartbeat stream
+        has ended.
 
-        They can't detect an unresponsive process themselves.
+        Only the heartbeat stream can detect that the process does not respond.
         """
         self._big.give_up()
         with self._lock:
@@ -309,7 +311,7 @@ class GroupConnection:
         self._link = link
         self.channel: LazyChannel = process.channel
         self.unanswered = 0
-        """Always 0, as calls continue when this connection is closed."""
+        """Always 0, because closing this connection does not interrupt any forwarded call."""
 
     def put(self, kind: int, encoded: bytes | Pieces) -> None:
         if kind == pb.ITEM_KIND_TIMEOUT_NOW_REQ:
@@ -342,7 +344,8 @@ class GroupConnection:
         return self._process.keep_connected()
 
     def tune(self, config: Config) -> None:
-        """Do nothing, as no tunable setting of the connection is specific to one group."""
+        """Do nothing: the connection is shared by all groups, and has no tunable setting that is specific to one
+        group."""
 
     def close(self) -> None:
         self._process.leave(self._group, self._link)
@@ -350,16 +353,17 @@ class GroupConnection:
 
 CALL_METHOD = f"/{SERVICE}/Call"
 ELECTIONS_AT_A_TIME = 10
-"""Number of groups that start elections at a time after a process has ended. The next groups follow after
-ELECTIONS_SECONDS."""
+"""Number of groups that start their elections together after a process has ended. The next set of groups follows
+ELECTIONS_SECONDS later."""
 ELECTIONS_SECONDS = 0.05
 
 
 class InboundProcessStream:
     """Server side of a stream from another process. All nodes of this process send their replies over it.
 
-    cancel: ends the stream at once.
-    proven_member: as in InboundStream. All nodes of an authenticated process have the same id.
+    cancel: a function that ends the stream at once.
+    proven_member: the id of the authenticated member, which all nodes of that process share; "" if the sender is not a
+        member, None without authentication.
     """
 
     def __init__(
@@ -378,7 +382,8 @@ class InboundProcessStream:
         self.error: Exception | None = None
         """Why this server ends the stream."""
         self.slot: ConcurrencySlot | None = None
-        """The stream's concurrency slot. Another stream may take it over until a member's message has been accepted."""
+        """The stream's concurrency slot. Until the stream has carried a message from a member, a new stream may
+        evict it from the slot."""
 
     def put(self, kind: int, encoded: bytes) -> None:
         """Send a reply. The stream is closed if the other process does not read its replies. Safe in any thread; never
@@ -386,7 +391,7 @@ class InboundProcessStream:
         self._limit.put((kind, encoded), len(encoded), "a process")
 
     def close(self) -> None:
-        """Do nothing, as other nodes use the stream."""
+        """Do nothing: the stream must stay open, because other nodes use it too."""
 
     def read(self, requests: Iterator[bytes]) -> None:
         """Deliver every message of the stream until it ends."""
@@ -478,7 +483,10 @@ class Multiplexer(grpc.GenericRpcHandler):
     """
 
     def __init__(self, hub: HubThread, config: Config, tls: Tls | None = None, *, hosted: bool = False) -> None:
-        """hosted: the server belongs to the host application."""
+        """Create a multiplexer without any groups.
+
+        hosted: True if the gRPC server belongs to the host application.
+        """
         self.tls = tls
         self.authorizer = authorizer_for(tls, hosted=hosted)
         self._dialer = Dialer.of(config, tls=tls)
@@ -659,8 +667,8 @@ class Multiplexer(grpc.GenericRpcHandler):
                     log.exception("the signs of life of a process could not be checked")
 
     def _keepalives(self) -> list[ProcessKeepalive]:
-        """Return the ProcessKeepalive of each stream from or to this process. Other threads may add and remove streams
-        meanwhile."""
+        """Return the ProcessKeepalive of each stream from or to this process. Safe while other threads add and
+        remove streams."""
         felt = [link.keepalive for link in list(self._links.values())]
         return [
             *(keepalive for keepalive in felt if keepalive is not None),
@@ -669,7 +677,8 @@ class Multiplexer(grpc.GenericRpcHandler):
 
     @property
     def quiescent_count(self) -> int:
-        """Number of quiescent nodes, counted once for each process whose signs of life they depend on."""
+        """Return the number of quiescent nodes. A node counts once for each process whose signs of life it depends
+        on."""
         return sum(keepalive.quiescent_count for keepalive in self._keepalives())
 
     def close(self) -> None:

@@ -46,11 +46,15 @@ from geraft.transport.services import Services, SnapshotSink
 log = Logger(__name__)
 
 REFUSED_PAUSE_SECONDS = 5.0
-"""First pause in appends and heartbeats to a peer after one of its replies was rejected. Each further rejection doubles
-it. Once the pause exceeds the peer's election timeout, the peer contacts this node and learns the reason."""
+"""Time for which appends and heartbeats to a peer are paused after one of its replies was rejected.
+
+Each further rejection doubles the pause. Once the pause exceeds the peer's election timeout, the peer sends its own
+request to this node, and so receives the reason for the rejection.
+"""
 REFUSED_PAUSE_SECONDS_MAX = 80.0
 PASSING_PAUSE_SECONDS = 0.5
-"""The pause after a rejection whose reason may be temporary: the peer's process does not run the group (yet)."""
+"""Time for which appends and heartbeats are paused after a rejection that may be temporary, because the peer's
+process does not run the group yet."""
 
 REFUSALS = ("FAILED_PRECONDITION", "INVALID_ARGUMENT", "PERMISSION_DENIED")
 """gRPC status codes with which a peer rejects this node."""
@@ -72,8 +76,10 @@ class PeerLink:
         dialer: Dialer,
         connect: Callable[[PeerConnectionOwner], PeerConnection],
     ) -> None:
-        """address: the peer's address in the cluster's configuration.
-        connect: opens the connection, which delivers replies to this link.
+        """Create the link and its connection.
+
+        address: the peer's address in the cluster's configuration.
+        connect: a function that opens the connection. The connection delivers replies to this link.
         """
         self._services = services
         self._metadata = group_metadata(services.group)
@@ -113,12 +119,14 @@ class PeerLink:
 
     @property
     def keepalive(self) -> ProcessKeepalive | None:
-        """Signs of life of the peer's process, if it holds many groups and its stream is up."""
+        """Return the tracker of signs of life from the peer's process; None unless that process holds many groups
+        and its stream is up."""
         return self._connection.keepalive
 
     @property
     def read_questions(self) -> ReadQuestions | None:
-        """The channel for read index requests; None while the peer can't be asked in frames."""
+        """Return the object through which the peer is asked for the read index; None while the peer can't be asked
+        in frames."""
         connection = self._connection
         return connection.read_questions if isinstance(connection, FramedPeerConnection) else None
 
@@ -127,11 +135,11 @@ class PeerLink:
         return wire.header_for(self.peer, self._services).SerializeToString()
 
     def store(self) -> bytes:
-        """Name of the peer's store. Requests whose answers have no header carry it, so that any other node rejects
-        them.
+        """Return the name of the peer's store (rpcs.store_name).
 
-        These requests are forwarded calls, admin requests and requests for the leader's progress. Nodes of 0.2.0 and
-        earlier neither send nor compare the name.
+        Some answers have no header that identifies their sender. The requests for these answers carry the store name,
+        so that any node other than the peer rejects them. This applies to forwarded calls, admin requests and requests
+        for the leader's progress. Nodes of 0.2.0 and earlier neither send nor compare the name.
         """
         return store_name(self._services.cluster_id, self._services.store_of(self.peer))
 
@@ -160,8 +168,8 @@ class PeerLink:
         self._connection.put(pb.ITEM_KIND_QUIESCE_REQ, offer.SerializeToString())
 
     def fetch_snapshot(self, sink: SnapshotSink) -> None:
-        """Fetch a snapshot from the peer into the sink. If the stream breaks, the transfer resumes at the same offset.
-        Safe in any thread."""
+        """Fetch a snapshot from the peer, and pass its data to `sink`. If the stream breaks, the transfer resumes at
+        the same offset. Safe in any thread."""
         self._fetches.start(sink)
 
     def forward(self, calls: list[Call]) -> None:
@@ -227,8 +235,10 @@ class PeerLink:
         call.on_end(bytes, answered, failed)
 
     def request_feature_level(self) -> None:
-        """Ask a peer of a release before 0.2.0 for its feature level. The answer is delivered as a note, if it arrives.
-        Safe in any thread; never blocks."""
+        """Ask the peer for its feature level. This is needed only for peers of a release before 0.2.0.
+
+        If an answer arrives, it is passed to Services.deliver_note. Safe in any thread; never blocks.
+        """
         self.request_status(lambda status: self._services.deliver_note(support_from_status(self.peer, status)))
 
     def request_status(self, on_answer: Callable[[pb.StatusRep], None]) -> None:
@@ -341,8 +351,8 @@ class PeerLink:
             self._services.peer_disconnected(self.peer, reason)
 
     def failed(self, error: Any) -> None:
-        """Report an RPC that the peer rejected because of this node's identity or settings, not because of the
-        network."""
+        """Report a failed RPC if the peer rejected it because of this node's identity or settings. Network errors
+        are not reported."""
         if self._closed:
             return
         code = error.code()
@@ -364,7 +374,8 @@ class PeerLink:
             self._services.peer_refused(self.peer, f"the server at {self.address} is not a geraft node")
 
     def connection_rejected(self, failure: pb.Failure) -> str:
-        """Report a rejection like `failed`, but for a connection in frames. Returns the reason as text."""
+        """Report that the peer rejected a connection in frames, and return the reason as text. `failed` does the
+        same for gRPC."""
         error = failures.error_from_failure(failure)
         if self._closed:
             pass
@@ -377,7 +388,7 @@ class PeerLink:
     def sender_rejected(self, reason: str, *, passing: bool = False) -> None:
         """Pause appends and heartbeats, because the peer or its process rejected a message.
 
-        passing: the reason may be temporary.
+        passing: True if the reason may be temporary.
         """
         if not self._closed:
             pause_seconds = PASSING_PAUSE_SECONDS

@@ -105,11 +105,14 @@ class ReplyStream(Protocol):
         """Send a reply of this pb.ItemKind."""
 
     def close(self) -> None:
-        """End the stream, as the member has opened another one. Has no effect on a shared stream."""
+        """End the stream, because the member has opened another one. Has no effect on a shared stream."""
 
 
 class UnreadReplyLimit:
-    """Sends replies, and closes the stream of a member that does not read them. cancel: ends the stream at once."""
+    """Sends replies, and closes the stream of a member that does not read them.
+
+    cancel: a function that ends the stream at once.
+    """
 
     def __init__(self, outbox: SendQueue, mode: GrpcMode, cancel: Callable[[], object], waiting_max: int) -> None:
         self._outbox = outbox
@@ -118,7 +121,11 @@ class UnreadReplyLimit:
         self._waiting_max = waiting_max
 
     def put(self, item: Any, size_bytes: int, who: str) -> None:
-        """Queue a reply, or close the stream if too many wait. Safe in any thread; never blocks."""
+        """Queue a reply, or close the stream if too many replies are queued already. Safe in any thread; never
+        blocks.
+
+        who: the name of the receiver, for the log.
+        """
         outbox = self._outbox
         if outbox.waiting_count < self._waiting_max:
             outbox.put(item, size_bytes)
@@ -149,7 +156,8 @@ class PeerInbox:
             RequestVoteReply: votes,
             QuiesceOffer: self._quiesces,
         }
-        """The newest stream of each member, indexed by the type of the message and by the type of its reply."""
+        """The newest stream of each member, as a dict by message type and then by member id. A request type and its
+        reply type share one inner dict."""
         self.pending_votes = PendingVotes()
         self._support = SupportTracker(services.deliver_note)
 
@@ -189,14 +197,13 @@ class PeerInbox:
             replies.put(wire.ITEM_KINDS[type(message)], self.encode_reply(to, message))
 
     def encode_reply(self, to: str, message: Reply) -> bytes:
-        """Encode a reply. Each reply, except for a reply to an append, carries the feature level that this node
-        allows."""
+        """Encode a reply. All replies except those to appends also carry the feature level that this node allows."""
         services = self._services
         level = 0 if type(message) is AppendEntriesReply else allowed_level(services.config.feature_level_max)
         return wire.encode(message, services.cluster_id, to, services.group, level)
 
     def answer_quiesce(self, to: str, term: int, number: int, quiescent: bool) -> None:
-        """Answer a leader's offer with this number, and report whether this node is quiescent."""
+        """Answer the leader's QuiesceOffer with this number: report whether this node is now quiescent."""
         replies = self._quiesces.get(to)
         if replies is not None:
             header = wire.header_for(to, self._services, term)
@@ -212,7 +219,7 @@ class PeerInbox:
                         members.pop(sender, None)
 
     def has_stream_from(self, member: str) -> bool:
-        """Whether a stream is open over which the member sent a message."""
+        """Return whether the member has an open stream to this node, and has sent a message over it."""
         return any(member in members for members in self._replies.values())
 
     def senders_over(self, replies: ReplyStream) -> list[str]:
@@ -222,7 +229,7 @@ class PeerInbox:
 
 
 class PendingVotes:
-    """Matches replies to requests for votes that arrived as unary calls. Safe in any thread; never blocks."""
+    """Routes vote replies to the unary RequestVote calls that wait for them. Safe in any thread; never blocks."""
 
     def __init__(self) -> None:
         self._lock = native_lock()
@@ -230,7 +237,7 @@ class PendingVotes:
 
     @contextmanager
     def awaited(self, request: RequestVote) -> Iterator[Waiter]:
-        """Register a request within the context. Its reply finishes the waiter."""
+        """Register a vote request for the duration of the context, and yield a waiter that receives the reply."""
         asked = request, Waiter()
         with self._lock:
             self._waiting.append(asked)
@@ -241,10 +248,11 @@ class PendingVotes:
                 self._waiting = [each for each in self._waiting if each is not asked]
 
     def answer(self, to: str, reply: RequestVoteReply) -> bool:
-        """Answer the call that waits for this reply. Returns False if there is none.
+        """Answer the unary call that waits for this reply. Returns False if there is none.
 
-        A granted vote answers the request with the same term. A refusal carries this node's term and answers the oldest
-        request: refusals are sent in the order of the requests, as only a granted vote waits for the disk.
+        A granted vote is matched to the request with the same term. A refusal can't be matched by term, because it
+        carries this node's term, so it answers the candidate's oldest request. That is correct because refusals are
+        sent in the order of the requests: only a granted vote has to wait for the disk.
         """
         with self._lock:
             for asked in self._waiting:
@@ -262,7 +270,8 @@ class PendingVotes:
 
 CHANGES_MAX = 10
 CHANGES_SECONDS = 10.0
-"""If a member changes its connection CHANGES_MAX times within this time, two processes use the same member id."""
+"""Time window for detecting a duplicate member id. If a member switches connections CHANGES_MAX times within the
+window, two processes are using its id."""
 REPLIES_WAITING_MAX = 4096
 """Number of unread replies at which a member's stream is closed."""
 
@@ -271,7 +280,7 @@ class InboundStream:
     """One stream from a member, for one kind of message. Replies use the same stream.
 
     opener: id of the member that opened the stream; "" if the member did not identify itself.
-    cancel: ends the stream at once.
+    cancel: a function that ends the stream at once.
     """
 
     def __init__(self, outbox: SendQueue, mode: GrpcMode, cancel: Callable[[], object], opener: str, kind: int) -> None:
@@ -280,7 +289,7 @@ class InboundStream:
         self.opener = opener
         self.kind = kind
         self.sender = ""
-        """Sender of the messages; set by the first one."""
+        """Id of the member that sends the messages; "" until the first message has arrived."""
         self.proven_member: str | None = None
         """Id of the authenticated member; "" if the sender is not a member, None without authentication."""
         self.slot: ConcurrencySlot | None = None
@@ -295,7 +304,7 @@ class InboundStream:
         self._limit.put(self._item(kind, encoded), len(encoded), self.sender)
 
     def _item(self, kind: int, encoded: bytes) -> Any:
-        """The outbox item for a reply."""
+        """Return the item that represents this reply in the outbox."""
         return encoded
 
     def close(self) -> None:
@@ -312,11 +321,11 @@ class InboundStreamRegistry:
         self._unknown_peers = newcomers
         self._lock = native_lock()
         self._unused: dict[tuple[str, int], InboundStream] = {}
-        """Streams without a message so far, by member and kind."""
+        """The streams that have not carried a message yet, by member id and message kind."""
         self._latest: dict[tuple[str, int], InboundStream] = {}
-        """Stream of the latest message, by member and kind."""
+        """The stream that carried the latest message, by member id and message kind."""
         self._changes: dict[str, deque[float]] = {}
-        """Times at which a member changed to another stream."""
+        """The recent times at which each member switched to another stream, by member id."""
 
     def register(self, stream: InboundStream) -> None:
         """Register a new stream. Raises NodeFull.
@@ -509,7 +518,7 @@ class FramedInboundStream(InboundStream):
 class FramedPeerService:
     """Serves members' connections in frames, each in a greenlet of the hub.
 
-    ended: called on the hub with the id of a member whose connection has ended.
+    ended: a function that is called on the hub with the id of a member whose connection has ended.
     """
 
     def __init__(
@@ -538,8 +547,10 @@ class FramedPeerService:
         hello: bytes,
         identified: Callable[[], object],
     ) -> None:
-        """Deliver messages until the connection ends, which raises an exception. hello: first message of the
-        connection."""
+        """Deliver messages until the connection ends. The end always raises an exception.
+
+        hello: the encoded first message of the connection.
+        """
         opening = wire.parse(pb.HelloReq.FromString, hello)
         stream = self._enter(connection, opening)
         try:
@@ -568,8 +579,10 @@ class FramedPeerService:
                 self._ended(stream.opener)
 
     def _allow_large(self, connection: FrameConnection) -> None:
-        """Raise the message size limit for a known member, whose log may hold larger entries from an earlier release or
-        from other settings."""
+        """Raise the message size limit for the connection of a known member.
+
+        The member's log may hold entries above the current limit, written by an earlier release or with other settings.
+        """
         connection.share = None
         connection.large = LargeMessages(pb.ITEM_KIND_APPEND_ENTRY_REQ, self._large_bytes_max, self._large.share())
 

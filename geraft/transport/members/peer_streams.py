@@ -33,18 +33,20 @@ log = Logger(__name__)
 OPENING_COUNT_MAX = 8
 """Maximum number of queued messages while a stream is being opened."""
 OPENING_SECONDS = 1.0
-"""A stream that is still not open after this time stops queueing messages."""
+"""Time for which a stream queues messages while it is being opened. If it is still not open afterwards, further
+messages are dropped."""
 WAITING_COUNT_MAX = 4096
 """Maximum number of queued messages on an open stream."""
 WANTED_SECONDS = 3.0
-"""A broken stream is not reopened if nothing was sent for this long."""
+"""Idle time after which a broken stream is no longer reopened. The time counts from the last message that was sent."""
 RETRY_SECONDS = 0.05
 RETRY_SECONDS_MAX = 0.5
 """Longest pause before a broken stream is reopened. The pause doubles each time the stream breaks again immediately."""
 
 
 class PeerConnection(Protocol):
-    """The connection to one member: either its own streams, or a share of the link to the member's process.
+    """The connection to one member. It either has streams of its own, or uses the link to the member's process that
+    all groups share.
 
     Any thread may call the methods, and they never block. Call `close` only where gRPC may be used.
     """
@@ -67,7 +69,8 @@ class PeerConnection(Protocol):
 
     @property
     def keepalive(self) -> ProcessKeepalive | None:
-        """Signs of life of the member's process, if it holds many groups and its stream is up."""
+        """Return the tracker of signs of life from the member's process; None unless that process holds many groups
+        and its stream is up."""
 
     @property
     def unanswered(self) -> int:
@@ -80,7 +83,10 @@ class PeerConnection(Protocol):
         """Forward client calls. Each call is answered or returned unexecuted."""
 
     def keep_connected(self, returned: ReturnUnexecuted) -> bool:
-        """Open a stream if there is none. Returns whether calls can reach the member now. returned: as in forward."""
+        """Open a stream if there is none, and return whether calls can reach the member now.
+
+        returned: the callback for forwarded calls that were certainly not executed.
+        """
 
     def tune(self, config: Config) -> None: ...
 
@@ -97,7 +103,8 @@ class PeerConnectionOwner(Protocol):
         """Header that opens a stream: it names this node and the peer."""
 
     def store(self) -> bytes:
-        """Name of the member's store, for requests whose answers have no header."""
+        """Return the name of the member's store. Requests carry it if their answers have no header that identifies
+        the sender."""
 
     def connected(self, carrier: str = "grpc") -> None:
         """Handle a new connection: appends can be sent from now on. carrier: "grpc" or "frames"."""
@@ -112,7 +119,8 @@ class PeerConnectionOwner(Protocol):
     def sender_rejected(self, reason: str, *, passing: bool = False) -> None: ...
 
     def accepts(self, header: pb.Header) -> bool:
-        """Whether a reply with this header is from the member, and from its known store."""
+        """Return whether a reply with this header comes from the expected member, and from the store that is known
+        for it."""
 
     def take(self, kind: int, record: Any) -> None:
         """Deliver a decoded reply. Raises BadMessage."""
@@ -121,7 +129,10 @@ class PeerConnectionOwner(Protocol):
         """Deliver an encoded reply. Raises BadMessage."""
 
     def ask(self, method: str, encoded: bytes, kind: int | None) -> None:
-        """Send a request as a unary call. kind: the pb.ItemKind of the reply; None to ignore the reply."""
+        """Send a request as a unary call.
+
+        kind: the pb.ItemKind of the reply; None to ignore the reply.
+        """
 
 
 class StreamOwner(Protocol):
@@ -142,11 +153,11 @@ class StreamOwner(Protocol):
 
 
 class ReconnectingStream(ABC):
-    """A stream to a peer. It is opened for the first message, and reopened after a break while there are messages to
-    send.
+    """A stream to a peer that is opened for the first message. If it breaks, it is reopened as long as there are
+    messages to send.
 
-    newest_waits: keep the newest message until the stream is up.
-    reports: notify the owner when the stream goes up or down.
+    newest_waits: if True, keep the newest message until the stream is up.
+    reports: if True, notify the owner when the stream goes up or down.
     opening_count_max: maximum number of queued messages while the stream is being opened.
     waiting_count_max: maximum number of queued messages while the stream is open.
     """
@@ -164,7 +175,10 @@ class ReconnectingStream(ABC):
         opening_count_max: int = OPENING_COUNT_MAX,
         waiting_count_max: int = WAITING_COUNT_MAX,
     ) -> None:
-        """what: the stream's purpose, for the log."""
+        """Create the stream without opening it.
+
+        what: a description of the stream's purpose, for the log.
+        """
         self._opening_count_max = opening_count_max
         self._waiting_count_max = waiting_count_max
         self._link = link
@@ -183,7 +197,7 @@ class ReconnectingStream(ABC):
 
     @abstractmethod
     def _new_outbox(self) -> SendQueue:
-        """Create the queue for the next attempt."""
+        """Create the send queue for the next connection attempt."""
 
     @abstractmethod
     def _start_runner(self) -> None:
@@ -318,8 +332,8 @@ class GrpcPeerStream(ReconnectingStream):
 
     method: the RPC to call.
     header: the header that opens the stream.
-    channel: by default the owner's channel.
-    options: passed to ReconnectingStream.
+    channel: the gRPC channel to use; by default the owner's channel.
+    options: further arguments for ReconnectingStream.
     """
 
     def __init__(
@@ -366,7 +380,8 @@ class GrpcPeerStream(ReconnectingStream):
             self._rpc = None
 
     def give_up(self) -> None:
-        """End the current stream, as the peer has gone and gRPC has not noticed. Safe in any thread."""
+        """End the current stream, because the peer no longer responds and gRPC has not detected that. Safe in any
+        thread."""
         self._link.mode.enter(self._end_current, name="geraft stream end")
 
     def _end_current(self) -> None:
@@ -375,7 +390,7 @@ class GrpcPeerStream(ReconnectingStream):
             rpc.cancel()
 
     def _requests(self, outbox: Outbox) -> Iterator[bytes]:
-        """Messages to send, made of the outbox's items."""
+        """Convert the outbox's items into the messages to send, and yield them."""
         return iter(outbox)
 
 
@@ -417,9 +432,10 @@ class GrpcPeerConnection:
         self._heartbeats.ended = self._give_up
 
     def _give_up(self) -> None:
-        """End the append stream and the call stream after the heartbeat stream has ended.
+        """Handle an unresponsive member: end the append stream and the call stream, because the heartbeat stream has
+        ended.
 
-        Their channel can't detect an unresponsive member itself.
+        Only the heartbeat stream can detect that the member does not respond.
         """
         self._appends.give_up()
         if (calls := self._calls) is not None:

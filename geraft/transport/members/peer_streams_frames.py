@@ -1,11 +1,13 @@
 """Connections to one other member in frames: one for appends, and one for everything that must not wait behind them.
 
-The second one also detects that the member stopped responding. The system still accepts data for a suspended process,
-so this end asks for a sign of life after a period of silence.
+The second connection also detects that the member stopped responding: after a period of silence, this end asks for a
+sign of life. A successful write would not show that, because the operating system still accepts data for a suspended
+process.
 
 Frames carry the same protobuf messages as gRPC does. The sending thread writes its message to the socket itself if
-there is room, which saves the wake-ups of a gRPC stream. Members of the first release, on a gRPC server of the host
-application or in a RaftHost get all messages over gRPC; PeerStatus.carrier shows which of the two is used.
+there is room, which saves the wake-ups of a gRPC stream. A member gets all messages over gRPC if it runs the first
+release, uses a gRPC server of the host application, or runs in a RaftHost. PeerStatus.carrier shows whether frames or
+gRPC are used.
 """
 
 from __future__ import annotations
@@ -47,23 +49,25 @@ ANSWER_SECONDS = 2.0
 REPLY_BYTES_MAX = 64 * 1024
 """Size limit for a member's reply."""
 UNANSWERED_MAX = 3
-"""This end tries gRPC after the other end has closed the connection without an answer to this many hellos in a row."""
+"""Number of consecutive unanswered hellos after which this end tries gRPC. A hello counts as unanswered if the other
+end closes the connection without an answer."""
 GRPC_SECONDS = 5.0
-"""Minimum time for which gRPC is used for a member that does not support frames. After that, gRPC is used as long as
-its stream is up."""
+"""Minimum time before frames are tried again with a member that does not support them. After this time, gRPC stays
+in use as long as its stream is up."""
 UNSURE_SECONDS = 60.0
-"""Maximum time for which gRPC is used while it is not certain that the member lacks support for frames.
+"""Maximum time before frames are tried again with a member that only seems not to support them.
 
-It is certain once the member has answered the preface in another protocol while gRPC was connected to it. Until then
-the other end may be an earlier release that is being replaced, or a proxy that accepts connections while the process is
-down.
+The lack of support is certain only if the member answers the preface in another protocol while gRPC is connected to it.
+Otherwise the failure may be temporary. The other end may be an earlier release that is being replaced, or a proxy that
+accepts connections while the process is down.
 """
 VOTE_SECONDS = 1.0
-"""A request for votes is repeated over gRPC only if it is not older than this."""
+"""Maximum age of a vote request that is sent again over gRPC after the member turns out not to support frames."""
 
 
 class FramedPeerConnection:
-    """Two connections to a member, and a third one for forwarded calls if there are any.
+    """The connections in frames to one member: one for appends, one for all other messages, and a third one if calls
+    are forwarded.
 
     gRPC is used for a member that does not support frames: a member of an earlier release, or a member on a gRPC server
     of the host application.
@@ -136,8 +140,10 @@ class FramedPeerConnection:
         wanted.put((kind, encoded), len(encoded))
 
     def disconnected(self, reason: str) -> None:
-        """Handle the end of the connection in frames or over gRPC. The other of the two may already be up, and may have
-        caused the end."""
+        """Handle the end of either the connection in frames or the connection over gRPC.
+
+        The other connection may already be up. Switching to it may even be the reason why this one ended.
+        """
         if not self.up:
             self.link.disconnected(reason)
 
@@ -146,8 +152,10 @@ class FramedPeerConnection:
         self.disconnected(reason)
 
     def fall_back_to_grpc(self, *, sure: bool) -> None:
-        """Continue over gRPC, as the member does not support frames. sure: it answered in another protocol. Runs on the
-        hub."""
+        """Continue over gRPC, because the member does not support frames. Runs on the hub.
+
+        sure: True if the member answered in another protocol, False if it only closed the connection.
+        """
         self._grpc_since, self._certainly_grpc = monotonic(), sure and self._grpc.up
         encoded, asked_at = self._vote
         if encoded and monotonic() - asked_at < VOTE_SECONDS:
@@ -155,7 +163,7 @@ class FramedPeerConnection:
             self._grpc.put(pb.ITEM_KIND_REQUEST_VOTE_REQ, encoded)
 
     def reopen(self) -> None:
-        """Reopen both connections, as the member does not respond."""
+        """Reopen both connections, because the member does not respond."""
         for stream in (self._appends, self._others):
             stream.give_up(liveness.SILENCE_REASON)
 
@@ -182,8 +190,8 @@ class FramedPeerConnection:
     def keep_connected(self, returned: ReturnUnexecuted) -> bool:
         """Open a connection if there is none, and return whether calls can reach the member.
 
-        Once calls have been forwarded, the result depends on their connection, as a firewall may reject only new
-        connections.
+        If calls have been forwarded before, the result is the state of the connection for calls. The other connections
+        prove nothing about it, because a firewall may keep existing connections and reject new ones.
         """
         if self._grpc.any_up or not self.takes_frames:
             return self._grpc.keep_connected(returned)
@@ -198,7 +206,8 @@ class FramedPeerConnection:
 
     @property
     def read_questions(self) -> ReadQuestions | None:
-        """The channel for read index requests; None while the member can't be asked. Safe in any thread."""
+        """Return the object through which the member is asked for the read index; None while it can't be asked. Safe
+        in any thread."""
         return self._others.read_questions
 
     def _not_forwarded(self, returned: ReturnUnexecuted, calls: list[Call], error: GeraftError) -> None:
@@ -237,8 +246,8 @@ class FramedPeerStream(ReconnectingStream):
         self._close_reason = ""
         self._takes_timeout_now = False
         self.read_questions: ReadQuestions | None = None
-        """The channel for read index requests. Set while the connection is up, if the member supports these
-        requests."""
+        """The object through which the member is asked for the read index. None unless the connection is up and the
+        member supports these requests."""
 
     @property
     def takes_timeout_now(self) -> bool:
@@ -301,7 +310,10 @@ class FramedPeerStream(ReconnectingStream):
                 connection.release()
 
     def _exchange_frames(self, connection: FrameConnection, outbox: Any) -> str:
-        """Send a hello and process what follows. Returns the reason for the end. Raises OSError and BadMessage."""
+        """Send a hello, then process the member's replies until the connection ends.
+
+        Returns the reason for the end. Raises OSError and BadMessage.
+        """
         with gevent.Timeout(ANSWER_SECONDS, TimeoutError("no answer to the hello")):
             hello = pb.HelloReq(header=pb.Header.FromString(self._streams.link.header()), appends=self._appends)
             self._unanswered += 1

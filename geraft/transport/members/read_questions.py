@@ -24,7 +24,7 @@ block."""
 class ReadQuestions:
     """The unanswered read index requests of one connection. Each request gets exactly one result.
 
-    accepts: checks the sender of an answer.
+    accepts: a function that returns whether the header of an answer names the expected sender.
     """
 
     def __init__(self, outbox: FrameOutbox, accepts: Callable[[pb.Header], bool]) -> None:
@@ -51,7 +51,8 @@ class ReadQuestions:
             answered(ReadIndexAnswer(term, record.commit_index, record.read_index) if is_accepted else None)
 
     def end(self) -> None:
-        """End all open and future questions without an answer. Safe in any thread."""
+        """Complete all pending read index requests with None, and do the same for all later ones. Safe in any
+        thread."""
         self._has_ended = True
         for number in list(self._open):
             if (question := self._open.pop(number, None)) is not None:

@@ -44,7 +44,8 @@ PAUSE_SECONDS = 0.005
 TIMEOUT_SECONDS = 60.0
 """Timeout of a request that does not specify one."""
 BROKEN_CODES = ("UNAVAILABLE", "CANCELLED", "UNKNOWN")
-"""gRPC status codes after a failure of the network or the other process; the transfer is then resumed."""
+"""gRPC status codes which indicate that the network or the other process has failed. A transfer is resumed after
+these."""
 
 
 def snapshot_request(record: pb.GetSnapshotReq) -> tuple[EntryId, int]:
@@ -57,7 +58,8 @@ def snapshot_request(record: pb.GetSnapshotReq) -> tuple[EntryId, int]:
 
 
 class SnapshotHead(NamedTuple):
-    """Head of a stream: the snapshot record without the table of client sessions, which follows as the first data."""
+    """The first message of a snapshot stream. It holds the snapshot record without the table of client sessions. The
+    table follows at the start of the stream's data."""
 
     record: Snapshot
     sessions_size_bytes: int
@@ -131,7 +133,10 @@ class SnapshotRpcs:
         context: Context,
         pieces: Callable[[bytes, Context], Iterator[bytes]],
     ) -> Iterator[bytes]:
-        """Send the data while holding a concurrency slot. A receiver that stops reading loses the slot."""
+        """Yield the messages that `pieces` produces for the request, while holding a concurrency slot of `limit`.
+
+        A receiver that stops reading counts as idle, and so can lose the slot.
+        """
         slot = limit.enter(context)
         try:
             for piece in pieces(limit.read(slot, requests, context), context):
@@ -168,9 +173,9 @@ class SnapshotRpcs:
         return self._send(newest.last_entry, offset, "", context)
 
     def _wait_until_answered_writes_applied(self, timeout_seconds: float) -> None:
-        """Wait until this node has applied every write that was answered. Raises NotLeader.
+        """Block until this node has applied every write that any client has got an answer for. Raises NotLeader.
 
-        A new leader may lag behind, and a deposed leader never catches up.
+        Being the leader is not enough: a new leader may lag behind, and a deposed leader never catches up.
         """
         barrier = AppliedBarrier(monotonic() + timeout_seconds)
         self._services.submit(barrier)
@@ -221,7 +226,7 @@ class SnapshotRpcs:
 
 
 def pieces_of(chunks: Iterator[bytes], offset: int) -> Iterator[bytes]:
-    """Split the data from `offset` on into pieces of a good size for messages."""
+    """Skip the first `offset` bytes of the data, and yield the rest in pieces of roughly PIECE_BYTES."""
     waiting: list[bytes] = []
     waiting_bytes = 0
     for chunk in chunks:
@@ -252,7 +257,8 @@ class SnapshotSource(Protocol):
 
 
 class SnapshotFetcher:
-    """Receiving side: fetches snapshots from one member into sinks, with a separate connection for each snapshot."""
+    """Receiving side of snapshot transfers: fetches snapshots from one member, and passes the data of each to a
+    SnapshotSink. Each snapshot uses a separate connection."""
 
     def __init__(self, source: SnapshotSource, services: Services, mode: GrpcMode, dialer: Dialer) -> None:
         self._source = source
@@ -264,7 +270,10 @@ class SnapshotFetcher:
         self._closed = False
 
     def start(self, sink: SnapshotSink) -> None:
-        """Fetch the data until the sink is complete or the rest is unavailable. Safe in any thread; never blocks."""
+        """Start to fetch a snapshot's data into `sink`. Safe in any thread; never blocks.
+
+        The transfer continues until all data has arrived, or the member can't supply the rest.
+        """
         self._mode.spawn(self._fetch, sink, name="geraft snapshot fetcher")
 
     def close(self) -> None:
@@ -303,11 +312,12 @@ class SnapshotFetcher:
             channel.close()
 
     def _pull(self, channel: LazyChannel, sink: SnapshotSink, sessions: bytearray) -> str:
-        """Read one stream until it ends.
+        """Request the remaining data of the snapshot, and read the stream until it ends.
 
-        Returns the reason why this member can't supply the remaining data, or "" if another attempt may succeed.
+        Returns the reason why this member can't supply the remaining data, or "" if the transfer may be resumed.
 
-        sessions: the received part of the session table, which precedes the other data.
+        sessions: a buffer with the part of the session table that was received so far. The table precedes the other
+        data.
         """
         source = self._source
         request = pb.GetSnapshotReq(

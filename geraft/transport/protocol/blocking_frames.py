@@ -1,4 +1,4 @@
-"""BlockingFrames: frames on a socket that its user reads and writes itself, without a hub of geraft."""
+"""BlockingFrames: frames on a socket that the calling thread reads and writes directly, without a hub of geraft."""
 
 from __future__ import annotations
 
@@ -101,7 +101,7 @@ class BlockingFrames:
         raise timed_out(errno.ETIMEDOUT, "the peer did not respond in time")
 
     def close(self) -> None:
-        """Close the descriptor. Idempotent; not while another thread uses the connection."""
+        """Close the descriptor. Idempotent. Do not call this while another thread uses the connection."""
         if self._socket.fileno() >= 0:
             unregister_private_descriptor(self._descriptor)
             self._socket.close()
@@ -110,9 +110,10 @@ class BlockingFrames:
 
 
 def _wait_in_hub(hub: Any, watcher: Any) -> None:
-    """Wait for the watcher.
+    """Wait until the gevent watcher fires.
 
-    This is a separate function so that a traceback shows whether an exception was thrown into the waiting greenlet.
+    This is a separate function so that interrupts_caller can recognise it in a traceback. An exception that passed
+    through it was thrown into the waiting greenlet.
     """
     hub.wait(watcher)
 

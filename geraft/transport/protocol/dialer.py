@@ -34,8 +34,11 @@ from geraft.transport.serving.unix_socket import connect_unix
 GREETING_SECONDS = 3.0
 """Time limit for a TLS handshake. It needs CPU time at both ends, which may be scarce on a busy machine."""
 HANDSHAKES_MAX = 8
-"""Maximum number of concurrent handshakes of one kind between the clients of a process and one server. Hundreds of
-handshakes would share the CPU until all of them time out."""
+"""Maximum number of concurrent TLS handshakes from the clients of a process to one server, for each kind of
+connection.
+
+Without a limit, hundreds of handshakes would share the CPU until all of them time out.
+"""
 TURN_SECONDS = 10.0
 """Longest wait for one of the HANDSHAKES_MAX handshake slots."""
 
@@ -91,17 +94,18 @@ def is_refused(address: str, timeout_seconds: float) -> bool:
 
 
 IDLE_MS = 10_000
-"""gRPC closes a connection after this long without calls; the next call opens another one."""
+"""Time without calls after which gRPC closes a connection. The next call opens a new one."""
 
 
 def channel_options(bytes_max: int, keepalive_ms: int = 500) -> list[tuple[str, int]]:
-    """Options of every channel.
+    """Return the options that every gRPC channel uses.
 
-    A peer that stops responding is noticed within keepalive_ms + 1 s. gRPC sends no ping while bytes arrive. A
+    A peer that stops responding is detected within keepalive_ms + 1 s. gRPC sends no ping while bytes arrive. A
     restarted peer is reconnected within about 0.25 s.
 
-    A ping waits behind the data of its connection. So a caller gives up ordinary calls after 2 s of silence, but a
-    snapshot or backup only after 8 s (BULK_OPTIONS), and a large request after 40 s (PATIENT_OPTIONS).
+    A ping is queued behind the data of its connection, so channels with much data need longer limits. Ordinary calls
+    fail after 2 s of silence, a snapshot or backup after 8 s (BULK_OPTIONS), and a large request after 40 s
+    (PATIENT_OPTIONS).
     """
     return [
         ("grpc.max_send_message_length", bytes_max),
@@ -139,15 +143,16 @@ PATIENT_OPTIONS = [
     ("grpc.keepalive_timeout_ms", 30_000),
     ("grpc.http2.ping_timeout_ms", 30_000),
 ]
-"""Options that a channel for large messages adds to channel_options. On a slow link gRPC's pings wait behind the
-data."""
+"""Options that a channel for large messages adds to channel_options. Its ping timeouts are long, because on a slow
+link gRPC's pings are queued behind the data."""
 
 
 class Dialer:
     """Creates connections and channels to servers.
 
-    message_bytes_max: largest message in either direction. dial: addresses to connect to in place of the members' own.
-    tls: credentials of this process, and the authorities that it trusts.
+    message_bytes_max: the size of the largest message in either direction.
+    dial: a mapping from a member's address to the address that is used to connect to it.
+    tls: the credentials of this process, and the authorities that it trusts.
     """
 
     def __init__(
@@ -163,8 +168,8 @@ class Dialer:
         self._dialled: WeakSet[TlsSocket] = WeakSet()
         self.message_bytes_max = int(message_bytes_max)
         self.takes_turns = False
-        """Whether `turn` limits the number of concurrent handshakes. Set for clients, as a process may have hundreds of
-        them."""
+        """Whether `turn` limits the number of concurrent handshakes. True for clients, because a process may have
+        hundreds of clients."""
         self.beside: Callable[[str], str] | None = None
         """Maps a node's address to the path of its Unix socket, which processes of the same user may use instead.
         Returns "" if the node has no such socket."""
@@ -187,7 +192,8 @@ class Dialer:
 
     @property
     def handshake_seconds(self) -> float:
-        """The time that a new connection may take for TLS, in addition to the limit of its first request."""
+        """Return the time that a new connection may take for its TLS handshake, in addition to the timeout of its
+        first request; 0 without TLS."""
         return GREETING_SECONDS if self.encrypts else 0.0
 
     @property
@@ -196,7 +202,8 @@ class Dialer:
         return self._tls.credentials.token if self._tls is not None else ""
 
     def reached_at(self, address: str) -> str:
-        """The address to connect to for a server known by this address."""
+        """Return the address to connect to for the server with this address. The two differ if `dial` has an entry
+        for it."""
         return self._dial.get(address, address)
 
     def channel(self, address: str, id: str = "") -> LazyChannel:
@@ -291,7 +298,8 @@ GRPC_BYTES_MAX = 4 * 1024 * 1024
 
 
 class LazyChannel:
-    """A gRPC channel that is created at its first use, so that it can be held where gRPC may not be used."""
+    """A gRPC channel that is created at its first use. Code that runs where gRPC may not be used can still create
+    and hold this object."""
 
     def __init__(self, address: str, options: Sequence[tuple[str, Any]]) -> None:
         self.address = address
@@ -357,7 +365,7 @@ class ShutdownChannel:
         return ShutdownCall(self._channel.unary_unary(method))
 
     def unary_stream(self, method: str) -> NoReturn:
-        """Raise ValueError: gRPC would need a thread of its own."""
+        """Raise ValueError, because a stream needs a new thread, which the interpreter can no longer start."""
         raise ValueError("the interpreter is shutting down, and can't open a stream any more: make this call earlier")
 
     stream_stream = unary_stream
@@ -384,8 +392,11 @@ class ShutdownCall:
 
 
 class SecureChannel(LazyChannel):
-    """A channel with TLS. A gRPC channel keeps the credentials that it was created with, so new credentials get a new
-    channel. Calls in progress continue on the old channel, which is closed at the next change of the credentials."""
+    """A gRPC channel with TLS that follows changes of the credentials.
+
+    gRPC can't change the credentials of a channel, so each change creates a new channel. Calls in progress continue on
+    the old channel, which is closed at the next change.
+    """
 
     def __init__(self, address: str, options: Sequence[tuple[str, Any]], tls: Tls) -> None:
         super().__init__(address, options)

@@ -22,15 +22,16 @@ MESSAGE_CHARACTERS_MAX = 2000
 METADATA_BYTES_MAX = 3500
 """Size limit for the details of a gRPC status.
 
-The text is sent twice, in the details and in the pb.Failure. A client accepts 8 KiB of metadata, including the keys and
-the other headers, and randomly rejects metadata that is slightly larger.
+The limit is less than half of 8 KiB, because the error text is sent twice: in the details and in the pb.Failure. A
+client accepts 8 KiB of metadata, including the keys and the other headers. It rejects slightly larger metadata at
+random.
 """
 
 TAKEN_KEY = "geraft-taken"
-"""Trailing metadata key of a Call stream that the server ends: how many of its calls the server received."""
+"""Trailing metadata key for the number of calls that the server received. Sent when the server ends a Call stream."""
 
 _REJECTED_BY_PORT = re.compile(r"GOAWAY received; Error code: 12; Debug Text: (.*?)\)*$")
-"""gRPC's text for a connection that the port rejected (tls_terminator.rejection)."""
+"""Pattern of gRPC's error text for a connection that the node's port has rejected (tls_terminator.rejection)."""
 
 _CLASSES: dict[str, type[GeraftError]] = {
     name: kind for name, kind in vars(errors).items() if isinstance(kind, type) and issubclass(kind, GeraftError)
@@ -38,7 +39,8 @@ _CLASSES: dict[str, type[GeraftError]] = {
 
 
 def failure_from_error(error: BaseException) -> pb.Failure:
-    """Encode an error. An exception that is not a GeraftError becomes OutcomeUnknown, as its effects are unknown."""
+    """Encode an error. An exception that is not a GeraftError becomes OutcomeUnknown, because its effects are
+    unknown."""
     message = str(error)[:MESSAGE_CHARACTERS_MAX].encode(errors="backslashreplace").decode()
     if not isinstance(error, GeraftError):
         return pb.Failure(error=OutcomeUnknown.__name__, message=f"{type(error).__name__}: {message}")
@@ -98,7 +100,7 @@ EXPECTED = GeraftError, BadMessage, RpcRefused
 
 
 def status_and_failure(error: BaseException) -> tuple[grpc.StatusCode, pb.Failure]:
-    """Status and pb.Failure that a caller gets for an exception of a handler."""
+    """Return the gRPC status and the pb.Failure that the caller gets when a handler raises this exception."""
     if isinstance(error, RpcRefused):
         status, error = error.status, error.error
     elif isinstance(error, BadMessage):
@@ -131,7 +133,8 @@ def refuse(
 
 
 def _fitting(message: str) -> str:
-    """Cut the text to METADATA_BYTES_MAX. gRPC encodes each byte that is not printable ASCII as three."""
+    """Cut the text to METADATA_BYTES_MAX bytes as gRPC encodes it. Each byte that is not printable ASCII takes three
+    bytes there."""
     size = 0
     for length, character in enumerate(message):
         size += 1 if " " <= character <= "~" and character != "%" else 3 * len(character.encode())
@@ -143,8 +146,10 @@ def _fitting(message: str) -> str:
 def error_from_rpc(error: Any, address: str, *, sent: bool = False, has_secret: bool = False) -> GeraftError:
     """Return the error for a failed unary call: the server's pb.Failure if there is one, else a connection error.
 
-    sent: the request changes state and the server may have received it, so a connection error is OutcomeUnknown.
-    has_secret: see Dialer.
+    sent: True if the request changes state and the server may have received it. A connection error then becomes
+        OutcomeUnknown.
+    has_secret: True if this process uses a cluster secret. A failed handshake may then be reported as a mismatch of
+        secrets.
     """
     for key, value in error.trailing_metadata() or ():
         if key == FAILURE_KEY:

@@ -1,21 +1,22 @@
 """Messages in frames on a socket: any thread writes, one greenlet of the hub reads.
 
 Both ends first send PREFACE, which differs from the first bytes of all other protocols. Frames follow. Each frame
-consists of a HEAD, with the size of the message and its pb.ItemKind, and of the message. The thread that has a message
-writes it to the socket itself, without waking the hub or another thread. The hub writes only the bytes that did not fit
-into the socket's buffer.
+consists of a HEAD and the message. The HEAD holds the size of the message and its pb.ItemKind. The thread that has a
+message writes it to the socket itself, without waking the hub or another thread. The hub writes only the bytes that did
+not fit into the socket's buffer.
 
-A large message that others may overtake travels in pieces, if the other end supports that. Each piece is a frame of the
-message's kind whose size has the bit PIECE; the last one also has the bit LAST. Only whole messages may be sent between
-two pieces.
+A large message can be sent in pieces, if the other end supports that, so that other messages can overtake it. Each
+piece is a frame of the message's kind, with the bit PIECE set in its size field. The last piece also has the bit LAST.
+Only whole messages may be sent between two pieces.
 
 Large commands and answers are sent in pieces, so that small calls and heartbeats can pass them. Appends, and messages
 for earlier releases, are always sent whole.
 
 The first frame is a hello, and its answer lists the features that the server supports. A message above the size limit
 closes the connection before the message is read. An end that waits for answers closes the connection after 1.5 s
-without a received byte (members/liveness.py), so a large message may take as long as the timeout of its call. A server
-closes the connection of a caller that reads less than 32 KiB a second for 30 s (serving/limits.py).
+without a received byte (members/liveness.py). As long as bytes keep arriving, a large message may take the whole
+timeout of its call. A server closes the connection of a caller that reads less than 32 KiB a second for 30 s
+(serving/limits.py).
 """
 
 from __future__ import annotations
@@ -51,30 +52,36 @@ from geraft.transport.serving.limits import BudgetShare
 PREFACE = b"\xabgeraft\n"
 HEAD = Struct("<IB")
 PIECE, LAST = 1 << 31, 1 << 30
-"""Bits of the size field of a piece; the lower bits are the piece's size. A whole message is smaller than PIECE
-bytes."""
+"""Flag bits in the size field of a frame: PIECE marks a piece of a large message, and LAST marks its last piece.
+
+The lower bits hold the piece's size. A whole message is smaller than PIECE bytes, so its size field never has that bit.
+"""
 RECEIVED_BYTES_MAX = 128 * 1024
 """Limit for one read from a socket; other greenlets of the hub run before the next read."""
 FRAMES_AT_A_TIME = 64
 """Number of frames that the reader delivers before it yields to other greenlets."""
 JOINED_BYTES_MAX = 16 * 1024
-"""A message up to this size is copied into one buffer with its head; a larger message is written without a copy."""
+"""Size up to which a message is copied into one buffer together with its frame header. A larger message is written
+without a copy."""
 PIECES_AT_A_TIME = 64
 """Maximum number of buffers written with one system call. The system allows up to 1024."""
 PIECE_BYTES_MAX = RECEIVED_BYTES_MAX - HEAD.size
-"""Size of a piece. Other messages wait for at most one piece."""
+"""Size of one piece of a large message. Other messages have to wait for at most one piece."""
 UNSENT_BYTES_MAX = 256 * 1024
 """Limit for unsent bytes in the system's send buffer of a connection that carries large messages. Once bytes are in
 that buffer, no other message can overtake them."""
 UNHEARD_SECONDS = 35
-"""The system closes a connection whose other end has accepted no data for this long, because its machine or network is
-down or its process is suspended. The system can't distinguish these cases, so this is longer than
-limits.UNTAKEN_SECONDS."""
+"""Time after which the operating system closes a connection whose other end accepts no data.
+
+The other end's machine or network may be down, or its process may be suspended. The operating system can't distinguish
+these cases, so this time is longer than limits.UNTAKEN_SECONDS, the limit for a caller that does not read its answers.
+"""
 PROBED_SECONDS = 5
-"""After this long without data the system probes the other end, so that a silent connection is closed, too."""
+"""Idle time after which the operating system sends TCP keep-alive probes, so that it also detects a dead connection
+that carries no data."""
 PATIENCE_STEP_SECONDS = 0.02
 CLOSE_GRACE_SECONDS = 1.0
-"""Time that the other end has to read why the connection ends, and to close the connection first."""
+"""Time that the other end gets to read the final error message and close the connection, before this end closes it."""
 READ, WRITE = 1, 2
 
 Frames = Iterator[tuple[int, bytes]]
@@ -176,7 +183,8 @@ class FrameOutbox:
         self._write()
 
     def _write(self) -> None:
-        """Write until the queue is empty or the socket is full. Only the thread that has set _writing may call this."""
+        """Write until the queue is empty or the socket's buffer is full. Only the thread that has set _writing may
+        call this."""
         sock = self._socket
         assert sock is not None
         sent = 0
@@ -218,7 +226,7 @@ class FrameOutbox:
             self.close()  # the hub has ended, and the reader with it
 
     def _forget(self, sent: int) -> None:
-        """Remove this many sent bytes from the queue. The caller holds the lock."""
+        """Remove the first `sent` bytes from the queue, after they were written. The caller holds the lock."""
         if self.closed:
             return  # close() has emptied the queue
         pieces = self._pieces
@@ -256,8 +264,8 @@ class FrameOutbox:
                 shut(self._socket)  # the reader notices that
 
     def close_soon(self) -> None:
-        """Close the connection after the other end had time to read the last message and to close it first. Safe in any
-        thread."""
+        """Close the connection after a grace period, in which the other end can read the last message and close
+        first. Safe in any thread."""
         try:
             self._hub.post(gevent.spawn_later, CLOSE_GRACE_SECONDS, self.close)
         except GeraftError:
@@ -302,7 +310,8 @@ class FrameReader(ABC):
         self.patience_seconds = 0.0
         """Longest time that a large message waits for memory."""
         self.has_received = True
-        """Set whenever bytes arrive, even in the middle of a large message. It shows that the sender is alive."""
+        """Flag that is set whenever bytes arrive, even in the middle of a large message. It shows that the sender is
+        alive."""
         self.arriving: Callable[[int], object] | None = None
         """Called repeatedly while a large message arrives, with the number of new bytes."""
         self.takes_pieces = False
@@ -312,11 +321,11 @@ class FrameReader(ABC):
 
     @abstractmethod
     def receive(self, size: int) -> bytes:
-        """Return received bytes, at least one. Blocks until there are any. Raises OSError when the connection has
-        ended."""
+        """Block until data has arrived, and return between 1 and `size` bytes. Raises OSError when the connection
+        has ended."""
 
     def preface(self) -> bytes:
-        """Return the first bytes of the connection, as many as PREFACE has. Raises OSError."""
+        """Read and return the first len(PREFACE) bytes of the connection. Raises OSError."""
         while len(self._received) < len(PREFACE):
             self._received += self.receive(RECEIVED_BYTES_MAX)
         preface, self._received = self._received[: len(PREFACE)], self._received[len(PREFACE) :]
@@ -390,7 +399,7 @@ class FrameReader(ABC):
                 share.release(held_bytes)
 
     def _more(self, size: int, share: BudgetShare | None) -> bytes:
-        """Receive some of the message, up to this many bytes, and reserve memory for it."""
+        """Receive up to `size` further bytes of the message, reserve memory for them, and return them."""
         more = self.receive(min(size, RECEIVED_BYTES_MAX))
         self.has_received = True
         if self.arriving is not None:
@@ -422,11 +431,11 @@ class FrameReader(ABC):
         return bytes(parts)
 
     def _wait_for_share(self, share: BudgetShare, size_bytes: int) -> None:
-        """Reserve memory. Raises NodeFull if there is none for patience_seconds."""
+        """Reserve memory in the share, waiting up to patience_seconds for it. Raises NodeFull after that time."""
         until = monotonic() + self.patience_seconds
         while not share.reserve(size_bytes):
             if monotonic() >= until:
-                raise NodeFull("too many large messages arrive at the same time: send it again")
+                raise NodeFull("too many large messages are arriving at the same time: send the message again")
             gevent.sleep(PATIENCE_STEP_SECONDS)
             if self.arriving is not None:
                 self.arriving(0)
@@ -443,7 +452,7 @@ class FrameConnection(FrameReader):
     proven_member: str | None = None
     """Id of the member at the other end, "" if it is no member; None without authentication."""
     caller: Any = None
-    """The authorization.IdentifiedConnection; None without authentication."""
+    """The authorization.IdentifiedConnection that holds the caller's identity; None without authentication."""
 
     def __init__(self, hub: HubThread, sock: socket, bytes_max: int, outbox: FrameOutbox | None = None) -> None:
         super().__init__(bytes_max)
@@ -461,7 +470,7 @@ class FrameConnection(FrameReader):
 
     @property
     def socket(self) -> socket:
-        """The socket, for a server that continues without the hub."""
+        """The underlying socket, for a server that takes the connection over and serves it outside the hub."""
         return self._socket
 
     def limit_send_buffer(self) -> None:
@@ -472,7 +481,7 @@ class FrameConnection(FrameReader):
     def send_now(self, encoded: bytes) -> None:
         """Send a few bytes directly, before the outbox is started. Raises OSError."""
         if self._socket.send(encoded, MSG_NOSIGNAL) != len(encoded):
-            raise OSError(errno.EAGAIN, "a new connection has no room for its first bytes")
+            raise OSError(errno.EAGAIN, "the first bytes of a new connection do not fit into its send buffer")
 
     def accept_hello(
         self,
@@ -500,7 +509,8 @@ class FrameConnection(FrameReader):
         self.begin()
 
     def send_last(self, kind: int, encoded: bytes) -> None:
-        """Send a short last message, if the socket has room at once."""
+        """Send a short final message before the connection is closed. Does not wait for room in the socket, and
+        ignores errors."""
         try:
             if self._begun:
                 self.outbox.put((kind, encoded))
@@ -510,7 +520,7 @@ class FrameConnection(FrameReader):
             pass  # the other end has disconnected
 
     def begin(self) -> None:
-        """Start sending the messages in the outbox, present and future ones."""
+        """Start to send the messages that are in the outbox, and all that are added later."""
         self._begun = True
         self.outbox.begin(self._socket)
 

@@ -29,7 +29,8 @@ T = TypeVar("T")
 
 
 class GrpcMode(Protocol):
-    """Runs functions in the context where gRPC may be used, and creates outboxes and executors for that context.
+    """Runs functions in a thread or greenlet where gRPC may be used, and creates outboxes and executors that work
+    there.
 
     In native mode gRPC may be used in any thread. In gevent mode it may be used only in greenlets of one hub.
     """
@@ -40,8 +41,8 @@ class GrpcMode(Protocol):
         """Run the function in the background, where it may block. Safe in any thread."""
 
     def enter(self, run: Callable[..., object], *args: Any, name: str) -> None:
-        """Run the function where gRPC may be used: at once in native mode, soon in gevent mode. It must not block. Safe
-        in any thread."""
+        """Run the function where gRPC may be used: at once in native mode, soon in gevent mode. The function must
+        not block. Safe in any thread."""
 
     def call(self, run: Callable[..., T], *args: Any, timeout_seconds: float | None = None) -> T:
         """Run the function where gRPC may be used and return its result. Safe in any thread.

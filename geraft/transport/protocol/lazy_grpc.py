@@ -22,7 +22,8 @@ else:
         """Loads gRPC at the first access to one of its names."""
 
         GenericRpcHandler = object
-        """gRPC servers accept any object with a method `service`."""
+        """Stand-in for gRPC's base class of handlers, which avoids loading gRPC. gRPC servers accept any object with
+        a method `service`."""
 
         def __getattr__(self, name: str) -> Any:
             if name.startswith("__"):

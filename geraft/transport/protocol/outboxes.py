@@ -53,7 +53,8 @@ class Outbox(SendQueue, Protocol):
 class _Counted:
     """Counts queued items and bytes.
 
-    Producers write the two _put counters, under the lock. The single consumer writes the two _taken counters.
+    Producers update the counters of added items and bytes, under the lock. The single consumer updates the counters of
+    removed items and bytes.
     """
 
     def __init__(self) -> None:

@@ -65,7 +65,8 @@ class OpenStreams:
 
     @contextmanager
     def opened(self, context: Context) -> Iterator[Outbox]:
-        """Outbox of a stream, registered while the stream is served. Items that remain at the end are dropped."""
+        """Create the outbox of a stream, and keep it registered within the context. Items that remain at the end are
+        dropped."""
         outbox = self._mode.outbox()
         try:
             self.add(outbox)
@@ -98,17 +99,20 @@ class OpenStreams:
 
 
 HEADER_KEY = "geraft-header-bin"
-"""Metadata key of a member's stream: the pb.Header of the following messages. It allows a rejection before the first
-message."""
+"""Metadata key for the pb.Header with which a member opens a stream. With it, the server can reject the member
+before the first message."""
 UP_KEY = "geraft-node-bin"
-"""Metadata key with which a server accepts a stream. The value is the id of its node, or "-" if it has several nodes. A
-rejection does not have this key."""
+"""Metadata key that a server sends when it accepts a stream, and omits when it rejects one. The value is the id of
+the server's node, or "-" if the server has several nodes."""
 BYTES_KEY = "geraft-message-bytes-max"
 """Metadata key with which each end announces the largest message that it accepts. A larger message would end the stream
 for all callers that share it."""
 STORE_KEY = "geraft-store-bin"
-"""Metadata key of the store_name of the node that an RPC is for. The server has to compare it with its own, because a
-gRPC channel reconnects automatically, perhaps to a different node."""
+"""Metadata key that identifies the node that an RPC is meant for, by the node's store_name.
+
+The server must compare the value with its own store_name, because a gRPC channel reconnects automatically, perhaps to a
+different node.
+"""
 
 
 def store_name(cluster_id: str, store_id: str) -> bytes:

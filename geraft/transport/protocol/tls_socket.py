@@ -22,12 +22,12 @@ from geraft.transport.protocol.frames import READ, WRITE, FrameConnection, Frame
 from geraft.transport.serving.authorization import check_cluster
 
 RECORD_BYTES = 17 * 1024
-"""Upper bound for one TLS record."""
+"""Upper bound for the size of one TLS record."""
 ALL_BYTES = 128 * 1024
-"""A read of this size returns all data that has been received."""
+"""Read size that is large enough to return all decrypted data that is available."""
 RECEIVED_BYTES_MAX = ALL_BYTES - RECORD_BYTES
-"""Size limit for one read from the underlying socket. It leaves room for the start of a record that was read
-earlier."""
+"""Size limit for one read from the underlying socket. Together with an incomplete TLS record from an earlier read,
+the data still fits into ALL_BYTES."""
 SENT_BYTES_MAX = 128 * 1024
 """Limit for the data that is encrypted at a time; large enough to send a value of 64 KiB at once. The encrypted data
 waits in this object if the system's buffer is full."""
@@ -36,13 +36,18 @@ waits in this object if the system's buffer is full."""
 class TlsSocket(socket):
     """A connected socket with TLS.
 
-    As with a plain socket whose buffer is full, a caller must send the same bytes again until they are accepted.
+    If the send buffer is full, the caller must send the same bytes again until they are accepted, like on a plain
+    non-blocking socket.
 
     identity: the identity in the other end's certificate; None without one. Set by `identify`.
     """
 
     def __init__(self, sock: socket, credentials: TlsCredentials, *, dialled: bool) -> None:
-        """sock: owned by this object from now on."""
+        """Wrap a connected socket, without doing the handshake yet.
+
+        sock: the socket, which this object owns from now on.
+        dialled: True if this process opened the connection, False if it accepted the connection.
+        """
         super().__init__(fileno=sock.detach())
         self.setblocking(False)
         self._credentials = credentials
@@ -68,7 +73,7 @@ class TlsSocket(socket):
     # Authentication
 
     def shake_hands(self, hub: HubThread) -> None:
-        """Do the TLS handshake. Call this in a greenlet of the hub. Raises OSError, of which ssl.SSLError is one."""
+        """Do the TLS handshake. Call this in a greenlet of the hub. Raises OSError, including ssl.SSLError."""
         readable, limit = hub.hub.loop.io(self.fileno(), READ), hub.hub.loop.io(self.fileno(), WRITE)
         try:
             while True:
@@ -102,8 +107,8 @@ class TlsSocket(socket):
 
         Raises AccessDenied if the certificate is valid but has no acceptable identity.
 
-        of_our_cluster: require that the identity belongs to this process's cluster. Clients pass False, as the member
-        checks the cluster.
+        of_our_cluster: if True, require that the identity belongs to this process's cluster. Clients pass False,
+        because the server compares the clusters.
         """
         certificate = self._tls.getpeercert()
         if not certificate:
@@ -133,10 +138,10 @@ class TlsSocket(socket):
     # Interface of a socket
 
     def recv(self, size: int, flags: int = 0, /) -> bytes:
-        """Return received data, up to this size; b"" at the end of the connection.
+        """Return up to `size` decrypted bytes; b"" at the end of the connection.
 
-        Raises BlockingIOError if there is no data. With MSG_PEEK it also raises BlockingIOError if the previous peek
-        returned only a few bytes and no more have arrived.
+        Raises BlockingIOError if there is no data. With MSG_PEEK it also raises BlockingIOError if fewer than `size`
+        bytes are buffered from an earlier peek and no more have arrived.
         """
         with self._lock:
             if flags & MSG_PEEK:
@@ -185,7 +190,8 @@ class TlsSocket(socket):
         return self.sendmsg((data,))
 
     def sendmsg(self, buffers: Any, ancdata: Any = (), flags: int = 0, address: Any = None, /) -> int:
-        """Encrypt and send. Returns the number of bytes taken. Raises BlockingIOError if the system has no room."""
+        """Encrypt and send data, and return the number of plaintext bytes accepted. Raises BlockingIOError if the
+        send buffer is full."""
         with self._lock:
             if not self._encrypted_bytes:
                 self._encrypted_bytes = self._encrypt(buffers)
@@ -210,7 +216,7 @@ class TlsSocket(socket):
         return taken
 
     def _is_flushed(self) -> bool:
-        """Send encrypted data. Returns whether the system took all of it."""
+        """Send the pending encrypted data. Returns whether the operating system accepted all of it."""
         unsent: bytes | memoryview = self._unsent or self._outgoing.read()
         while unsent:
             try:

@@ -60,8 +60,10 @@ class UnaryCall:
 def error_for_caller(error: Exception, address: str, *, has_secret: bool, changes_state: bool = False) -> GeraftError:
     """Convert an error of `UnaryCall.on_end` into one of geraft's errors.
 
-    changes_state: the request may change the server's state, so a connection that breaks after it was sent gives
-    OutcomeUnknown. has_secret: see Dialer.
+    has_secret: True if this process uses a cluster secret. A failed handshake may then be reported as a mismatch of
+        secrets.
+    changes_state: True if the request may change the server's state. If the connection breaks after such a request was
+        sent, the result is OutcomeUnknown.
     """
     if isinstance(error, grpc.RpcError):
         sent = changes_state and not failures.never_connected(error)

@@ -87,14 +87,17 @@ def _header(
 def _encoded_header(
     cluster_id: str, group: str, sender: str, sender_store: str, receiver: str, term: int, forgot: bool, allowed: int
 ) -> bytes:
-    """Return the encoded header, which is the first field of every message of a member. Cached, as it changes only with
-    the term."""
+    """Return the encoded header, which is the first field of every message between members. The result is cached,
+    because it changes only with the term."""
     header = _header(cluster_id, group, sender, sender_store, receiver, term, forgot=forgot, level_allowed=allowed)
     return pb.TimeoutNowReq(header=header).SerializeToString()  # a message with no other field
 
 
 def encode(message: PeerMessage, cluster_id: str, receiver: str, group: str = "", level_allowed: int = 0) -> bytes:
-    """Encode a message. level_allowed: the highest feature level that the sender allows its cluster; 0 to omit it."""
+    """Encode a message.
+
+    level_allowed: the highest feature level that the sender permits its cluster to use; 0 to omit the field.
+    """
     return bytes(encode_in_pieces(message, cluster_id, receiver, group, level_allowed))
 
 
@@ -103,7 +106,7 @@ def encode_in_pieces(
 ) -> bytes | Pieces:
     """Encode a message like `encode`, but without copying large batches.
 
-    Each batch was already encoded once, for the disk and for all peers.
+    The result refers to the existing encoding of each batch, which the disk and all peers share.
     """
     header = _encoded_header(
         cluster_id,
@@ -189,23 +192,26 @@ def encode_in_pieces(
 
 
 def name_of_session(answer: bytes) -> int:
-    """Return the number of an opened session from an answer's value.
+    """Decode the answer to an OPEN_SESSION call, and return the number of the new session.
 
-    Only for callers of a release before 0.1.0, which read no other field of the answer.
+    This is needed only for callers of a release before 0.1.0, which read no other field of the answer.
     """
     return pb.OpenSessionRep.FromString(answer).session
 
 
 def empty_answer(call: Call, answer: pb.CallAnswer) -> bytes:
-    """Return the value of an answer that has no payload. A release before 0.1.0 identifies an opened session only by
-    its index."""
+    """Return the value for an answer that has no payload, which is usually b"".
+
+    The exception is an OPEN_SESSION answer from a release before 0.1.0, which identifies the new session only by its
+    log index. In that case an encoded OpenSessionRep is built from the index.
+    """
     if call.kind is CallKind.OPEN_SESSION and answer.index:
         return pb.OpenSessionRep(session=answer.index, index=answer.index).SerializeToString()
     return b""
 
 
 def header_of(record: Any) -> pb.Header:
-    """Return the record's header, after checking that it has all names and a valid term. Raises BadMessage."""
+    """Return the record's header, after checking its ids and its term. Raises BadMessage."""
     if not record.HasField("header"):
         raise BadMessage("the header is missing")
     header: pb.Header = record.header
@@ -214,7 +220,10 @@ def header_of(record: Any) -> pb.Header:
 
 
 def quiesce_offer(record: pb.QuiesceReq, keepalive: ProcessKeepalive) -> QuiesceOffer:
-    """Decode an offer. keepalive: signs of life of the process that sent it."""
+    """Decode a leader's request to become quiescent.
+
+    keepalive: the tracker of signs of life from the leader's process.
+    """
     header = header_of(record)
     return QuiesceOffer(
         sender=header.sender,
@@ -239,7 +248,10 @@ def check_header(header: pb.Header) -> None:
 
 @lru_cache(maxsize=1024)
 def checked_id(id: str, what: str = "a node id") -> str:
-    """Check an id from a message. Raises BadMessage. Cached, as each message has four ids that hardly ever change."""
+    """Validate an id from a message, and return it. Raises BadMessage.
+
+    The result is cached, because each message has four ids that hardly ever change.
+    """
     try:
         return check_id(id, what)
     except ConfigError as error:
@@ -251,7 +263,7 @@ def parse(parser: Callable[[bytes], R], encoded: bytes) -> R:
     try:
         return parser(encoded)
     except DecodeError:
-        raise BadMessage("the bytes are not the message that this RPC takes") from None
+        raise BadMessage("the bytes can't be decoded as the expected protobuf message") from None
 
 
 def parse_answer(parser: Callable[[bytes], R], encoded: bytes) -> R:
@@ -316,7 +328,7 @@ def append_entries(record: pb.AppendEntryReq) -> AppendEntries | OfferSnapshot:
         )
     prev = checked_entry_id(record.prev)
     if prev.term > term:
-        raise BadMessage(f"prev is of term {prev.term}, later than the sender's term {term}")
+        raise BadMessage(f"the preceding entry has term {prev.term}, which is above the sender's term {term}")
     last = prev
     batches = []
     for encoded in record.batches:
@@ -325,11 +337,16 @@ def append_entries(record: pb.AppendEntryReq) -> AppendEntries | OfferSnapshot:
         except records.BadRecord as error:
             raise BadMessage(f"a batch is damaged: {error}") from None
         if batch.first_index != last.index + 1:
-            raise BadMessage(f"a batch starts at {batch.first_index}, directly after {last.index}")
+            raise BadMessage(
+                f"a batch starts at index {batch.first_index}, but the preceding entry has index {last.index}"
+            )
         if batch.first_index == 1 and batch.configuration is None:
             raise BadMessage("the first entry of a log must be the cluster's configuration")
         if not last.term <= batch.term <= term:
-            raise BadMessage(f"a batch of term {batch.term} after one of {last.term} from a leader of term {term}")
+            raise BadMessage(
+                f"a batch has term {batch.term}, which is not between the preceding entry's term {last.term}"
+                f" and the leader's term {term}"
+            )
         last = batch.last_entry
         batches.append(batch)
     return AppendEntries(
@@ -513,8 +530,11 @@ PARSERS: dict[int, tuple[Callable[[bytes], Any], Callable[[Any], Any]]] = {
     pb.ITEM_KIND_QUIESCE_REP: (pb.QuiesceRep.FromString, quiesce_answer),
     pb.ITEM_KIND_TIMEOUT_NOW_REQ: (pb.TimeoutNowReq.FromString, timeout_now),
 }
-"""The parser of each pb.ItemKind, and the decoder of the parsed record. Quiesce offers are not listed, as decoding them
-requires their stream."""
+"""For each pb.ItemKind: the protobuf parser, and the function that converts the parsed record into a message of the
+core.
+
+QuiesceOffer is not listed, because decoding it needs the stream that it arrived on.
+"""
 
 REPLY_KINDS = frozenset(
     {

@@ -1,6 +1,6 @@
 """Which role each RPC and each kind of call needs, and how callers are authenticated.
 
-An RPC without a row in the table needs the role admin. Without TLS, callers are not authenticated and may do
+An RPC that is not listed in RPC_ROLES needs the role admin. Without TLS, callers are not authenticated and may do
 everything.
 """
 
@@ -103,8 +103,8 @@ class Authorizer:
     """Memory budget for all callers of the server together; set by the server's handlers."""
 
     def share_for(self, identity: TlsIdentity | None) -> BudgetShare:
-        """Share of the memory budget for one connection or call. All shares of an authenticated client count
-        together."""
+        """Return a new share of the memory budget for one connection or call. All shares of one authenticated client
+        count towards a common limit."""
         if self.budget is None:
             self.budget = MemoryBudget(Config().waiting_bytes_max)
         client = client_for_quotas(identity)
@@ -131,7 +131,11 @@ class Authorizer:
         return None
 
     def check(self, needed: SecurityRole, what: str, identity: TlsIdentity | None) -> None:
-        """Raise AccessDenied unless the identity's role suffices. identity: as `caller` returns it."""
+        """Raise AccessDenied unless the identity has at least the role `needed`.
+
+        what: a description of the attempted action, for the error message.
+        identity: the result of `caller`.
+        """
 
     def identity_of(self, caller: IdentifiedConnection, token: str) -> TlsIdentity:
         """Return the identity from the certificate, or else from the token. Raises AccessDenied."""
@@ -145,8 +149,9 @@ class Authorizer:
 class TlsAuthorizer(Authorizer):
     """Authenticates callers by certificate or token.
 
-    The node's port terminates TLS and relays each connection to the gRPC server. So the gRPC server sees only the name
-    of the relay socket. Each connection gets a random name, by which its identity is looked up as long as it is open.
+    The node's port terminates TLS and relays each connection to the gRPC server. So the gRPC server sees no
+    certificate, only the name of the relay socket. Each relay socket gets a random name, under which the caller's
+    identity can be looked up while the connection is open.
     """
 
     proves = True
@@ -163,9 +168,10 @@ class TlsAuthorizer(Authorizer):
 
     @contextmanager
     def registered(self, caller: IdentifiedConnection | None) -> Iterator[str]:
-        """Register a connection within the context, and yield its random name.
+        """Register a connection for the duration of the context, and yield the random name under which it can be
+        looked up.
 
-        caller: None for a connection without TLS, which may make every call.
+        caller: the connection's identity; None for a connection without TLS, which may make every call.
         """
         name = token_urlsafe(16)
         self._callers[name] = caller
@@ -203,8 +209,10 @@ class TlsAuthorizer(Authorizer):
         return identity
 
     def _identity(self, caller: IdentifiedConnection | None, shown: Callable[[], str]) -> TlsIdentity | None:
-        """Identity of the caller; None without TLS. shown: returns the digest of the token sent with the call, ""
-        without one."""
+        """Return the caller's identity from its certificate or token; None without TLS. Raises AccessDenied.
+
+        shown: a function that returns the digest of the token that was sent with the call; "" if there is none.
+        """
         if caller is None:
             return None
         if caller.identity is not None:
@@ -266,7 +274,10 @@ class HostedServerAuthorizer(TlsAuthorizer):
 
 
 def authorizer_for(tls: Tls | None, *, hosted: bool = False) -> Authorizer:
-    """Authorizer of a node's server. hosted: the server belongs to the host application."""
+    """Return the authorizer for a node's server.
+
+    hosted: True if the gRPC server belongs to the host application.
+    """
     if tls is None:
         return Authorizer()
     return HostedServerAuthorizer(tls) if hosted else TlsAuthorizer(tls)

@@ -37,10 +37,11 @@ CONNECTIONS_MAX = 10_000
 START_SECONDS = 30.0
 """Time limit for starting to listen."""
 PING_SECONDS = 90
-"""Time limit for the answer to a ping. The answer may wait behind a caller's whole window of 2.5 MiB, so this limit is
-enough for a link of 32 KiB a second.
+"""Time limit for the answer to a ping.
 
-A machine that acknowledges no data at all is given up earlier, after frames.UNHEARD_SECONDS.
+The answer may be queued behind a full flow-control window of 2.5 MiB from the caller. This limit is enough for that on
+a link of 32 KiB a second. If the caller's machine acknowledges no data at all, the connection is closed earlier, after
+frames.UNHEARD_SECONDS.
 """
 UNREAD_BYTES_MAX = 256 * 1024
 """Limit for the data of one RPC that gRPC buffers before a handler reads it."""
@@ -59,8 +60,11 @@ def _connections_max() -> int:
 
 
 def relayed_max() -> int:
-    """Limit for connections that the port relays to gRPC. Each takes three descriptors, so a quarter of all descriptors
-    remains for other uses."""
+    """Return the maximum number of connections that the port relays to gRPC.
+
+    The limit is at most a quarter of the process's file descriptors. Each connection takes three descriptors, so
+    another quarter remains for other uses.
+    """
     descriptors, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return CONNECTIONS_MAX if descriptors < 0 else max(min(descriptors // 4, CONNECTIONS_MAX), 16)
 
@@ -110,16 +114,20 @@ def listen(
     config: Config,
     rpcs_max: int,
 ) -> tuple[grpc.Server, str]:
-    """Bind a gRPC server to the address. Returns the server, to be started, and the address with its port. Port 0 picks
-    a free one. Call this only where gRPC may be used. Raises AddressInUse, or ConfigError if this machine does not have
-    the address."""
+    """Create a gRPC server and bind it to the address. Call this only where gRPC may be used.
+
+    Returns the server, which is not started yet, and the address with the actual port. Port 0 picks a free port. Raises
+    AddressInUse, or ConfigError if this machine does not have the address.
+    """
     host, _ = split_address(address)
     check_address_free(address)
     server = _grpc_server(handlers, executor, config, rpcs_max)
     try:
         port = _listen(server, address)
     except RuntimeError as error:
-        raise AddressInUse(f"{address} was taken just now, or gRPC can't listen there: {error}") from None
+        raise AddressInUse(
+            f"gRPC can't listen on {address}, which another process may just have bound: {error}"
+        ) from None
     found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
     register_listener(server, (str(where[0]) for *_, where in found), port)
     return keep_after_fork(server), join_address(host, port)
@@ -139,7 +147,7 @@ class LazyGrpcServer:
 
     If all peers and clients of a node use frames, neither the server nor its threads are created.
 
-    handlers: returns the server's handlers; called when the server starts.
+    handlers: a function that returns the server's handlers; it is called when the server starts.
 
     The server listens on a Unix socket that only its own process can reach. In a monkey-patched process the gRPC
     library is loaded as soon as the hub starts, because its gevent mode must be bound to that hub.
@@ -161,8 +169,10 @@ class LazyGrpcServer:
         self._ended = False
 
     def server_socket(self) -> PrivateSocket:
-        """The socket of the server. Starts the server first if needed; blocks only the calling thread or greenlet.
-        Raises ConfigError and NodeStopped."""
+        """Return the socket on which the server listens, and start the server first if needed.
+
+        Blocks only the calling thread or greenlet. Raises ConfigError and NodeStopped.
+        """
         while self._server_socket is None:
             if self._ended:
                 raise NodeStopped("the node is stopping")
@@ -195,7 +205,7 @@ class LazyGrpcServer:
             server_socket.close()
 
     def stop(self, grace_seconds: float, timeout_seconds: float) -> None:
-        """Accept no more RPCs, and give those in progress grace_seconds to end. Idempotent."""
+        """Accept no more RPCs, and give the running RPCs grace_seconds to finish. Idempotent."""
         with self._lock:
             self._ended = True
             server, self._server = self._server, None

@@ -4,14 +4,14 @@ ConcurrencyLimit bounds how many RPCs of one kind are open at a time. Each kind 
 displace neither members nor health checks. An RPC is idle while the server waits for the caller to send its request or
 to receive the answer. An idle RPC loses its slot to a new RPC, and is ended after a while.
 
-MemoryBudget bounds the bytes of unanswered calls and of answers that wait to be received. Each stream has a share,
-which may grow as long as it is no larger than the free part of the budget. So one greedy stream leaves half of the
-budget free, two leave a third, and a modest caller is served while greedy ones are refused. All streams of an
-authenticated client have one share.
+MemoryBudget bounds the bytes of unanswered calls and of answers that wait to be received. Each stream has a share of
+the budget. A share may grow as long as it is no larger than the free part of the budget. So one greedy stream leaves
+half of the budget free, and two leave a third. A caller that needs little memory is still served while greedy ones are
+rejected. All streams of an authenticated client have one share.
 
-ClientUsage makes clients take turns. A client with many calls in progress is served for a while; then it waits for
-twice as long while others are served. So it takes less than half of the node's time, whatever its calls cost. If no
-other client is active, a client may use the whole node.
+ClientUsage makes clients take turns. A client with many calls in progress is served for a while (its turn); then it
+waits for twice as long while other clients are served. So that client takes less than half of the node's time, whatever
+its calls cost. If no other client is active, a client may use the whole node.
 """
 
 from __future__ import annotations
@@ -38,14 +38,15 @@ REQUEST_SECONDS = 15.0
 SMALL_REQUEST_SECONDS = 5.0
 """Time limit for the arrival of a request that fits into one packet."""
 IDLE_SECONDS = 10.0
-"""A caller's stream without calls is ended after this long."""
+"""Time without calls after which a caller's stream is ended."""
 UNTAKEN_SECONDS = 30.0
-"""A caller that does not receive its answers is disconnected after this long."""
+"""Time after which a caller that does not read its answers is disconnected."""
 SLOWEST_BYTES = 32 * 1024
 """Minimum transfer rate, in bytes per second. A caller that transfers a large message in frames at this rate or faster
 does not count as idle."""
 TURN_SECONDS = 0.5
-"""A request that is being received keeps its slot for at least this long, however many other requests wait."""
+"""Minimum time for which a request keeps its slot while it is being received, even if other requests wait for a
+slot."""
 TURN_PAUSE_SECONDS = 0.01
 """Base interval at which a waiting request checks for a free slot. The interval grows with the number of waiting
 requests per slot."""
@@ -56,9 +57,10 @@ UNARY_CALLS_MAX = 256
 LARGE_REQUESTS_MAX = 8
 """Maximum number of unary requests that are received at a time. This bounds the incomplete messages in memory."""
 FAST_REQUESTS_MAX = 2
-"""Maximum number of large requests in their first TURN_SECONDS of transfer.
+"""Maximum number of large requests that have been arriving for less than TURN_SECONDS.
 
-gRPC assembles all messages in one thread, so large requests delay all other messages, including those of members.
+The number is limited because gRPC assembles all messages in one thread, so large requests delay all other messages,
+including those of members.
 """
 QUESTIONS_MAX = 128
 ADMIN_REQUESTS_MAX = 32
@@ -78,13 +80,14 @@ SIGNALS_MAX = 64
 
 
 RESERVED = 8
-"""One in RESERVED slots is kept for clients that hold less than half of all slots."""
+"""Divisor for the reserved part of a ConcurrencyLimit: 1/RESERVED of its slots can be taken only by clients that
+hold less than half of all slots."""
 
 
 class ConcurrencySlot:
     """One RPC's slot within a ConcurrencyLimit.
 
-    end: ends the RPC; must not block. Returns False if the RPC is being served and must continue.
+    end: a function that ends the RPC; it must not block. It returns False if the RPC is being served and must continue.
     idle_since: the time since which the server has waited for the caller; None while the caller waits for the server.
     """
 
@@ -102,13 +105,14 @@ class ConcurrencySlot:
 
 
 class ConcurrencyLimit:
-    """Limits the number of open RPCs of one kind.
+    """Limits the number of open RPCs of one kind. Each open RPC holds one slot.
 
     holds: a description of the RPCs, for the error message.
-    patience_seconds: how long an RPC may be idle. With 0 there is no limit while slots are free.
-    grace_seconds: how long an RPC may be idle while other RPCs wait for a slot.
-    new_max: maximum number of slots taken within the last grace_seconds; 0 for no limit.
-    turns: a second limit, in which an RPC holds a slot while its request is being received.
+    patience_seconds: how long an RPC may be idle before it is ended. 0 means no limit while slots are free.
+    grace_seconds: how long an RPC may be idle before a new RPC may evict it from its slot.
+    new_max: the maximum number of slots that were taken within the last grace_seconds; 0 for no limit.
+    turns: a second ConcurrencyLimit, for receiving requests. An RPC also holds a slot there until its request has
+        arrived.
     """
 
     def __init__(
@@ -140,7 +144,8 @@ class ConcurrencyLimit:
 
         Call this only where gRPC may be used. Raises NodeFull.
 
-        owner: the authenticated client. A client that holds half of the slots can't take the reserved ones.
+        owner: the name of the authenticated client. A client that already holds half of the slots can't take the slots
+        that are reserved for other clients (see RESERVED).
         """
         slot = ConcurrencySlot(self, end, owner)
         served: set[ConcurrencySlot] = set()
@@ -195,14 +200,15 @@ class ConcurrencyLimit:
         take: Callable[[Any, grpc.ServicerContext], Any] | None = None,
         owner_of: Callable[[grpc.ServicerContext], str] = lambda context: "",
     ) -> grpc.RpcMethodHandler[Any, Any]:
-        """Return the gRPC handler of a unary call. `handler` runs in a slot of this limit once the request has arrived.
+        """Return the gRPC handler of a unary call. `handler` runs in a slot of this limit once the request has
+        arrived.
 
-        The result is registered as a handler of a request stream, because gRPC would wait for a unary request without a
-        time limit.
+        The handler is registered for a stream of requests, although it reads only one. For a unary request, gRPC would
+        wait without a time limit.
 
-        take: converts the request before the next request is received, so that its memory is freed. `handler` gets the
-            result.
-        owner_of: returns the owner of the slot.
+        take: a function that converts the request into the argument of `handler`. It runs before the next request is
+            received, so that the memory of this request is freed first.
+        owner_of: a function that returns the name of the client that the slot counts towards.
         """
 
         def serve(requests: Iterator[Any], context: grpc.ServicerContext) -> Any:
@@ -228,8 +234,10 @@ class ConcurrencyLimit:
     def enter(
         self, context: grpc.ServicerContext, end: Callable[[], bool | None] | None = None, owner: str = ""
     ) -> ConcurrencySlot:
-        """Take a slot for this RPC, or end the RPC with NodeFull. end: as in ConcurrencySlot; cancels the RPC by
-        default."""
+        """Take a slot for this RPC, or abort the RPC with NodeFull.
+
+        end: a function that ends the RPC when it loses its slot (see ConcurrencySlot). By default the RPC is cancelled.
+        """
         try:
             return self.acquire(end or context.cancel, owner)
         except NodeFull as full:
@@ -243,7 +251,10 @@ class ConcurrencyLimit:
         context: grpc.ServicerContext,
         take: Callable[[Any, grpc.ServicerContext], Any] | None = None,
     ) -> Any:
-        """Receive the single request of an RPC. Afterwards the slot does not count as idle. take: as in `unary`."""
+        """Receive and return the single request of an RPC. Afterwards the slot does not count as idle.
+
+        take: a function that converts the request before it is returned; see `unary`.
+        """
         turn = self._wait_for_turn(slot, context)
         try:
             request = next(requests, None)
@@ -331,16 +342,20 @@ class ServerLimits:
 
 
 CALL_BYTES = 1024
-"""Approximate memory that a call with a small answer needs in addition to its message. An answer up to this size needs
-no reservation."""
+"""Approximate memory that a call with a small answer needs in addition to its message. An answer up to this size
+needs no separate reservation in the memory budget."""
 BUDGET_EXHAUSTED = (
     "the node's memory for waiting calls and answers is used up (waiting_bytes_max): try again in a moment"
 )
 TRIM_BYTES = 32 * 1024 * 1024
-"""The process returns free memory to the system after it has held this many bytes and released most of them, or after
-it has refused reservations of this total size."""
+"""Threshold above which the process returns free memory to the operating system.
+
+Memory is returned if the reserved bytes exceeded the threshold and most of them were released since. It is also
+returned if the rejected reservations add up to more than the threshold.
+"""
 LARGE_BYTES = 1024 * 1024
-"""A refused reservation of this size or more counts towards TRIM_BYTES, as the refused answer was already in memory."""
+"""Size from which a rejected reservation counts towards TRIM_BYTES. It counts because the rejected answer had
+already been allocated."""
 
 
 class MemoryBudget:
@@ -358,7 +373,7 @@ class MemoryBudget:
     def trim(self) -> None:
         """Return free memory to the system if much was released recently. Called periodically; never blocks.
 
-        Otherwise glibc would keep fragmented memory, several times as much as was held.
+        Without this, fragmentation would make glibc keep several times as much memory as was reserved.
         """
         was_held = self._most_bytes > TRIM_BYTES and self._held_bytes < self._most_bytes // 4
         if was_held or self._refused_bytes > TRIM_BYTES:
@@ -371,8 +386,8 @@ class MemoryBudget:
         return self._held_bytes
 
     def note_forwarding(self) -> None:
-        """Note that calls are being forwarded to another server, where other clients may be active, too. Safe in any
-        thread."""
+        """Record that calls are being forwarded to another server. Other clients may be active on that server, so a
+        client can't count as the only active one. Safe in any thread."""
         self._forwarded_at = monotonic()
 
     def _are_others_active(self, account: ClientUsage, now: float) -> bool:
@@ -380,7 +395,10 @@ class MemoryBudget:
         return self._held_bytes > account.held_bytes or now - self._forwarded_at < OTHERS_SECONDS
 
     def share(self, account: ClientUsage | None = None) -> BudgetShare:
-        """Return a new, empty share. account: the ClientUsage of the authenticated client."""
+        """Return a new, empty share of the budget.
+
+        account: the ClientUsage of the authenticated client that the share belongs to.
+        """
         return BudgetShare(self, account)
 
     def account(self, client: str) -> ClientUsage:
@@ -393,7 +411,8 @@ class MemoryBudget:
 
 
 class BudgetShare:
-    """Memory that one stream has reserved. All of it must be released again. Safe in any thread."""
+    """The part of the memory budget that one stream has reserved. The stream must release all of it again. Safe in
+    any thread."""
 
     __slots__ = ("_budget", "account", "held_bytes")
 
@@ -403,8 +422,7 @@ class BudgetShare:
         self.held_bytes = 0
 
     def reserve(self, size_bytes: int) -> bool:
-        """Reserve this many bytes. Returns False and reserves nothing if too little memory would remain for other
-        shares."""
+        """Reserve size_bytes. Returns False and reserves nothing if too little memory would remain for other shares."""
         budget, account = self._budget, self.account
         with budget._lock:
             held_bytes = self.held_bytes if account is None else account.held_bytes
@@ -421,7 +439,7 @@ class BudgetShare:
             return True
 
     def reserve_until_end(self, size_bytes: int, context: Context) -> bool:
-        """Reserve this many bytes until the RPC ends. Returns False if there is too little memory, or if the RPC has
+        """Reserve size_bytes until the RPC ends. Returns False if there is too little memory, or if the RPC has
         ended."""
         if not self.reserve(size_bytes):
             return False
@@ -431,7 +449,7 @@ class BudgetShare:
         return False
 
     def release(self, size_bytes: int) -> None:
-        """Release this many bytes."""
+        """Release size_bytes that were reserved earlier."""
         budget, account = self._budget, self.account
         with budget._lock:
             self.held_bytes -= size_bytes
@@ -454,38 +472,42 @@ def _trim() -> None:
 
 
 WINDOW_BYTES = 128 * 1024
-"""Bytes that a client may have in progress before it has to take turns with other clients. This is enough for some
-hundred small calls with their answers."""
+"""Total size of a client's calls in progress above which the client has to take turns with other clients. This is
+enough for some hundred small calls with their answers."""
 ALONE_BYTES = 4 * 1024 * 1024
-"""Bytes that a client may have in progress while no other client is active. A limit is needed because the next client
-has to wait for all these calls."""
+"""Maximum total size of a client's calls in progress while no other client is active. A limit is needed because a
+client that becomes active has to wait for all these calls."""
 READS_SECONDS = 0.005
-"""Limit for the estimated time that the app needs for the reads that one client has in progress."""
+"""Limit for one client's reads in progress, measured as the estimated time that the app needs for all of them."""
 READS_MAX = 32
-"""Maximum number of reads that one client may have in progress, as they may take longer than estimated."""
+"""Maximum number of reads that one client may have in progress. It applies in addition to READS_SECONDS, because
+reads may take longer than estimated."""
 CLIENT_TURN_SECONDS = 0.02
-"""Shortest turn of a client that exceeds its limit."""
+"""Minimum time for which a client that exceeds its limit is served before it has to pause for other clients."""
 PAUSE_FACTOR = 2.0
-"""The pause after a turn is this many times as long as the turn."""
+"""Length of a busy client's pause, as a multiple of the time for which it was just served."""
 READ_PAUSE_FACTOR = 8.0
-"""The pause after a slow read is this many times as long as the read, as its answer causes further work."""
+"""Length of a client's pause after a slow read, as a multiple of the read's duration. It is higher than
+PAUSE_FACTOR, because the answer causes further work."""
 PAUSE_SECONDS_MAX = 0.5
-"""Longest pause of a client. The measured time may be too high, as something else may have delayed the node."""
+"""Longest pause of a client. Pauses are computed from measured times, which are too high if something else has
+delayed the node."""
 OTHERS_SECONDS = 0.25
-"""A client counts as active for this long after its last call, as it is probably about to make another call."""
+"""Time after its last call for which a client still counts as active, because it is probably about to call again."""
 LONG_SECONDS = 0.001
-"""If the app takes longer than this for a read, the client has to pause."""
+"""Duration above which a read counts as slow, so that the client has to pause afterwards."""
 LOOK_SECONDS = 0.05
 IN_LINE_SECONDS = 0.4
-"""Interval at which a waiting connection checks for its turn if it is not woken. The first connection in the queue uses
-LOOK_SECONDS instead."""
+"""Interval at which a waiting connection checks whether it may continue, in case it is not woken. The first
+connection in the queue checks every LOOK_SECONDS instead."""
 
 
 class ClientUsage:
-    """The calls that one client has in progress over all its connections, and its turns with other clients.
+    """Tracks the calls that one client has in progress over all its connections, and pauses a busy client so that
+    other clients are served.
 
-    held_bytes: total size of the client's shares of the memory budget.
-    are_others_active: returns whether another client is active.
+    held_bytes: the total size of the client's shares of the memory budget.
+    are_others_active: a function that returns whether another client is active.
     """
 
     __slots__ = (
@@ -516,7 +538,7 @@ class ClientUsage:
         self._full_at = 0.0
         self._pauses_until = 0.0
         self.line: deque[Waiter] = deque()
-        """Queue of the connections that wait for the client's turn."""
+        """Queue of the client's connections that wait until the client may submit calls again."""
 
     def is_others_turn(self) -> bool:
         """Return whether this client has to wait, because it is the turn of other clients. Safe in any thread."""
@@ -550,22 +572,23 @@ class ClientUsage:
         return self.held_bytes >= (ALONE_BYTES if self._is_alone else WINDOW_BYTES)
 
     def count_reads(self, more: int) -> None:
-        """Change the number of reads in progress."""
+        """Add `more`, which may be negative, to the number of reads in progress."""
         with self._lock:
             self.reads += more
 
     @property
     def reads_slowly(self) -> bool:
-        """Whether each read must wait for a turn, because this client's reads take long or there are many."""
+        """Return whether this client's reads are so slow or so many that each read must first call wait_for_turn."""
         return self._read_seconds > LONG_SECONDS / 2 or self.reads >= READS_MAX
 
     @property
     def has_enough_reads(self) -> bool:
-        """Whether the next read must wait for earlier ones."""
+        """Return whether the client has reached its limit of reads in progress, so that its next read must wait."""
         return self.reads > 0 and (self.reads * self._read_seconds >= READS_SECONDS or self.reads >= READS_MAX)
 
     def took(self, seconds: float) -> None:
-        """Record how long the app took for a read, or the server for sending an answer. Safe in any thread."""
+        """Record the time that the app took for a read, or that the server took to send an answer. Safe in any
+        thread."""
         self._read_seconds = max(seconds, 0.9 * self._read_seconds)  # a slow read is seldom the only one
         if seconds > LONG_SECONDS:
             now = monotonic()
@@ -573,10 +596,11 @@ class ClientUsage:
             self._pauses_until = min(max(self._pauses_until, now) + rest_seconds, now + PAUSE_SECONDS_MAX)
 
     def wait_for_turn(self, is_waited_for: Callable[[], bool], *, to_read: bool = False) -> None:
-        """Block the calling thread or greenlet until the client has its turn.
+        """Block the calling thread or greenlet until the client may submit its next call.
 
-        is_waited_for: called at least twice a second; the wait ends if it returns False. to_read: the next call is a
-        read.
+        is_waited_for: a function that returns whether the caller is still waiting. It is called at least twice a
+            second, and the wait ends if it returns False.
+        to_read: True if the next call is a read.
         """
         while (self.is_others_turn() or (to_read and self.has_enough_reads)) and is_waited_for():
             waiter = Waiter()
@@ -589,16 +613,16 @@ class ClientUsage:
             self.go_on()  # another one may fit as well
 
     def go_on(self) -> None:
-        """Wake the next waiting connection, which checks for its turn. Called when calls were answered, on any
-        thread."""
+        """Wake the client's next waiting connection if the client is below its limits. Called when calls were
+        answered, in any thread."""
         if not self._is_full and not self.has_enough_reads:
             with suppress(IndexError):  # another thread took it
                 finish([self.line.popleft()], [None])
 
 
 def client_for_quotas(identity: TlsIdentity | None) -> str:
-    """Return the name under which an identity's use of the server is counted.
+    """Return the client name under which an identity's load on the server is counted.
 
-    Returns "" for unauthenticated callers, and for members because they forward the calls of many clients.
+    Returns "" for unauthenticated callers. Also returns "" for members, because they forward the calls of many clients.
     """
     return identity.name if identity is not None and not identity.is_member else ""

@@ -17,9 +17,11 @@ from geraft.names import join_address, split_address
 def check_address_free(address: str, *, guarded: bool = True) -> None:
     """Check that a server can listen at the address.
 
-    Raises AddressInUse if any socket listens there. Raises ConfigError if this machine does not have the address, or if
-    other machines can reach it and the server is not guarded. gRPC's own check is not enough: it succeeds if only one
-    of a name's addresses is free, and it reports no reasons.
+    Raises AddressInUse if any socket listens there. Raises ConfigError if this machine does not have the address. If
+    `guarded` is False, also raises ConfigError for an address that other machines can reach.
+
+    gRPC's own check is not enough: it succeeds as soon as one of a host name's addresses is free, and it reports no
+    reasons.
     """
     probes = _bound(address, 0)
     exposed = _is_exposed(probes)
@@ -45,14 +47,15 @@ def _is_exposed(sockets: Sequence[native_socket]) -> bool:
 
 
 PORTS_TRIED = 10
-"""Number of free ports to try in search of one that is free at every address of the host name."""
+"""Maximum number of ports that are tried for port 0. A port must be free at every address of the host name, so the
+first choice may fail."""
 
 
 def bind(address: str) -> tuple[list[native_socket], str, bool]:
-    """Listen at every address of a name. Returns the sockets, the address with its port, and whether other machines
-    reach it. Port 0 picks a free one.
+    """Listen at every IP address of the host name in `address`. Port 0 picks a free port.
 
-    May block for a DNS query. Raises AddressInUse, or ConfigError if this machine does not have the address.
+    Returns the sockets, the address with the actual port, and whether other machines can reach that address. May block
+    for a DNS query. Raises AddressInUse, or ConfigError if this machine does not have the address.
     """
     host, port = split_address(address)
     for tried in range(PORTS_TRIED):
@@ -66,7 +69,8 @@ def bind(address: str) -> tuple[list[native_socket], str, bool]:
 
 
 def _bound(address: str, backlog: int) -> list[native_socket]:
-    """Bind one socket for each address of the name, all to the same port. With a backlog they also listen."""
+    """Return one bound socket for each IP address of the host name, all with the same port. The sockets also listen
+    unless backlog is 0."""
     host, port = split_address(address)
     try:
         found: Any = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)

@@ -57,7 +57,7 @@ OWN = True
 FIRST_SECONDS = 5.0
 """Time limit for the other end of a new connection to identify itself."""
 UNKNOWN_MAX = 256
-"""Maximum number of connections that are not identified yet. A further connection replaces the oldest."""
+"""Maximum number of connections that are not identified yet. A further connection evicts the oldest one."""
 LOG_SECONDS = 10.0
 """Shortest interval between log lines that unauthenticated peers can cause."""
 NO_DESCRIPTOR_SECONDS = 0.1
@@ -67,8 +67,8 @@ ServeConnection = Callable[[socket, Callable[[], object]], None]
 """Function that serves a connection from its first byte, and closes it at the end. It calls its second argument once
 the other end is identified. Runs on the hub."""
 ServeHttp = Callable[[socket, Callable[[], object], TlsSocket | None], None]
-"""Like ServeConnection, for HTTP/1. It also gets the TLS connection that the socket is relayed from, if there is
-one."""
+"""Function that serves an HTTP/1 connection, like ServeConnection. If the client uses TLS, the socket carries the
+decrypted data, and the third argument is the client's TLS connection; otherwise it is None."""
 
 
 class Port:
@@ -77,7 +77,7 @@ class Port:
     listeners: listening sockets, owned by the port from now on.
     relayed_max: maximum number of connections relayed to gRPC.
     frames, http: the servers for frames and for HTTP/1. Connections of a protocol without a server are closed.
-    terminator: terminates TLS; None for a node without a certificate.
+    terminator: the object that terminates TLS; None for a node without a certificate.
     """
 
     def __init__(
@@ -116,7 +116,11 @@ class Port:
             self._listening.spawn(self._terminator.run)
 
     def listen_unix(self, path: str, serve: ServeConnection) -> None:
-        """Also listen at this path for processes of the same user, for frames only. Runs on the hub. Raises OSError."""
+        """Also listen on a Unix socket at this path, for processes of the same user. That socket accepts only
+        frames.
+
+        Runs on the hub. Raises OSError.
+        """
         listener = listen_unix(path)
         register_private_descriptor(listener.fileno())
         self._listeners = (*self._listeners, listener)
@@ -234,8 +238,8 @@ class Port:
             relay(self._hub, sock, server_socket, self._connections, name, begun)
 
     def _serve_http(self, sock: socket, identified: Callable[[], object]) -> None:
-        """Serve HTTP/1. gevent's HTTP server needs a socket of gevent's, so a TLS connection is relayed to it through a
-        socket pair."""
+        """Serve HTTP/1. gevent's HTTP server can't use a TlsSocket, so the decrypted data of a TLS connection is
+        relayed to it through a socket pair."""
         if self._http is None or not isinstance(sock, TlsSocket):
             return self._http(sock, identified, None) if self._http is not None else close_socket(sock)
         ours, theirs = unix_pair()
@@ -256,8 +260,8 @@ class Port:
                 os.unlink(self._unix_path)
 
     def end(self, timeout_seconds: float) -> None:
-        """End the connections that are still open, after close() and after the end of the gRPC server. Runs on the
-        hub."""
+        """End the connections that are still open. Call this after close(), once the gRPC server has stopped. Runs
+        on the hub."""
         self._connections.kill(timeout=timeout_seconds)
         self._grpc_server.close()
 
@@ -281,7 +285,10 @@ class FrameRouter:
         self._servers = servers
 
     def serve(self, sock: socket, identified: Callable[[], object]) -> None:
-        """Serve the connection until it ends. identified: called once the other end is identified."""
+        """Serve the connection until it ends.
+
+        identified: a function to call once the other end is identified.
+        """
         self.receive(frame_connection(self._hub, sock, HELLO_BYTES_MAX), identified)
 
     def receive(self, connection: FrameConnection, identified: Callable[[], object]) -> None:
@@ -305,7 +312,8 @@ class FrameRouter:
 
 
 PIECE_BYTES_MAX = 64 * 1024
-"""Limit for data in transfer in one direction; the sender waits until the receiver has taken it."""
+"""Maximum number of bytes that a relay buffers in one direction. It reads no more until the receiver has accepted
+them."""
 
 
 def relay(
@@ -313,9 +321,9 @@ def relay(
 ) -> None:
     """Relay bytes between a caller and the gRPC server until either end closes, then close both connections.
 
-    greenlets: the group for the greenlet that relays the answers.
-    known_as: the name by which the gRPC server can look up the caller. It is random by default, as addresses are not
-        unique across nodes.
+    greenlets: the gevent Group for the greenlet that relays the answers.
+    known_as: the name by which the gRPC server can look up the caller. The default is a random name, because callers'
+        addresses are not unique across nodes.
     begun: bytes that were already received from the caller.
     """
     try:
@@ -330,8 +338,12 @@ def relay(
 
 
 def carry(hub: HubThread, outer: socket, inner: socket, greenlets: Group, begun: bytes = b"") -> None:
-    """Relay bytes between two sockets until either ends, then close both. Data that the inner socket still sends after
-    the outer one has closed its side is delivered."""
+    """Relay bytes between two sockets until either connection ends, then close both.
+
+    If the peer of `outer` only stops sending, the remaining data from `inner` is still delivered to it.
+
+    begun: bytes that were already received from `outer`.
+    """
 
     def answer() -> None:
         try:
@@ -353,7 +365,7 @@ def carry(hub: HubThread, outer: socket, inner: socket, greenlets: Group, begun:
 
 
 def close_socket(sock: socket) -> None:
-    """Close a socket that child processes must not inherit."""
+    """Close a socket that was registered with register_private_descriptor, and unregister it."""
     unregister_private_descriptor(sock.fileno())
     sock.close()
 

@@ -42,13 +42,15 @@ SERVICE = "geraft.Raft"
 END_SECONDS = 1.0
 """Time for remaining connections to close after the servers have stopped."""
 REFUSALS_MAX = 256
-"""Maximum number of RPCs that the handlers reject at a time. Beyond that, gRPC itself answers RESOURCE_EXHAUSTED."""
+"""Number of RPCs above the concurrency limits that gRPC still passes to the handlers, so that they can reject them
+with an error of geraft. gRPC itself answers any further RPC with RESOURCE_EXHAUSTED."""
 
 
 class _NodeHandler(grpc.GenericRpcHandler):
     """Restricts handlers to the RPCs that are meant for one node. Other RPCs would be answered from the wrong state.
 
-    refusal: returns the error for an RPC with the given metadata; None if the RPC is meant for the node.
+    refusal: a function that takes the metadata of an RPC and returns the error to reject it with, or None if the RPC is
+    meant for the node.
     """
 
     def __init__(self, inner: grpc.GenericRpcHandler, refusal: Callable[[Any], GeraftError | None]) -> None:
@@ -73,8 +75,8 @@ class RaftHandlers:
     """The service geraft.Raft for one node. It validates all messages before they reach the node.
 
     group: name of the node's group. RPCs for another group are rejected.
-    services_of: returns the node of any group in the process, or raises UnknownGroup. It is used for calls in a Call
-        stream that specify their group. By default only this node is available.
+    services_of: a function that returns the node of any group in the process, or raises UnknownGroup. It is used when a
+        call in a Call stream specifies its own group. By default only this node is available.
     server_limits, authorizer: the limits and the authorization of the server.
     """
 
@@ -179,7 +181,7 @@ class RaftHandlers:
 class RaftServer:
     """A server with its own port. It serves the given handlers, and reflection if the config enables it.
 
-    hub: owns the port and relays gRPC connections. Without a hub, gRPC owns the port.
+    hub: the hub that owns the port and relays gRPC connections. Without a hub, gRPC owns the port.
     frames, http: servers for the other protocols of the port.
     tls, authorizer: credentials and authorization; None for a server without TLS.
     """
@@ -199,8 +201,11 @@ class RaftServer:
         authorizer: Authorizer | None = None,
         insecure: bool = False,
     ) -> None:
-        """insecure: other machines may reach a server without TLS. rpcs_max: limit for RPCs that the handlers serve at
-        a time."""
+        """Create the server without binding its port yet.
+
+        rpcs_max: the maximum number of RPCs that the handlers serve at a time.
+        insecure: if True, the server may listen without TLS at an address that other machines can reach.
+        """
         self._hub = hub
         self._terminator = (
             TlsTerminator(hub, tls, authorizer) if hub and tls and isinstance(authorizer, TlsAuthorizer) else None
@@ -263,12 +268,13 @@ class RaftServer:
                 listener.close()
 
     def listen_unix(self, path: str, serve: ServeConnection) -> None:
-        """Also listen at this path for processes of the same user, once started. Raises OSError."""
+        """Also listen on a Unix socket at this path, for processes of the same user. Call this after `start`. Raises
+        OSError."""
         if self._port is not None and self._hub is not None:
             self._hub.call(self._port.listen_unix, path, serve, timeout_seconds=START_SECONDS)
 
     def stop(self, grace_seconds: float = 0.5, timeout_seconds: float = 5.0) -> None:
-        """Accept no more RPCs, and give those in progress grace_seconds to end. Returns within timeout_seconds."""
+        """Accept no more RPCs, and give the running RPCs grace_seconds to finish. Returns within timeout_seconds."""
         self._stopped = True  # before anything else, for a start in progress
         server, self._server = self._server, None
         behind, self._behind = self._behind, None
@@ -295,8 +301,10 @@ one."""
 
 
 class HostedHandler(grpc.GenericRpcHandler):
-    """Routes RPCs to the node. Added to the host application's server before that starts; the node may start and stop
-    later."""
+    """Routes RPCs on the host application's gRPC server to the node.
+
+    The handler is added to that server before the server starts. The node may start and stop at any later time.
+    """
 
     def __init__(self, server: grpc.Server) -> None:
         self._server = server
@@ -381,7 +389,7 @@ class HostedServer:
     def _probe(self) -> None:
         """Send a large message to the server, and log an error if it is rejected.
 
-        This finds a server without raft_server_options() before the first large command fails.
+        This detects a server that was created without raft_server_options(), before the first large command fails.
         """
         channel = Dialer.of(self._config, tls=self._tls).channel(self.address)
         padding = b"\xfa\x07" + _varint(PROBE_BYTES) + bytes(PROBE_BYTES)  # a field that none of geraft's messages has

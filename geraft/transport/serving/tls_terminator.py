@@ -28,11 +28,12 @@ TLS_BYTE = b"\x16"
 UNKNOWN_AUTHORITY = "TLSV1_ALERT_UNKNOWN_CA"
 """OpenSSL's code for the alert that a caller sends when it does not trust this node's certificate authority."""
 OUTDATED_SECONDS = 1.0
-"""Interval at which expired certificates are looked for."""
+"""Interval at which open connections are checked for expired certificates."""
 HTTP = (b"G", b"H", b"D", b"O", b"PO", b"PU", b"PA")
 """First bytes of GET, HEAD, DELETE, OPTIONS, POST, PUT and PATCH."""
 PROTOCOL_BYTES = 2
-"""Bytes needed to recognise a protocol: HTTP/2 begins with PRI, HTTP/1 may begin with P, too."""
+"""Number of bytes needed to recognise a protocol. One is not enough, because both HTTP/2 (PRI) and HTTP/1 (POST,
+PUT) may begin with P."""
 AMBIGUOUS = b"P"
 AMBIGUOUS_PAUSE_SECONDS = 0.05
 """Interval at which a connection is polled for its second byte. Polling is needed because the unread first byte keeps
@@ -68,7 +69,7 @@ INADEQUATE_SECURITY = 12
 class TlsTerminator:
     """Terminates the TLS connections of one port.
 
-    authorizer: receives the identity of each connection that is relayed to gRPC.
+    authorizer: the authorizer with which the identity of each connection is registered when it is relayed to gRPC.
     """
 
     def __init__(self, hub: HubThread, tls: Tls, authorizer: TlsAuthorizer) -> None:
@@ -87,7 +88,7 @@ class TlsTerminator:
         return first == TLS_BYTE
 
     def encrypted(self, sock: socket) -> TlsSocket:
-        """Wrap a connection; the handshake is still to be done."""
+        """Return the connection as a TlsSocket, without doing the handshake yet."""
         return TlsSocket(sock, self._tls.credentials, dialled=False)
 
     def accept_tls(self, sock: TlsSocket) -> bytes:
@@ -121,7 +122,7 @@ class TlsTerminator:
         return first
 
     def admit_plaintext(self, sock: socket, first: bytes) -> bool:
-        """Return whether to serve a connection without TLS. If not, send it the reason.
+        """Return whether to serve a connection without TLS. If it is rejected, send the reason to the client.
 
         Health and readiness checks from the same machine are always served.
         """
@@ -159,8 +160,10 @@ class TlsTerminator:
         self._wait_for_close(sock)
 
     def _wait_for_close(self, sock: socket) -> None:
-        """Close this direction and wait for the other end to close. Otherwise the system would discard the last
-        message. Raises OSError."""
+        """Shut down the sending direction, and wait for the other end to close the connection. Raises OSError.
+
+        If this end closed the connection at once, the operating system would discard the last message.
+        """
         shut(sock, SHUT_WR)
         readable = self._hub.hub.loop.io(sock.fileno(), READ)
         try:
@@ -197,16 +200,19 @@ def rejection(first: bytes, reason: str) -> bytes:
 
 
 HANDSHAKE_PAUSE = 12.0
-"""Pause before the next connection from the same address, as a multiple of the handshake's CPU time.
+"""Delay for the next handshake from an address after a short-lived connection, as a multiple of a handshake's CPU
+time.
 
-A whole connection costs about three times its handshake. So other clients get three times as much CPU time as this
-address.
+A whole connection costs about three times the CPU time of its handshake. With this factor, one address uses about a
+quarter of the CPU time, and three quarters remain for other clients.
 """
 LASTING_SECONDS = 1.0
 LINE_SECONDS = 1.0
-"""Longest time that a connection waits for its handshake, as other clients may have the same address."""
+"""Maximum delay of a handshake. The delay is limited because well-behaved clients may share an address with a client
+that reconnects constantly."""
 BURST_SECONDS = 0.1
-"""CPU time for handshakes that an address may use in one burst after it has been idle."""
+"""Credit that an idle address builds up. Its handshakes are delayed only after their accumulated pauses exceed this
+time."""
 ADDRESSES_MAX = 1000
 
 
@@ -214,9 +220,9 @@ class HandshakeLimiter:
     """Slows down clients that connect and disconnect repeatedly, so that most of the CPU time remains for other
     clients. Runs on the hub.
 
-    A handshake takes longer than hundreds of calls, and the client is not authenticated before it. So each short-lived
-    connection delays the next one from the same address. Long-lived connections cause no delay, as all clients connect
-    at once after a restart.
+    A handshake takes longer than hundreds of calls. The client's identity is unknown before the handshake, so clients
+    are distinguished by address: each short-lived connection delays the next one from the same address. Long-lived
+    connections cause no delay, so that all clients can reconnect at once after a restart.
     """
 
     def __init__(self) -> None:

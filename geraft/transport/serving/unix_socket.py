@@ -17,7 +17,8 @@ BACKLOG = 128
 
 @contextmanager
 def _reachable(path: str) -> Iterator[tuple[int, str]]:
-    """Open the directory of the path. Yields its descriptor, and a short path to the socket."""
+    """Open the directory that contains the socket. Yields the directory's descriptor, and a path to the socket that
+    fits the length limit for Unix sockets."""
     whole = os.path.abspath(path)
     descriptor = os.open(os.path.dirname(whole), os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
