@@ -13,8 +13,10 @@ class MakeSnapshot(Enum):
 
     NONE = "none"
     COPY = "copy"
-    """Copy the present state: the node calls copy_snapshot. Without that method the app must have stored the snapshot
-    within process_write."""
+    """Snapshot the present state. The node calls copy_snapshot().
+
+    An app without that method must store the snapshot itself, before process_write() returns.
+    """
     FOLD = "fold"
     """Build the snapshot from the previous one and the log, in the background."""
 
@@ -22,11 +24,12 @@ class MakeSnapshot(Enum):
 class LogTime(NamedTuple):
     """Time of a log entry, equal on every node.
 
-    elapsed_seconds: total time for which the cluster has had a leader. Use it for durations: it never decreases, and
-    neither a clock adjustment nor a time without a leader makes it jump.
-    wall_seconds: Unix time, for dates. It decreases if a majority of the clocks was ahead and is corrected.
-    generation: rises each time the cluster is recovered from a single store or restored from a backup. The indexes of
-    the lost entries are then used again, so an identifier that must stay unique needs both generation and index.
+    elapsed_seconds: the total time for which the cluster has had a leader. Use it for durations: it never decreases,
+    and neither a clock adjustment nor a time without a leader makes it jump.
+    wall_seconds: the Unix time, for dates. It decreases if a majority of the clocks was ahead and is corrected.
+    generation: a number that rises each time the cluster is recovered from a single store or restored from a backup.
+    The indexes of the lost entries are then used again, so an identifier that must stay unique needs both the
+    generation and the index.
     """
 
     elapsed_seconds: float = 0.0
@@ -35,7 +38,8 @@ class LogTime(NamedTuple):
 
 
 class ReadOnlyRequest(bytes):
-    """A read request. apply and commit reject it, as the app could take its bytes for a command."""
+    """The bytes of a read request. apply() and commit() reject this type, because the app could mistake it for a
+    command."""
 
 
 class RaftApp(ABC):
@@ -57,15 +61,18 @@ class RaftApp(ABC):
     """
 
     durable_snapshots: bool = True
-    """Whether stored snapshots survive the end of the process. A node with a log on disk rejects an app with False: the
-    log is compacted up to the snapshots, so a restart would lose the state."""
+    """Whether stored snapshots survive the end of the process.
+
+    A node with a log on disk rejects an app that sets this to False. The node compacts its log up to the snapshots, so
+    a restart would lose the state.
+    """
 
     reads_in_callers: bool = True
-    """Whether process_read may run in the thread or greenlet that calls RaftNode.read, if the read needs no other node.
-    Also whether it may run in the thread that serves the direct connection of an attached process.
+    """Whether process_read may run in the caller's thread or greenlet, if the read needs no other node.
 
-    This is many times faster, but the timeout of the read can't interrupt it. Set False if process_read is slow or may
-    hang.
+    This applies to callers of RaftNode.read(), and to the thread that serves the direct connection of an attached
+    process. Such reads are many times faster, but their timeout can't interrupt process_read. Set this to False if
+    process_read is slow or may hang.
     """
 
     snapshots_directory: str = ""
@@ -73,7 +80,10 @@ class RaftApp(ABC):
     recorded, so each node needs a directory of its own."""
 
     state_hash_version: int = 1
-    """Increase this when a release of the app changes state_hash: nodes compare hashes of equal versions only."""
+    """Version of the app's hash function. Increase it when a release of the app changes state_hash().
+
+    Nodes compare only hashes of the same version.
+    """
 
     @abstractmethod
     def process_read(self, request: bytes) -> bytes:
@@ -83,16 +93,17 @@ class RaftApp(ABC):
     def process_write(self, request: bytes, entry_index: int) -> tuple[bytes, MakeSnapshot]:
         """Apply the command and return (reply, snapshot request).
 
-        entry_index: ascending, with gaps where the log holds entries without a command of the app.
+        entry_index: the log index of the command. Indexes ascend, with gaps where the log holds entries without a
+        command of the app.
 
-        Raise geraft.Refused for a command that can't be applied: that is the final result of the entry on every node,
-        and the caller gets the exception. Any other exception means that this node can't apply the entry at present (a
-        full disk, a lost database): the node repeats the call with growing pauses until it succeeds, and goes on voting
-        and replicating.
+        Raise geraft.Refused for a command that can't be applied. The refusal is the final result of the entry on every
+        node, and the caller gets the exception. Any other exception means that this node can't apply the entry at
+        present, for example because of a full disk or a lost database. The node then repeats the call with growing
+        pauses until it succeeds, and meanwhile goes on voting and replicating.
 
-        Every exception must leave the state unchanged, or the entry is applied twice. So store snapshots in
-        copy_snapshot. If you store one here, after the state has changed, catch its errors and return without a
-        snapshot request.
+        Every exception must leave the state unchanged, or the entry is applied twice. For that reason, store snapshots
+        in copy_snapshot(). If you store one in this method, after the state has changed, catch its errors and return
+        without a snapshot request.
         """
 
     @abstractmethod
@@ -122,57 +133,67 @@ class RaftApp(ABC):
     def time_passed(self, time: LogTime, entry_index: int) -> None:
         """Expire everything that is due at this log time. Does nothing by default.
 
-        Called on the thread of process_write, before each batch of entries whose time is later than that of the
-        previous entry. entry_index is the first index of the batch. It is also called for entries without a command. So
-        the same items expire at the same entry on every node. If reads depend on the time, store it in the state, and
-        in snapshots too. An exception has the same effect as one of process_write.
+        The node calls this method on the thread of process_write, before each batch of entries whose time is later than
+        that of the previous entry. This includes entries without a command. So the same items expire at the same entry
+        on every node.
 
-        A node makes snapshots of an app with this method by copy_snapshot only, as fold_snapshot gets no times.
+        entry_index: the first index of the batch.
+
+        If reads depend on the time, store the time in the state and in snapshots. An exception is handled like an
+        exception of process_write. If an app overrides this method, its snapshots are made only by copy_snapshot(),
+        because fold_snapshot() gets no times.
         """
         return None
 
     def feature_level_raised(self, level: int) -> None:
-        """Apply the entries that follow by the rules of this feature level (docs/upgrades.md). Does nothing by default.
+        """Apply the entries that follow by the rules of this feature level (docs/upgrades.md). Does nothing by
+        default.
 
-        Called on the thread of process_write: between two entries when the cluster's level rises, and before the first
-        entry after the state was installed, opened or emptied. The level is a property of the log, so it is the same at
-        the same entry on every node, also on replay. An app whose rules depend on the level stores the last value, and
-        uses the rules of level 1 before the first call, as the method is called for levels from 2 on only. An exception
-        has the same effect as one of process_write, and at the start of a node as one of install_snapshot.
+        The node calls this method on the thread of process_write. It does so between two entries when the cluster's
+        level rises, and before the first entry after the state was installed, opened or emptied. The level is a
+        property of the log, so every node has the same level at the same entry, also on replay.
 
-        A node makes snapshots of an app with this method by copy_snapshot only, as fold_snapshot gets no levels.
+        If the app's rules depend on the level, store the last value. The method is called only for levels from 2 on, so
+        use the rules of level 1 before the first call.
+
+        An exception is handled like an exception of process_write or, at the start of a node, of install_snapshot. If
+        an app overrides this method, its snapshots are made only by copy_snapshot(), because fold_snapshot() gets no
+        levels.
         """
         return None
 
     def next_deadline(self) -> float | None:
-        """Return the elapsed_seconds at which time_passed must be called even if there are no writes; None for never.
+        """Return the log time (elapsed_seconds) at which time_passed() must be called even if there are no writes.
 
-        Called after every few entries, on the thread of process_write. At that time the leader appends an entry without
-        a command, at most one per heartbeat interval. Returns None by default.
+        None, the default, means that there is no deadline. The node calls this method after every few entries, on the
+        thread of process_write. When the deadline is reached, the leader appends an entry without a command. It appends
+        at most one such entry per heartbeat interval.
         """
         return None
 
     def state_hash(self, entry_index: int, anew: bool) -> bytes | Callable[[], bytes] | None:
         """Return a hash of the state after entry_index, by which the nodes detect that their states differ.
 
-        Equal states must have equal hashes. Any bytes will do; for a small state its snapshot, if equal states have
-        equal snapshots. None: no hash is available this time.
+        Equal states must have equal hashes. Any bytes will do. For a small state you can return its snapshot, provided
+        that equal states have equal snapshots. Return None if no hash is available this time.
 
-        Called on the thread of process_write, at the same entries on all nodes: every Config.state_check_entries. The
-        next writes wait for the call. So update the hash with each write, or return a function, which is called in the
-        background.
-        anew: if True, compute the hash from the whole state, because the last hashes differed and an incrementally
-        updated hash may be the cause.
+        All nodes call this method at the same entries, every Config.state_check_entries, on the thread of
+        process_write. Later writes wait for the call. So either update the hash with each write, or return a function
+        that computes it, which the node calls in the background.
+
+        anew: if True, compute the hash from the whole state. The node requests this after the hashes differed, because
+        an incrementally updated hash may be the cause.
 
         The state of an app without this method is not compared.
         """
         return None
 
     def keep_beside(self, path: str) -> None:
-        """Receive the path of a directory beside the log, "" for a log in memory. Called when the node is created.
+        """Receive the path of a directory beside the node's log, or "" for a log in memory. Called when the node is
+        created.
 
-        An app without a configured place for its snapshots may store them there. By default the call is passed on to
-        every RaftApp among the attributes, so an app that wraps another one need not do it.
+        An app without a configured place for its snapshots may store them in that directory. The default implementation
+        forwards the call to each attribute that is a RaftApp, so an app that wraps another app need not override it.
         """
         for held in vars(self).values():
             if isinstance(held, RaftApp):
@@ -181,17 +202,22 @@ class RaftApp(ABC):
     def copy_snapshot(self, snapshot_index: int) -> Callable[[], None] | None:
         """Copy the state after entry snapshot_index in memory, and return a function that stores the copy durably.
 
-        Called between two calls of process_write, which wait for it. The returned function runs on another thread,
-        concurrently with later writes. An exception of either is reported by the signal snapshot_failed and in the
-        status, and the next snapshot request tries again; the entry stays applied and keeps its answer. Returns None by
-        default: the app can't copy its state, or stores snapshots within process_write.
+        The node calls this method between two calls of process_write, so writes wait for it. The returned function runs
+        on another thread, concurrently with later writes.
+
+        If the method or the function raises, the node reports the error by the signal snapshot_failed and in its
+        status, and tries again at the next snapshot request. The entry stays applied and keeps its answer.
+
+        The default returns None, which means that the app can't copy its state or stores snapshots within
+        process_write.
         """
         return None
 
     def list_snapshots(self) -> Sequence[int]:
-        """Return the indexes of all stored snapshots. At its start a node deletes those that it never recorded.
+        """Return the indexes of all stored snapshots. A starting node deletes the listed snapshots that it never
+        recorded.
 
-        Empty by default, which keeps snapshots left over from a crash.
+        The default returns an empty list, so snapshots that a crash has left behind are not deleted.
         """
         return ()
 
@@ -199,34 +225,40 @@ class RaftApp(ABC):
 class DiskRaftApp(RaftApp):
     """State machine that stores its state on disk, so that a restarted node continues with that state.
 
-    At each start any other app gets the newest snapshot and all entries after it. A DiskRaftApp gets only the entries
-    that its state lacks, and none twice. For this it stores a few small records of the node beside its state: the index
-    up to which entries are applied, and data that must match it, such as the sessions of clients.
+    Other apps get the newest snapshot and all later entries at each start. A DiskRaftApp gets only the entries that its
+    state lacks, and none twice. For this purpose it stores a few small records for the node beside its state. The
+    records hold the last applied index, and data that must match that index, such as the sessions of clients.
 
-    All writes between two calls of commit, and the records, form one transaction. So after a crash the app has the
-    state of some commit with the records of that commit. It may be an older one: commit need not wait for the disk, as
-    the log still has the entries. If the log has dropped or replaced them, the node logs that and installs the newest
-    snapshot. Snapshots are needed for lagging followers too, and the log is compacted up to them.
+    All writes between two calls of commit() form one transaction together with the records. So after a crash the app
+    has the state and the records of one commit. That commit need not be the last one: commit() does not have to wait
+    for the disk, because the log still has the entries. If the log has dropped or replaced those entries, the node logs
+    a message and installs the newest snapshot. The app must still support snapshots, which lagging followers and log
+    compaction need.
 
-    Two rules in addition to those of RaftApp: install_snapshot deletes all records, at the latest when it changes the
-    state. And the function returned by copy_snapshot syncs the state up to that index to disk, so that a power failure
-    can't set the state back to before a snapshot.
+    Two rules apply in addition to those of RaftApp:
+    1. install_snapshot() must delete all records, at the latest when it changes the state.
+    2. The function that copy_snapshot() returns must sync the state up to the snapshot's index to disk. Otherwise a
+    power failure could leave a state that is older than the snapshot.
     """
 
     @abstractmethod
     def open(self) -> Mapping[str, bytes]:
-        """Open the state of the last commit and return its records. For a new state, return no records.
+        """Open the state of the last commit and return the node's records. For a new state, return an empty mapping.
 
-        Called once, at the start of the node, when it has locked its log, before every other method but keep_beside.
+        The node calls this method once at its start, after it has locked its log. Only keep_beside() is called earlier.
         """
 
     @abstractmethod
     def commit(self, records: Mapping[str, bytes | None], entry_index: int) -> None:
-        """Store all writes since the last commit, up to entry_index, and the records, in one transaction.
+        """Store the records and all writes since the last commit in one transaction.
 
-        records: by name. Each replaces the record of its name, None deletes it, and the others stay. Called after each
-        group of entries, before their callers get an answer. After any exception the node calls it again with the same
-        records, and the app must then store the same writes: it repeats those that a failed transaction rolled back.
+        records: the node's changed records, as a mapping by record name. Each value replaces the stored record of that
+        name, and None deletes it. Stored records that are not named stay unchanged.
+        entry_index: the index of the last entry that the commit includes.
+
+        The node calls this method after each group of entries, before their callers get an answer. If it raises, the
+        node calls it again with the same records. The app must then store the same writes, so it has to redo any writes
+        that the failed transaction rolled back.
         """
 
     @abstractmethod
@@ -235,8 +267,10 @@ class DiskRaftApp(RaftApp):
 
 
 class AppHandle(ABC):
-    """Interface of an app with methods of its own, such as geraft.sql.Database. geraft.open takes the class and returns
-    an object of it."""
+    """Interface of a handle through which programs use an app with its own API, such as geraft.sql.Database.
+
+    geraft.open() accepts a subclass as its app, and returns an instance of that subclass.
+    """
 
     @classmethod
     @abstractmethod

@@ -18,7 +18,8 @@ from geraft.errors import ConfigError
 
 MIB = 1024 * 1024
 ENVELOPE_BYTES = 4096
-"""Room in a message for everything around one command or answer: headers with the longest names, and numbers."""
+"""Bytes reserved in a message for the overhead around one command or answer: headers with the longest names, and
+numbers."""
 MESSAGE_BYTES = 16 * MIB
 """Default of Config.message_bytes_max."""
 MESSAGE_BYTES_LEAST = 2 * MIB
@@ -28,8 +29,11 @@ MESSAGE_BYTES_MOST = 2**31 - 1
 COMMAND_BYTES_MOST = 900 * MIB
 """Highest allowed command_bytes_max. An SQLite store writes a command into one row, whose limit is a little higher."""
 EARLIER_MESSAGE_BYTES = 256 * MIB
-"""Default message size of the first release, before 0.1.0. A store of that release may hold entries and values up to
-this size, so members accept them from members, and callers accept them as answers to their own requests."""
+"""Default message size limit of the first release, before 0.1.0.
+
+A store of that release may hold entries and values up to this size. So a member accepts messages of this size from
+other members, and a caller accepts them as answers to its own requests.
+"""
 
 SESSION_TABLE_BYTES_MAX = 256 * MIB
 """Highest allowed size of the session table. Every node holds the table in memory, and three copies of it while it
@@ -61,8 +65,12 @@ BOUNDS: dict[str, tuple[float, float]] = {
     "session_writes_max": (1, 2**31 - 1),
     "session_answer_bytes_max": (1, 2**31 - 1),
 }
-"""Least and greatest value of settings with narrower bounds than SECONDS_MAX or NUMBER_MAX; 0 is checked separately.
-Values that a release accepted stay valid, unless they break a node: the comment beside the bound gives the reason."""
+"""Lowest and highest value of each setting whose range is narrower than SECONDS_MAX or NUMBER_MAX. 0 is checked
+separately.
+
+A value that an earlier release accepted must stay valid unless it breaks a node. In that case the comment beside the
+bound gives the reason.
+"""
 
 
 def _fixed(default: float, *, may_be_zero: bool = False) -> Any:
@@ -71,7 +79,8 @@ def _fixed(default: float, *, may_be_zero: bool = False) -> Any:
 
 
 def _tunable(default: float, *, cluster: bool = False, may_be_zero: bool = False) -> Any:
-    """A setting that can be changed while the node runs. cluster: must be equal on all nodes."""
+    """Declare a setting that can be changed while the node runs. cluster: whether its value must be equal on all
+    nodes."""
     return field(default=default, metadata={"tunable": True, "cluster": cluster, "may_be_zero": may_be_zero})
 
 
@@ -92,13 +101,16 @@ class Config:
     election_timeout_seconds: float = _tunable(1.0, cluster=True)
     """Minimum time after the last message of its leader before a follower starts an election. Leases depend on it.
 
-    A leader steps down if it has had no quorum for this time plus acceptable_pause_seconds. Below 1 s, a busy
-    interpreter may cause elections. A follower that has granted a lease supports no other candidate for this time, or
-    for ten heartbeats if that is less. When the leader's process ends, the followers hold an election at once, unless
-    that process has ended three times within ten election timeouts.
+    Below 1 s, a busy interpreter may cause elections. A leader steps down if it has had no quorum for this timeout plus
+    acceptable_pause_seconds. A follower that has granted a lease supports no other candidate for this timeout, or for
+    ten heartbeat intervals if that is shorter. When the leader's process ends, the followers hold an election at once,
+    unless that process has ended three times within ten election timeouts.
     """
     phi_threshold: float = _tunable(8.0)
-    """How unlikely the leader's silence must be, as -log10(probability), before a follower suspects a failure."""
+    """Threshold of the phi accrual failure detector, at which a follower suspects that the leader has failed.
+
+    Phi is -log10 of the probability that a working leader stays silent for so long.
+    """
     phi_deviation_min_seconds: float = _tunable(0.1)
     """Minimum standard deviation assumed for the arrival times of heartbeats, however regular they were."""
     acceptable_pause_seconds: float = _tunable(0.5)
@@ -113,9 +125,10 @@ class Config:
     inflight_bytes_max: int = _tunable(32 * MIB)
     """Maximum number of unacknowledged bytes of AppendEntries per peer. One message may exceed it."""
     uncommitted_bytes_max: int = _tunable(128 * MIB)
-    """Maximum size of uncommitted proposals. Beyond it the leader drops new proposals. One proposal may exceed it.
+    """Maximum total size of uncommitted proposals. Beyond it the leader drops new proposals.
 
-    Commands over 64 KiB wait while 4 MiB are uncommitted, so that small commands can pass them.
+    A single proposal may exceed the limit. Commands over 64 KiB wait as long as 4 MiB are uncommitted, so that small
+    commands can overtake them.
     """
     cache_bytes_max: int = _tunable(8 * MIB)
     """Size of the cache of the newest durable entries, from which peers and the app are served."""
@@ -124,40 +137,47 @@ class Config:
     command_bytes_max: int = _tunable(0, may_be_zero=True)
     """Maximum size of one command; 0 for the largest that fits into a message."""
     message_bytes_max: int = _fixed(MESSAGE_BYTES)
-    """Maximum size of a message between processes, which limits the size of a command. The default grows with
-    command_bytes_max and append_bytes_max.
+    """Maximum size of a message between processes, which limits the size of a command.
 
-    The range is 2 MiB to 2 GiB, and a command plus 4 KiB must fit. Larger entries that are already in the log still
-    replicate, up to 256 MiB or this value, whichever is larger. All such messages together take at most twice that much
-    memory on a node. Over gRPC this value limits all messages. So if the log may have larger entries, start members
-    that receive their log over gRPC with 268435456.
+    The range is 2 MiB to 2 GiB, and a command plus 4 KiB must fit. The default grows with command_bytes_max and
+    append_bytes_max.
+
+    Larger entries that are already in the log still replicate, up to 256 MiB or this setting, whichever is larger. All
+    messages with such entries together take at most twice that size in a node's memory. Over gRPC there is no such
+    exception: this setting limits all messages. So if the log may have larger entries, set it to 268435456 on members
+    that receive their log over gRPC.
     """
     client_streams_max: int = _fixed(512)
     """Maximum number of clients that a node serves at the same time. Further clients are referred to another member.
 
-    With certificates, the last eighth of the slots is reserved for clients that hold less than half of them. In a
-    process that gevent has not patched, each gRPC client takes two threads.
+    With certificates, an eighth of these slots is reserved: a client that already holds half of all slots can't take
+    the reserved ones. In a process that gevent has not patched, each gRPC client takes two threads.
     """
     reflection_streams_max: int = _fixed(0, may_be_zero=True)
     """Maximum number of concurrent callers of gRPC reflection, which lists services and messages; 0 disables it."""
     waiting_bytes_max: int = _fixed(128 * MIB)
-    """Maximum total size of calls from other processes that wait for answers, and of answers that callers have not
+    """Maximum total size of the unanswered calls from other processes and the answers that callers have not yet
     read.
 
-    The limit is at least the size of two messages. One caller gets at most half of it, and two callers get a third
-    each. Beyond the limit, calls raise ProposalDropped, or AnswerLost if the write was applied, and web pages answer
-    503. Answers up to 1 KiB, and HTTP answers up to 16 KiB, always have room.
+    The effective limit is at least the size of two messages. A single caller may use half of the limit, and two callers
+    a third each. Beyond the limit, calls raise ProposalDropped, or AnswerLost if the write was applied, and web pages
+    answer 503. Answers up to 1 KiB and HTTP answers up to 16 KiB are exempt.
     """
     apply_retry_seconds: float = _tunable(0.1)
     """Pause after the first exception of process_write. It doubles with each further one."""
     apply_retry_max_seconds: float = _tunable(10.0)
     """Longest pause after an exception of process_write."""
     apply_stuck_seconds: float = _tunable(30.0, may_be_zero=True)
-    """If the leader's app is stuck at an entry for this long, the leader transfers leadership to a voter whose app is
-    not stuck. 0 disables this."""
+    """Time for which the leader's app may be stuck at one entry; 0 for no limit.
+
+    After that time, the leader transfers leadership to a voter whose app is not stuck.
+    """
     compaction_log_bytes: int = _tunable(16 * MIB, may_be_zero=True)
-    """A snapshot is made when the log has grown by this many bytes, or by the size of the last snapshot if that is
-    larger. With 0, only the app decides when a snapshot is made."""
+    """Growth of the log, in bytes, that triggers a snapshot.
+
+    If the last snapshot is larger than this value, its size is the threshold instead. With 0, only the app decides when
+    a snapshot is made.
+    """
     compaction_interval_seconds: float = _tunable(0.0, may_be_zero=True)
     """Interval at which the app's fold_snapshot is called, in addition to the app's own snapshot requests; 0 for
     never.
@@ -178,21 +198,20 @@ class Config:
     compact_bytes_max: int = _tunable(1 * MIB)
     """Bytes removed from the log in one step of compaction. Writes go on between two steps."""
     state_check_entries: int = _tunable(1000, may_be_zero=True)
-    """Number of entries after which the nodes compare the states of their apps, if the app has a state_hash; 0 for
-    never.
+    """Number of entries between two comparisons of the nodes' states, if the app has a state_hash; 0 for never.
 
-    The leader's value counts. 0 also disables the comparison of objects without a state_hash.
+    Only the leader's value is used. 0 also disables the comparison of replicated objects without a state_hash.
     """
     leader_priority: int = _tunable(0, may_be_zero=True)
-    """A leader transfers leadership to a voter of higher priority as soon as that voter has the whole log. Equal values
-    on all nodes switch this off.
+    """Priority of this node for leadership, from 0 to 1000.
 
-    The range is 0 to 1000. Leadership moves for this reason at most once in ten election timeouts.
+    A leader transfers leadership to a voter of higher priority as soon as that voter has the whole log. Leadership
+    moves for this reason at most once in ten election timeouts, and never if all nodes have the same priority.
     """
     storage_stall_seconds: float = _tunable(10.0)
-    """A write to the log store that takes longer counts as failed: the node gives up leadership and stops.
+    """Time limit of a write to the log store. Each MiB of the write adds one second to the limit.
 
-    Each MiB of the write adds one second to the limit.
+    A write that takes longer counts as failed: the node gives up leadership and stops.
     """
     stop_timeout_seconds: float = _tunable(10.0)
     """Longest duration of stop(), including the transfer of leadership."""
@@ -202,12 +221,16 @@ class Config:
     They serve the reads that do not run in their caller's thread. In a process patched by gevent they are greenlets.
     """
     sessions_max: int = _tunable(1000)
-    """Maximum number of open sessions for exactly-once writes. Beyond it the least recently used session expires. The
-    leader writes this and the next two settings into the entry that opens a session, so that all nodes apply the same
-    values."""
+    """Maximum number of open sessions for exactly-once writes. Beyond it the least recently used session expires.
+
+    The leader writes this setting, session_writes_max and session_answer_bytes_max into the entry that opens a session,
+    so that all nodes apply the same values.
+    """
     session_writes_max: int = _tunable(1000)
-    """Maximum number of writes of one session, counted from its lowest unanswered write. Further writes raise
-    ProposalDropped, and are retried."""
+    """Maximum number of writes that one session may have in flight, counted from its oldest unanswered write.
+
+    Further writes raise ProposalDropped, and are retried.
+    """
     session_answer_bytes_max: int = _tunable(1 * MIB)
     """Maximum size of the unacknowledged answers stored for one session. Answers beyond it are not stored.
 
@@ -300,8 +323,11 @@ class Config:
 
 
 class Setting(NamedTuple):
-    """One setting of a node, with its present value. tunable: it can be changed while the node runs. cluster: it must
-    be equal on all nodes of a cluster."""
+    """One setting of a node, with its present value.
+
+    tunable: whether the setting can be changed while the node runs.
+    cluster: whether the setting must be equal on all nodes of a cluster.
+    """
 
     name: str
     value: float

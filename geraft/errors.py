@@ -91,17 +91,18 @@ class Unreachable(NothingHappened):
 
 
 class NoFitProcess(Unreachable):
-    """No process runs the node of the opened directory, because the process that was to take over could not start it.
+    """No process runs the node of the opened directory, because the process that should take the node over failed to
+    start it.
 
-    The message names that process and the error of its start, such as ClassEdited.
+    The message names that process and its error, such as ClassEdited.
     """
 
 
 class WrongCluster(Unreachable):
-    """The server at an address belongs to another cluster than that of the client or the opened directory.
+    """The server at an address belongs to a different cluster than the client or the opened directory does.
 
-    is_final: True if the call was not retried, because another cluster answers at all addresses, including that of the
-    directory's own node.
+    is_final: whether the call was given up without a retry. That happens if a different cluster answers at all
+    addresses, including the address of the directory's own node.
     """
 
     is_final = False
@@ -112,7 +113,8 @@ class UnknownGroup(NothingHappened):
 
 
 class Conflict(NothingHappened):
-    """A transaction over dicts timed out, because in each attempt another writer changed items that it had read."""
+    """A transaction over replicated dicts timed out, because on every try another writer changed items that it had
+    read."""
 
 
 class Rejected(GeraftError):
@@ -188,8 +190,10 @@ class CommandFailed(Rejected):
 
 
 class PartlyApplied(GeraftError):
-    """Some of the calls that were sent together were refused. outcomes: the answer of each call in order, or its
-    Refused."""
+    """Some of the calls that were sent together were refused.
+
+    outcomes: one item for each call, in order: the call's answer, or its Refused exception.
+    """
 
     def __init__(self, message: str, *, outcomes: tuple[object, ...] = ()) -> None:
         super().__init__(message)
@@ -197,9 +201,10 @@ class PartlyApplied(GeraftError):
 
 
 class LeaseLost(GeraftError, RuntimeError):
-    """A lease was not renewed in time, or the object under it was deleted, so another process may hold it.
+    """A lease was not renewed in time, or the leased structure was deleted. Another process may hold the lease now.
 
-    Work done since the loss may have overlapped with that of the new holder, unless fencing tokens separate the two.
+    Work done since the loss may have overlapped with the work of the new holder, unless fencing tokens separate the
+    two.
     """
 
 
@@ -214,7 +219,9 @@ class AnswerForgotten(AnswerLost):
 class OutcomeUnknown(GeraftError, TimeoutError):
     """The operation may have happened, or may still happen: the call timed out, or the leader changed during it.
 
-    Repeat only operations that may run twice. may_still_happen: False if the operation can't take effect later.
+    Repeat only operations that are safe to run twice.
+
+    may_still_happen: False if the operation has either happened already or never will.
     """
 
     may_still_happen = True
@@ -223,8 +230,8 @@ class OutcomeUnknown(GeraftError, TimeoutError):
 class SessionExpired(OutcomeUnknown):
     """The cluster has dropped the session of the write: newer sessions took its place, or the cluster was recovered.
 
-    Neither this attempt nor a later one applies the write. An earlier attempt may have applied it before the session
-    expired.
+    This request did not apply the write, and no retry will. If the write was sent before, it may have been applied
+    before the session expired.
     """
 
     may_still_happen = False
@@ -254,9 +261,10 @@ class RecoveryRefused(StartRefused):
 
 
 class ClassEdited(StartRefused):
-    """A command of a replicated object was edited, and would have to apply entries that its earlier code has applied.
+    """The code of a replicated object's command was edited, and the new code would replay entries that the old code
+    applied.
 
-    The message names the command and the ways to go on.
+    The message names the command and the possible remedies.
     """
 
 
@@ -276,8 +284,11 @@ class StorageError(GeraftError):
 
 
 class StorageLocked(StorageError):
-    """A running process holds the store. holder: its process id. address: of its node, "" if no node is running
-    yet."""
+    """A running process holds the lock of the store.
+
+    holder: the id of that process.
+    address: the address of the node in that process, or "" if its node is not running yet.
+    """
 
     def __init__(self, message: str, *, path: str = "", holder: int = 0, address: str = "") -> None:
         super().__init__(message, path=path)

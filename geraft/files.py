@@ -28,14 +28,19 @@ BUFFERS_MAX = 512
 """Buffers per call of pwritev. The system accepts 1024."""
 NO_DESCRIPTOR = frozenset({errno.EMFILE, errno.ENFILE})
 DESCRIPTOR_SECONDS = 30.0
-"""How long a read of the log waits for a free descriptor, as other parts of the process may use all for a while."""
+"""Maximum time that a read of the log waits for a free file descriptor.
+
+Other parts of the process may use up all descriptors for a while.
+"""
 
 T = TypeVar("T")
 
 
 call_natively: Callable[..., Any] = call
-"""Calls a blocking function. geraft.threads sets a version that, in a process patched by gevent, blocks only the
-calling greenlet."""
+"""The function through which blocking functions are called.
+
+geraft.threads replaces it by a version that, in a process patched by gevent, blocks only the calling greenlet.
+"""
 
 
 def wait_for_disk(run: Callable[..., T], *args: Any) -> T:
@@ -74,8 +79,10 @@ def open_file(path: str | os.PathLike[str], flags: int) -> int:
 
 
 def close_now(descriptor: int) -> None:
-    """Close a descriptor at once, which releases its locks. gevent's close delays that of directories by one turn of
-    the event loop."""
+    """Close a descriptor at once, which releases its locks.
+
+    For a directory, gevent's os.close would delay this by one iteration of the event loop.
+    """
     monkey = sys.modules.get("gevent.monkey")
     patched = monkey is not None and monkey.is_object_patched("os", "close")
     close = unpatched("os", "close") if patched else os.close  # os.close works also while the interpreter shuts down
@@ -95,10 +102,10 @@ Opened = TypeVar("Opened")
 
 
 def when_descriptors_are_free(open_it: Callable[[], Opened]) -> Opened:
-    """Call open_it, and retry while it fails because the process has no free descriptor.
+    """Call open_it() and return its result. Retry while it fails because the process has no free file descriptor.
 
-    For native threads only, as it sleeps. Raises any other exception that open_it raises twice in a row, and every
-    exception after DESCRIPTOR_SECONDS.
+    Any other exception is raised if it occurs twice in a row. After DESCRIPTOR_SECONDS, every exception is raised. The
+    function sleeps between tries, so call it only from native threads.
     """
     deadline = time.monotonic() + DESCRIPTOR_SECONDS
     lacking = True
@@ -126,10 +133,11 @@ def _is_out_of_descriptors() -> bool:
 
 @contextlib.contextmanager
 def new_file(path: str, temporary: str) -> Iterator[int]:
-    """Create a file atomically and durably: write its content within the block, to the descriptor.
+    """Create a file atomically and durably. Yields a descriptor, to which the `with` block writes the content.
 
-    temporary: path of the unfinished file, in the same directory. The caller closes the descriptor, or keeps it. Raises
-    OSError.
+    temporary: the path that the file has until it is complete, in the same directory as `path`.
+
+    The descriptor stays open after the block: the caller closes it or keeps it. Raises OSError.
     """
     # Opened first, as there may be no free descriptor after the file was renamed.
     directory = os.open(os.path.dirname(path), os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
@@ -226,8 +234,10 @@ def write_all(descriptor: int, pieces: list[bytes], offset: int) -> None:
 # Files of other users ------------------------------------------------------------------------------------------------
 
 _owners: dict[str, os.stat_result] = {}
-"""For each resolved directory, the os.stat result that identifies the user for whom this process creates files
-there."""
+"""The user for whom this process creates files in a directory, by the directory's resolved path.
+
+Each user is given as the os.stat result of one of that user's files.
+"""
 
 
 def create_files_for(owner: os.stat_result | None, directory: str) -> None:
@@ -259,11 +269,14 @@ def pass_on(path: str | os.PathLike[str]) -> None:
 
 
 def give_to_owner(owner: os.stat_result, name: str, directory: int | None) -> None:
-    """Make a file of this user usable for the owner of another file, where the system permits it.
+    """Make a file that this process's user owns usable for another user, if the system permits it.
 
-    Root changes the file's owner. Other users can't do that, so they set the group and the permissions of the owner's
-    file instead.
-    directory: descriptor of the directory that contains `name`; None if that is a whole path.
+    Root changes the file's owner. Other users can't do that, so they copy the group and the permissions from `owner`
+    instead.
+
+    owner: the os.stat result of a file of the other user.
+    name: the name of the file to change.
+    directory: the descriptor of the directory that contains `name`, or None if `name` is a full path.
     """
     with contextlib.suppress(OSError):
         found = os.stat(name, dir_fd=directory, follow_symlinks=False)
@@ -279,7 +292,11 @@ def give_to_owner(owner: os.stat_result, name: str, directory: int | None) -> No
 
 
 def why_denied(path: str, access: int) -> str:
-    """Return reason and remedy if this process lacks the access (os.R_OK, ...) to another user's file; else ""."""
+    """Return a message with cause and remedy if this process can't access the file because another user owns it;
+    else "".
+
+    access: the access that is needed, such as os.R_OK.
+    """
     user = os.geteuid()
     try:
         owner = os.stat(path).st_uid

@@ -29,9 +29,10 @@ _QUOTED_CHARACTERS_MAX = 100
 
 
 def check_id(id: str, what: str = "a node id") -> str:
-    """Return the id. Raises ConfigError unless it has 1 to 255 printable ASCII characters without space, "," and "=".
+    """Return the id. Raises ConfigError unless it has 1 to 255 printable ASCII characters without space, "," and
+    "=".
 
-    what: its name in the error message.
+    what: the term for the id in the error message.
     """
     if not isinstance(id, str) or _ID.fullmatch(id) is None or _NOT_IN_IDS & set(id):
         raise ConfigError(
@@ -92,15 +93,14 @@ def join_address(host: str, port: int) -> str:
 
 
 def checked_address(address: str, what: str = "an address") -> str:
-    """Return the normalised address, so that equal addresses are equal strings. Raises ConfigError as
-    split_address."""
+    """Return the normalised address, so that equal addresses are equal strings. Raises ConfigError if it is invalid."""
     return join_address(*split_address(address, what))
 
 
 def checked_addresses(given: str | Iterable[str], what: str) -> tuple[str, ...]:
     """Return the normalised addresses of "host:port, host:port" or of a list, without duplicates.
 
-    Raises ConfigError as split_address. An empty list is valid.
+    Raises ConfigError if an address is invalid. An empty list is valid.
     """
     if isinstance(given, str):
         given = filter(None, map(str.strip, given.split(",")))
@@ -119,9 +119,10 @@ def is_address(address: str) -> bool:
 
 
 def checked_member_address(address: str, what: str = "the address of a member", *, port_may_be_0: bool = False) -> str:
-    """Return the normalised address of a server that others connect to. Raises ConfigError for 0.0.0.0, :: and port 0.
+    """Return the normalised address of a server that others connect to. Raises ConfigError for 0.0.0.0, :: and port
+    0.
 
-    port_may_be_0: for a cluster of one node that listens on any free port.
+    port_may_be_0: accept port 0, with which the node of a one-node cluster listens on any free port.
     """
     host, port = split_address(address, what)
     if host in WILDCARD_HOSTS:
@@ -191,10 +192,11 @@ def _is_ipv4(host: str) -> bool:
 
 
 def check_text(text: str, what: str) -> str:
-    """Return the text. Raises ConfigError if UTF-8 can't encode it, as happens with invalid bytes in arguments and
-    paths.
+    """Return the text. Raises ConfigError if it can't be encoded as UTF-8.
 
-    what: its name in the error message.
+    Such text results from invalid bytes in command-line arguments and paths.
+
+    what: the term for the text in the error message.
     """
     try:
         text.encode()

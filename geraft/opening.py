@@ -108,21 +108,25 @@ def open(
         bank = geraft.open("data", Bank, members={"n1": "10.0.0.1:7001", "n2": ..., "n3": ...})
         bank.deposit("ann", 500)
 
-    Every process of the machine can make the same call: the workers of a site, a shell, a script. The first one runs
-    the node, and the others use it there. When that process ends or is killed, another one takes the node over. Log and
-    snapshots are stored in the directory, the log is compacted automatically, and a restarted node continues where it
-    stopped.
+    Every process of the machine can make the same call: the workers of a site, a shell, a script. The first process
+    runs the node, and the others send their calls to that process. When it ends or is killed, another process takes the
+    node over. Log and snapshots are stored in the directory, the log is compacted automatically, and a restarted node
+    continues where it stopped.
 
-    app: a ReplicatedObject class, or a function that returns such an object. Then the result is the object, whose
-    `node` is the OpenedNode, and which stops it at the end of a with block. geraft.sql.Database and every other
-    AppHandle work the same way. Or a SimpleRaftApp, a RaftApp, or a callable that returns one. Then the result is the
-    OpenedNode. id: name of the node, which never changes. The default is the id stored in the directory, or else the id
-    of the only member at an address of this machine. members: addresses by id of the first members of a new cluster,
-    equal on each of them. join: instead of members, addresses of members of a cluster to join. listen, advertise,
-    config, secret, tls, insecure: see RaftNode. any_port: for the only member of a cluster, on a loopback address. If
-    its port is in use, the node moves to a free one instead of raising AddressInUse. Other processes find the node
-    through the directory alone. role: "own" insists on running the node, and raises StorageLocked if another process
-    does. "attach" never runs it.
+    app: the state machine, which also determines the result.
+      For a ReplicatedObject class, or a function that returns such an object, the result is the object. Its attribute
+      `node` is the OpenedNode, which is stopped at the end of a `with` block on the object. geraft.sql.Database and
+      every other AppHandle work the same way.
+      For a SimpleRaftApp, a RaftApp, or a callable that returns one, the result is the OpenedNode.
+    id: the name of the node, which never changes. The default is the id stored in the directory, or else the id of the
+    only member at an address of this machine.
+    members: the first members of a new cluster, as addresses by id. Pass the same mapping on each of them.
+    join: addresses of members of an existing cluster to join. Pass it instead of `members`.
+    listen, advertise, config, secret, tls, insecure: see RaftNode.
+    any_port: if the node's port is in use, move to a free port instead of raising AddressInUse. This applies only to
+    the sole member of a cluster, on a loopback address. Other processes find the node through the directory alone.
+    role: "own" insists on running the node, and raises StorageLocked if another process runs it. "attach" never runs
+    the node.
 
     Blocks until the node runs here or the process that runs it is found. Does not wait for a leader. Raises the errors
     of RaftNode and RaftNode.start.
@@ -185,9 +189,10 @@ def open(
 
 
 class _AppSource:
-    """Provides a new app for each node that the process starts, as no node may start with the state of another one.
+    """Provides a new app for each node that the process starts, because a node must not start with another node's
+    state.
 
-    kind: class of the replicated object, None for other apps.
+    kind: the class of the replicated object, or None for other apps.
     """
 
     def __init__(self, given: Any) -> None:
@@ -225,11 +230,10 @@ class _AppSource:
 
 
 def _free_address(storage: RaftStorage, founders: Mapping[str, str]) -> str:
-    """Return an address with a free port for the store's node; "" unless that node is the only member and listens on
-    loopback.
+    """Return an address with a free port to which the store's node may move, or "" if the node must not move.
 
-    A member of a larger cluster must not move by itself: its directory may be a copy, while the original node still
-    runs.
+    Only the sole member of a cluster may move, and only if it listens on loopback. A member of a larger cluster must
+    not move by itself, because its directory may be a copy while the original node still runs.
     """
     state = storage.open()
     storage.close()

@@ -68,7 +68,7 @@ class Plugin(NamedTuple):
 _loaded: dict[tuple[str, str, str], tuple[Plugin, Any]] = {}
 """Loaded plugins with the objects that their entry points refer to, by group, name and value."""
 _checks: list[tuple[Plugin, Any]] | None = None
-"""The health checks, cached after the first call of `complaints`, as load balancers poll each second."""
+"""Cache of the health check plugins, filled by the first call of complaints(). Load balancers poll every second."""
 _off: set[str] = set()
 _searched = False
 
@@ -106,7 +106,7 @@ def load_plugins(group: str = GROUP) -> list[Plugin]:
 
 
 def names(group: str) -> dict[str, str]:
-    """Return the package of each plugin of the group by name, without those switched off. Loads no plugin."""
+    """Return {plugin name: package} for the plugins of the group that are not switched off. Loads no plugin."""
     if "all" in _unwanted():
         return {}
     return {point.name: _package(point) for point in _points(group) if not _is_off(point)}
@@ -141,8 +141,11 @@ def complaints(status: Any) -> Iterator[str]:
 
 
 def _load(group: str, name: str = "") -> Iterator[tuple[Plugin, Any]]:
-    """Yield the plugins of the group, or only those of that name, each with its object: None if it failed or is
-    off."""
+    """Yield each plugin of the group with its loaded object. The object is None if the plugin failed or is switched
+    off.
+
+    name: if given, only plugins of this name are loaded.
+    """
     for point in _points(group):
         if name and point.name != name:
             continue

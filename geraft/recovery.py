@@ -18,7 +18,7 @@ from geraft.replicated import sessions
 from geraft.storage.base import Identity, RaftStorage, StoredState
 
 READ_BYTES = 1 << 20
-"""Size of the entries read at a time to rewrite their terms."""
+"""Number of bytes of log entries that are read at a time when their terms are rewritten."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -60,16 +60,16 @@ def _holding(state: StoredState) -> Holding:
 def recover(storage: RaftStorage, *, voters: Mapping[str, str] | None = None) -> Holding:
     """Found a new cluster from the store, with all its entries, and return a summary of the store afterwards.
 
-    voters: address by id of the new cluster's voters, by default only this node. The others must start with empty
-    stores and join.
+    voters: the voters of the new cluster, as addresses by id. The default is this node alone. The other voters must
+    start with empty stores and join.
 
-    Writes a new cluster id and appends one configuration, in the term after that of the last entry, in one atomic
-    durable step. From then on the members of the old cluster are foreign and can't rejoin with their stores. Votes and
-    later terms of the old cluster are dropped, and all sessions for exactly-once writes expire. Entries with terms too
-    high for any real cluster get lower terms.
+    One atomic, durable write sets a new cluster id and appends a configuration entry. That entry's term is the term of
+    the last entry plus one. From then on the members of the old cluster are foreign and can't rejoin with their stores.
+    Votes and later terms of the old cluster are dropped, and all sessions for exactly-once writes expire. Entries with
+    terms too high for any real cluster get lower terms.
 
     Entries that only other nodes hold are lost, even if they were acknowledged. Entries in this store count as
-    committed, even if they were not. Raises the errors of `inspect`, and ConfigError for voters without this node.
+    committed, even if they were not. Raises the errors of inspect(), and ConfigError if `voters` lacks this node.
     """
     state = storage.open()  # stays locked to the end, so that no other process writes between reading and appending
     try:
@@ -111,7 +111,10 @@ def _with_lower_terms(storage: RaftStorage, state: StoredState) -> tuple[list[En
 def _new_beginning(
     before: Holding, term: int, voters: Mapping[str, str] | None
 ) -> tuple[Identity, Ballot, list[EntryBatch]]:
-    """Return identity, ballot and first entries of the new cluster, which begins in this term after `before`."""
+    """Return the identity, the ballot and the first entries of a new cluster that begins in `term`.
+
+    before: the summary of the store before the recovery. The new entries follow its last entry.
+    """
     id = before.identity.node_id
     own = before.configuration.members.get(id)
     if voters is None:

@@ -24,7 +24,11 @@ CHARACTERS_MAX = 1000
 
 
 class Key(NamedTuple):
-    """A key that a request uses. begins: the request uses all keys with this prefix. writes: it may change them."""
+    """A key that a request uses.
+
+    begins: whether the key is a prefix, so that the request uses all keys that begin with it.
+    writes: whether the request may change these keys.
+    """
 
     name: str
     writes: bool = False
@@ -32,13 +36,18 @@ class Key(NamedTuple):
 
 
 KeysOf = Callable[[bytes, bool], Sequence[Key] | None]
-"""Returns the keys that a request to an app uses; None if it may use any key. The second argument says whether the
-request is a command. Called on the hub of a node, so it must only parse the request."""
+"""A function (request, is_command) that returns the keys that a request to an app uses, or None if it may use any
+key.
+
+It is called on the gevent hub of a node, so it must do nothing but parse the request.
+"""
 
 
 def keys_reader(app: Any) -> KeysOf:
-    """Return the function that finds the keys in requests to this RaftApp. An app without `keys_of` may use any
-    key."""
+    """Return the function that finds the keys in requests to this RaftApp.
+
+    If the app has no method `keys_of`, every request counts as one that may use any key.
+    """
     found: KeysOf = getattr(getattr(app, "app", app), "keys_of", _unknown)
     return found
 
@@ -100,10 +109,11 @@ class AccessRules:
         return iter(sorted(self._rules.values()))
 
     def refuses_feed(self, client: str, name: str) -> AccessDenied | None:
-        """Return why the client may not read the feed of this name; None if it may.
+        """Return the error to raise if the client may not read the named feed; None if it may.
 
-        Reading a named feed counts as writing a key of that name: each reader moves the shared position, so an earlier
-        reader would miss commands. A feed without a name has no position in the cluster.
+        Reading a named feed requires the right to write a key of the same name. The reason is that each reader moves
+        the feed's shared position, which could make another reader miss commands. A feed without a name has no position
+        in the cluster.
         """
         refusal = self.refusal(client, (Key(name, writes=True),), is_command=True)
         if refusal is None:
@@ -114,8 +124,10 @@ class AccessRules:
         )
 
     def refusal(self, client: str, keys: Sequence[Key] | None, *, is_command: bool) -> AccessDenied | None:
-        """Return why the client may not make a request that uses these keys; None if it may. keys: a result of
-        KeysOf."""
+        """Return the error to raise if the client may not make a request that uses these keys; None if it may.
+
+        keys: the keys of the request, or None if it may use any key (see KeysOf).
+        """
         rule = self._rules.get(client) or self._rules.get(EVERYBODY)
         if rule is None:
             return None

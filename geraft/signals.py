@@ -1,4 +1,4 @@
-"""Events of a node as blinker signals, which separate threads send after the event.
+"""Events of a node as blinker signals. Separate threads send the signals after the events have happened.
 
     from geraft import signals
 
@@ -60,12 +60,14 @@ __all__ = [
 Receiver = TypeVar("Receiver", bound=Callable[..., Any])
 
 AT_ONCE_SECONDS = 0.01
-"""If a receiver is garbage-collected within this time after `connect`, it had no other reference."""
+"""Time after connect() within which a garbage-collected receiver is assumed to have had no other reference."""
 
 
 class _Signal(NamedSignal):
-    """A signal that warns about a receiver without another reference, such as a lambda. blinker would drop it
-    silently."""
+    """A signal that warns if nothing else holds a reference to a receiver, as with a lambda.
+
+    blinker holds receivers weakly, and would drop such a receiver silently.
+    """
 
     def __init__(self, name: str, doc: str) -> None:
         super().__init__(name, doc)

@@ -73,9 +73,11 @@ class SimpleRaftApp(ABC):
     def begin_snapshot(self) -> Callable[[], bytes | Iterable[bytes]]:
         """Copy the present state in memory, and return a function that makes the snapshot from the copy.
 
-        The function runs concurrently with later writes. It returns the snapshot as a whole or in pieces, none of which
-        should hold the interpreter lock for long. begin_snapshot itself is never called concurrently with
-        process_write. By default it makes the snapshot at once while writes wait: override it if your state is large.
+        begin_snapshot() is never called concurrently with process_write(), but the returned function runs concurrently
+        with later writes. The function returns the snapshot as a whole or in pieces. Producing one piece should not
+        hold the interpreter lock for long.
+
+        The default makes the whole snapshot at once while writes wait. Override it if your state is large.
         """
         snapshot = self.snapshot()
         return lambda: snapshot
@@ -85,19 +87,19 @@ class SimpleRaftApp(ABC):
         """Replace the state with that of the snapshot. With None, set the empty state."""
 
     def time_passed(self, time: LogTime, entry_index: int) -> None:
-        """Expire everything that is due at this log time, as RaftApp.time_passed. Does nothing by default."""
+        """Expire everything that is due at this log time; see RaftApp.time_passed. Does nothing by default."""
         return None
 
     def feature_level_raised(self, level: int) -> None:
-        """Apply later entries by the rules of this level, as RaftApp.feature_level_raised. Does nothing by default."""
+        """Apply later entries by the rules of this level; see RaftApp.feature_level_raised. Does nothing by default."""
         return None
 
     def next_deadline(self) -> float | None:
-        """Return when time_passed must be called next, as RaftApp.next_deadline. Returns None by default."""
+        """Return when time_passed must be called next; see RaftApp.next_deadline. Returns None by default."""
         return None
 
     def state_hash(self, entry_index: int, anew: bool) -> bytes | Callable[[], bytes] | None:
-        """Return a hash of the state, as RaftApp.state_hash. For a small state, `return self.snapshot()` is enough."""
+        """Return a hash of the state; see RaftApp.state_hash. For a small state, `return self.snapshot()` is enough."""
         return None
 
     def fold(self, old_snapshot: bytes | None, requests: Sequence[bytes]) -> bytes:
@@ -123,10 +125,13 @@ class SimpleRaftApp(ABC):
 def to_raft_app(app: SimpleRaftApp, repository: SnapshotRepository | None = None) -> RaftApp:
     """Return a RaftApp that runs the app and stores its snapshots in the repository.
 
-    Without a repository, snapshots are stored beside the log of the node: in n1/snapshots for n1/log.db, in
-    counter.db-snapshots for a log of another name such as counter.db, and in memory for a log in memory. They are also
-    stored beside the log if the log is on disk and the repository is not durable, because the log is compacted up to
-    the snapshots. The node then logs the path that it uses.
+    Without a repository, snapshots are stored beside the log of the node:
+    - in n1/snapshots for the log n1/log.db;
+    - in counter.db-snapshots for a log with another name, such as counter.db;
+    - in memory for a log in memory.
+
+    If the log is on disk, a repository that is not durable is ignored, because the log is compacted up to the
+    snapshots. The snapshots are then stored beside the log too, and the node logs the path that it uses.
 
     Raises ConfigError if the app is not a SimpleRaftApp or the repository not a SnapshotRepository.
     """
@@ -174,8 +179,10 @@ class _SimpleAppAdapter(RaftApp):
 
     @property
     def repository(self) -> SnapshotRepository:
-        """The snapshot repository. It is created at its first use, when the node has locked its log. Until then another
-        process may use the directory."""
+        """The snapshot repository, which is created at its first use.
+
+        By then the node has locked its log. Before that, another process may still be using the directory.
+        """
         if self._made is None:
             if self._beside:
                 self._made = FileRepository(self._beside)
@@ -195,11 +202,11 @@ class _SimpleAppAdapter(RaftApp):
         return answer
 
     def _copy(self, index: int) -> None:
-        """Copy the state within process_write.
+        """Copy the state for the snapshot at this index. Called within process_write().
 
-        This serves an app that wraps this one and has no copy_snapshot. The node calls open_snapshot next for such an
-        app. An error of the copy is not raised here, as the entry is applied already. copy_snapshot or open_snapshot
-        raises it later.
+        The copy is made this early for the sake of a wrapping app that has no copy_snapshot(). For such an app, the
+        node calls open_snapshot() next. An error of the copy is not raised here, because the entry is already applied.
+        copy_snapshot() or open_snapshot() raises the error later.
         """
         try:
             copy = _begin_snapshot(self.app)
@@ -256,8 +263,10 @@ class _SimpleAppAdapter(RaftApp):
 
 
 class TimedAppAdapter(_SimpleAppAdapter):
-    """The adapter for an app that uses log time or feature levels. The adapter for other apps saves these calls at each
-    write."""
+    """The adapter for a SimpleRaftApp that uses log time or feature levels.
+
+    It is a separate class, so that other apps avoid the cost of these calls at each write.
+    """
 
     def time_passed(self, time: LogTime, entry_index: int) -> None:
         self.app.time_passed(time, entry_index)
@@ -270,7 +279,10 @@ class TimedAppAdapter(_SimpleAppAdapter):
 
 
 def _begin_snapshot(app: SimpleRaftApp) -> Callable[[], bytes | Iterable[bytes]]:
-    """Call snapshot or begin_snapshot, whichever the most derived class overrides: a subclass may extend only one."""
+    """Begin a snapshot with the app's snapshot() or begin_snapshot(), and return the function that finishes it.
+
+    The method that the most derived class overrides is used, because a subclass may extend only one of the two.
+    """
     most_derived = next(vars(kind) for kind in type(app).__mro__ if {"snapshot", "begin_snapshot"} & vars(kind).keys())
     return app.begin_snapshot() if "begin_snapshot" in most_derived else SimpleRaftApp.begin_snapshot(app)
 

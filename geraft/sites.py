@@ -19,21 +19,25 @@ if TYPE_CHECKING:
     from geraft.security.tls import Tls
 
 LONE_ADDRESS = "127.0.0.1:7001"
-"""Address of the node of a site that names no members, unless another process listens there."""
+"""Default address of the node of a site that names no members. Another port is chosen if this one is in use."""
 OWN_WRITES = "own_writes"
-"""A value of CONSISTENCY: the local node answers reads, once it has applied the visitor's earlier writes."""
+"""Value of the setting CONSISTENCY with which the local node answers reads, once it has applied the visitor's
+writes."""
 
 
 class SiteNode(NamedTuple):
-    """The opened node of a site or its object, and the site's setting CONSISTENCY."""
+    """The opened node (or replicated object) of a web site, together with the site's setting CONSISTENCY."""
 
     node: Any
     consistency: str = "linearizable"
 
 
 NODE_FINDERS: list[Callable[[str], SiteNode | None]] = []
-"""Functions by which plugins share the nodes of their sites with database URLs. Each gets the real path of a directory,
-or "" for the current site, and opens the node. It returns None if no site of its framework has that directory."""
+"""Functions that framework plugins register, so that a database URL can use the node of a web site.
+
+Each function gets the real path of a directory, or "" for the current site, and opens that site's node. It returns None
+if no site of its framework has that directory.
+"""
 
 
 class HiddenText(str):
@@ -52,13 +56,17 @@ def members_in(text: str) -> dict[str, str]:
 
 @dataclass(frozen=True)
 class Site:
-    """The settings of a site's node. They may be equal on all machines, as the node finds its own entry in `members`.
+    """The settings of a site's node. They may be equal on all machines, because the node finds its own entry in
+    `members`.
 
-    The fields are the arguments of geraft.open. Without members and join the site runs alone.
-    setting_format: turns a word such as MEMBERS into the name of the framework's setting, for error messages.
+    The fields are the arguments of geraft.open(). Without `members` and `join`, the site runs alone.
 
-    Without `id`, the node finds its id in its directory or by its address. If neither decides, the node is named after
-    its directory. With a secret, this last rule applies only if that member has an address of this machine.
+    setting_format: a format string that turns a word such as MEMBERS into the name of the framework's setting, for
+    error messages.
+
+    Without `id`, the node uses the id stored in its directory, or else the id of the member at an address of this
+    machine. If there is neither, the name of the directory becomes the id. With a secret, that name is used only if the
+    member with this id has an address of this machine.
     """
 
     directory: str
@@ -103,10 +111,11 @@ class Site:
         return id
 
     def _may_take(self, name: str, members: Mapping[str, str]) -> bool:
-        """Return whether the name of the directory may decide which member this machine is.
+        """Return whether this machine may use `name`, the name of its directory, as its member id.
 
-        With a secret, an empty node replaces the member that has its id. The directory may have the same name on all
-        machines, so the member's address must then belong to this machine.
+        The name must be in `members`. With a secret, that member's address must also belong to this machine. The reason
+        is that an empty node then replaces the member with its id, and the directory may have the same name on all
+        machines.
         """
         from geraft.node.own_id import own_id
 
@@ -148,7 +157,7 @@ class Site:
             raise ConfigError(str(error)) from None  # without the frames, whose variables hold parts of the secret
 
     def open(self) -> Any:
-        """Run the node or attach to it, and return the site's object. Blocks and raises as geraft.open."""
+        """Run the node or attach to it, and return the site's object. Blocks and raises like geraft.open()."""
         from geraft import opening
 
         open: Callable[..., Any] = opening.open  # its overloads need to know the class of the app
@@ -182,10 +191,10 @@ class Site:
         return seeds_of(storage_in(self.directory), ()) if self.directory else ()
 
     def client(self, timeout_seconds: float, tls: Tls | None) -> Client | None:
-        """Return a client that calls only the cluster of the directory. None if the site lists its members and has no
-        node on this machine.
+        """Return a client that accepts only the cluster to which the site's directory belongs.
 
-        Raises NodeStopped if the site runs alone and its node is stopped: another site may have its address by now.
+        Returns None if the site lists its members and has no node on this machine. Raises NodeStopped if the site runs
+        alone and its node is stopped, because another site may be using the node's address by now.
         """
         from geraft.node.directory_client import directory_client
         from geraft.opening import storage_in
@@ -234,10 +243,12 @@ class SiteSettings(NamedTuple):
 
     @classmethod
     def read(cls, values: Mapping[str, Any], setting_format: str = "GERAFT_{}") -> SiteSettings:
-        """Convert and check the values by `read_setting`. Raises ConfigError, which names the setting.
+        """Convert and check the values with read_setting(), and return the settings.
 
-        values: by the names in SETTING_NAMES; other keys are ignored. Pass the secret as HiddenText.
-        setting_format: as in Site.
+        values: the raw values, by the names in SETTING_NAMES. Other keys are ignored. Pass the secret as HiddenText.
+        setting_format: a format string that turns such a name into the name of the framework's setting.
+
+        Raises ConfigError, which names the invalid setting.
         """
         found: dict[str, Any] = {}
         for name in SETTING_NAMES:
@@ -264,8 +275,8 @@ class SiteSettings(NamedTuple):
 def read_setting(name: str, value: Any) -> Any:
     """Convert the value of a setting to its type in SiteSettings; return None if it is not set. Raises ConfigError.
 
-    Each value may also be text, as from an environment variable. None, "" and an empty list or dict mean that the
-    setting is not set. So does False, except for a number of seconds.
+    Each value may also be given as text, for example from an environment variable. None, "" and an empty list or dict
+    mean that the setting is not set. False means the same, unless the setting is a number of seconds.
     """
     if isinstance(value, str) and name not in _UNTRIMMED:
         value = typed(value)
@@ -301,12 +312,18 @@ def _tls(value: Any) -> str | Tls:
 
 
 def _name(value: Any) -> str:
-    """Return an id as text. Flask converts text that looks like a number when it reads the environment itself."""
+    """Return an id as text.
+
+    The value may be a number, because Flask converts numeric text when it reads environment variables itself.
+    """
     return str(value) if type(value) is int else _text(value).strip()
 
 
 def _pairs(value: Any, form: str) -> dict[str, Any]:
-    """Return a dict from a dict or from pairs separated by commas. form: describes a pair in error messages."""
+    """Return the value as a dict. The value is a dict, or text with NAME=VALUE pairs separated by commas.
+
+    form: the format of one pair, as error messages show it.
+    """
     if isinstance(value, Mapping):
         return dict(value)
     if not isinstance(value, str):

@@ -54,7 +54,8 @@ class Answer(NamedTuple):
     """HTTP answer for an error.
 
     sentence: the message for the visitor, also available as `message`. Unlike str(error), it reveals no internals of
-    the site. needs_repair: the error is not temporary, so log it for the operator.
+    the site.
+    needs_repair: whether the error is permanent, so that it should be logged for the operator.
     """
 
     status: int
@@ -91,16 +92,23 @@ ANSWERS: tuple[tuple[type[GeraftError], int, int, str], ...] = (
     (StartRefused, 503, REPAIR_SECONDS, "This failed. Nothing was changed: try again later."),
     (StorageError, 503, REPAIR_SECONDS, "This failed. Nothing was changed: try again later."),
 )
-"""Error class, status, seconds for Retry-After (0: no such header), message. The first matching class counts."""
+"""Table of HTTP answers, in which the first row with a matching error class is used.
+
+Each row is (error class, HTTP status, seconds for Retry-After or 0 for no such header, message).
+"""
 
 
 def answer_to(error: BaseException) -> Answer | None:
-    """Return the HTTP answer for an error; None if it is a bug in the program.
+    """Return the HTTP answer for an error; None if the error is a bug in the program.
 
-    503 with Retry-After: nothing happened, so browsers, clients and load balancers may retry. 504: the operation may
-    have happened. 409: the application refused it, with its own message, there was a conflict with others, or the
-    request has committed a transaction of geraft.db before it failed. Leave bugs, such as an argument of the wrong type
-    or a command that raised KeyError, to the framework, which logs a traceback and answers with status 500.
+    The status tells the client what happened:
+    - 503 with Retry-After: nothing happened, so browsers, clients and load balancers may retry.
+    - 504: the operation may have happened.
+    - 409: the application refused the operation (the answer has its message), the operation conflicted with other
+    writers, or the request committed a transaction of geraft.db before it failed.
+
+    Examples of bugs are an argument of the wrong type, or a command that raised KeyError. Leave them to the framework,
+    which logs a traceback and answers with status 500.
     """
     if isinstance(error, Refused):
         return None if isinstance(error, WrongKind | FeatureLevelTooLow) else Answer(409, {}, str(error))
@@ -123,13 +131,13 @@ class Node(Protocol):
 def readiness(
     node: Node | Callable[[], Node], log: Callable[[str, object], object] = lambda message, reason: None
 ) -> tuple[int, dict[str, Any]]:
-    """Return whether the node can serve requests, for a load balancer: status 200 or 503, and the JSON body.
+    """Return the HTTP status (200 or 503) and the JSON body of a readiness check for a load balancer.
 
-    A node is ready if a write at it can succeed (docs/admin.md), and no health check of a plugin objects. Blocks until
-    the node has answered, some seconds at most. The body has no file paths and addresses, as anyone may read it.
+    A node is ready if it can accept writes (docs/admin.md) and all health checks of plugins pass. Blocks until the node
+    has answered, some seconds at most. The body has no file paths and addresses, because anyone may read it.
 
-    node: or a function that opens it, whose errors count as not ready.
-    log: called with the full reason if the node is not ready, like the method `warning` of a logger.
+    node: the node, or a function that opens it. If that function raises, the node counts as not ready.
+    log: a function like Logger.warning, which is called with the full reason if the node is not ready.
     """
     try:
         status = (node() if callable(node) else node).status()
@@ -164,40 +172,43 @@ PLACES = re.compile(
 
 
 def status_of(node: Node) -> dict[str, Any]:
-    """Return the node's status() in a form that json can encode. Raises the same errors."""
+    """Return the node's status() in a form that json can encode. Raises the errors of status()."""
     return asdict(node.status())
 
 
 # Sites of one cluster -------------------------------------------------------------------------------------------------
 
 SITES = "web sites"
-"""Name of the dict in the cluster that records the sites. Its values are identities of sites, under these keys:
+"""Name of the replicated dict that records the web sites of a cluster. Each value is the identity of a site.
+
+The keys have these forms:
 
 key FINGERPRINT, site NAME   the site with this secret key, or with this name in its settings
-name NAME                    the owner of a plain structure name
+name NAME                    the site that uses this structure name without a suffix
 program FINGERPRINT          the site that runs this program; "" if several do
-before IDENTITY              the site whose lasting structures this one continues
+before IDENTITY              the earlier site whose lasting structures (such as tasks) this site has taken over
 """
 FINGERPRINT_DIGITS = 16
 
 
 class SiteNames:
-    """Structure names of one site in a cluster shared by several sites, so that their sessions stay separate.
+    """Gives each web site that shares a cluster its own structure names, so that the sites' sessions stay separate.
 
         sessions = store.cache(SiteNames(store, [SECRET_KEY, *SECRET_KEY_FALLBACKS]).own("sessions"))
 
-    The first site that uses a name gets it unchanged, and so finds the data of releases before 0.2, where all sites had
-    the same name. Names of other sites get the identity of the site appended. The cluster stores the identity for each
-    secret key, so it stays the same when a key is replaced. May be used from any thread.
+    The first site that uses a name gets it unchanged. That site therefore finds the data of releases before 0.2, in
+    which all sites used the same name. For any other site, the site's identity is appended to the name. The cluster
+    maps each secret key to an identity, so a site keeps its identity when its key is rotated. Thread-safe.
 
-    A new key without the older ones makes a new site, which is logged as a warning. If exactly one earlier site has the
-    same program, the new site takes over its lasting structures, such as its tasks. The warning names the earlier
-    identity if the cluster knows only one other site.
+    A site that has a new key and does not list its older keys counts as a new site, and a warning is logged. The
+    warning names the earlier identity if the cluster knows only one other site. If exactly one earlier site has the
+    same `program`, the new site takes over that site's lasting structures (see own()), such as its tasks.
 
-    store: the Structures. secret_keys: the present key first, then the keys that it replaced. Without any, names stay
-    unchanged. site: identifies the site instead of the keys, if its settings name one. program: text that describes the
-    site's code and data apart from its keys, equal in all its processes. For Django it consists of the settings module,
-    ROOT_URLCONF, ALLOWED_HOSTS and the default database with its user.
+    store: the cluster's Structures object.
+    secret_keys: the present key first, then the keys that it replaced. Without any key, names stay unchanged.
+    site: a name from the site's settings. If given, it identifies the site instead of the keys.
+    program: text that describes the site's code and data apart from its keys, and is equal in all its processes. For
+    Django it consists of the settings module, ROOT_URLCONF, ALLOWED_HOSTS and the default database with its user.
     """
 
     def __init__(self, store: Any, secret_keys: Sequence[str | bytes], site: str = "", program: str = "") -> None:
@@ -209,9 +220,12 @@ class SiteNames:
         self._names: dict[str, str] = {}
 
     def own(self, name: str, *, lasting: bool = False) -> str:
-        """Return the name of this site's structure. The first use blocks for a few calls, and raises their errors.
+        """Return the name under which this site stores the structure `name`.
 
-        lasting: the structure holds data that must outlast a new key. Pass the same value at each use of a name.
+        The first call for a name blocks for a few calls to the cluster, and raises their errors.
+
+        lasting: whether the structure holds data that must survive a change of the secret key. Pass the same value at
+        each use of a name.
         """
         found = self._names.get(name)
         if found is None:
@@ -278,8 +292,9 @@ BEHIND_SECONDS = 1.0
 MARK_SECONDS = 2.0
 """Timeout for finding the index of a visitor's last write."""
 NOW = "now"
-"""The mark for a visitor whose last write has an unknown index. The visitor's next read must see all writes up to that
-moment.
+"""Cookie value for a visitor whose last write has an unknown log index.
+
+The visitor's next read must then see all writes that were committed before that read.
 """
 
 
@@ -306,9 +321,9 @@ class Visit:
         return self.index
 
     def mark(self) -> str:
-        """Return the mark for the visitor's next request; "" if the present mark stays valid.
+        """Return the new cookie value that records the visitor's last write; "" if the present value stays valid.
 
-        Call it at the end of the request. Blocks for a moment if the request has written something.
+        Call this method at the end of the request. It blocks for a moment if the request has written something.
         """
         if not self.changed:
             return ""
@@ -328,9 +343,9 @@ class Visits:
             ...                                   # handle the request
             new_mark = visit.mark()               # for the cookie, unless it is ""
 
-    A load balancer may send the next request to a node that has not applied the visitor's last write yet. A stale read
-    then waits for that write. Visitors that write nothing never wait. Sign the cookie, as a forged mark makes reads
-    wait.
+    The mark is a cookie value that records the log position of the visitor's last write. A load balancer may send the
+    next request to a node that has not applied that write yet. A stale read then waits for the write. Visitors that
+    write nothing never wait. Sign the cookie, because a forged mark makes reads wait.
     """
 
     def __init__(self) -> None:
@@ -342,7 +357,10 @@ class Visits:
 
     @contextmanager
     def visit(self, mark: str) -> Iterator[Visit]:
-        """Handle one request within this block. mark: from the visitor's cookie, "" if there is none."""
+        """Handle one HTTP request within this block, and yield its Visit.
+
+        mark: the cookie value that Visit.mark() returned in an earlier request, or "" if there is none.
+        """
         visit = Visit(mark)
         token = self._present.set(visit)
         try:
@@ -352,7 +370,10 @@ class Visits:
 
 
 class _TrackedNode:
-    """Wrapper of a node that records the writes of the current visit. writer: the node or a session of it."""
+    """Wrapper of a node that records the writes of the current visit.
+
+    writer: the object to which writes are sent, either the node itself or one of its sessions.
+    """
 
     def __init__(self, node: Any, writer: Any, present: ContextVar[Visit | None]) -> None:
         self._node = node

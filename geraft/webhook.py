@@ -34,11 +34,13 @@ log = Logger(__name__)
 SIGNATURE = "Geraft-Signature"
 """Name of the header with time and signature: t=SECONDS,v1=HEX."""
 BODY_BYTES_MAX = 1024 * 1024
-"""Size of one request. A single command may exceed it."""
+"""Maximum size of one request body. A request with a single command may exceed it."""
 RETRY_SECONDS = 0.5
 RETRY_SECONDS_MAX = 60.0
-"""Shortest and longest pause between two attempts. The limit doubles after each failure, and the actual pause is a
-random fraction of it.
+"""Longest pause before a request is retried.
+
+Each pause is a random fraction of a limit. The limit starts at RETRY_SECONDS and doubles after each failure, up to this
+value.
 """
 LOOK_SECONDS = 0.25
 """Interval at which the webhook checks whether this node leads."""
@@ -51,15 +53,17 @@ class Webhook:
 
         with geraft.open("n1", Bank, id="n1", members={...}) as bank, Webhook(bank.node, "https://example.org/hook"):
 
-    Create one on every node and in every process: only the process that runs the leader sends. The position is part of
-    the replicated state, so the next leader continues there, and may repeat the last requests. A request is accepted by
-    any answer with status 2xx. Otherwise it is repeated with pauses that grow from half a second to a minute, and later
-    commands wait.
+    Create a Webhook on every node and in every process. Only the process that runs the leader sends requests. The
+    webhook's position in the log is part of the replicated state, so the next leader continues there, and may repeat
+    the last requests. Any answer with status 2xx accepts a request. Otherwise the request is repeated with pauses that
+    grow from half a second to a minute, and later commands wait.
 
-    url: http or https. secret: signs each request, which the receiver verifies by `is_genuine`. name: the name of the
-    feed that stores the position. Use one name per URL. timeout_seconds: the time limit of each request. new_after: a
-    new webhook begins after this entry, by default with the next command. context: the SSL context for https; the
-    default trusts the certificate authorities of the system.
+    url: the http or https URL to post to.
+    secret: the key with which each request is signed. The receiver verifies the signature with is_genuine().
+    name: the name of the feed that stores the position. Use one name per URL.
+    timeout_seconds: the time limit of each request.
+    new_after: the log index after which a new webhook begins. By default it begins with the next command.
+    context: the SSL context for https. The default trusts the certificate authorities of the system.
 
     An item of a request has "text" if the command can be described, "result_base64" if the app's reply is known, and
     "error" if the app refused the command.
@@ -240,9 +244,10 @@ def signature(secret: str, body: bytes, unix_seconds: int) -> str:
 
 
 def is_genuine(secret: str, header: str, body: bytes, *, max_age_seconds: float = 300.0) -> bool:
-    """Verify a received request: whether its sender had the secret and signed it within max_age_seconds.
+    """Return whether a received request was signed with the secret within the last max_age_seconds.
 
-    header: value of the header SIGNATURE. body: the bytes as received, not JSON encoded again.
+    header: the value of the header SIGNATURE.
+    body: the request body exactly as received. Do not decode and re-encode the JSON.
     """
     time_part = header.partition(",")[0].removeprefix("t=")
     if not (time_part.isascii() and time_part.isdigit() and len(time_part) < 16):

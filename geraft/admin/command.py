@@ -134,10 +134,12 @@ class LazyCommands(MutableMapping[str, click.Command]):
 
 
 class LazyVerbGroup(VerbGroup):
-    """A command group that imports only the verb that is called, and no verb to print its help.
+    """A command group that imports only the subcommand (verb) that is called. Printing the help imports no verb.
 
-    The group includes the verbs of plugins. sections: maps the title of each section to its verbs, and the name of each
-    verb to (module, summary). The module defines a command with the name of the verb.
+    The group includes the verbs of plugins.
+
+    sections: the verbs of each help section, by section title. Each verb name maps to (module, summary). The module
+    must define a command with the name of the verb.
     """
 
     def __init__(self, *args: Any, sections: Mapping[str, Mapping[str, tuple[str, str]]], **options: Any) -> None:
@@ -178,7 +180,7 @@ def convert_or_fail(
     parameter: click.Parameter | None,
     context: click.Context | None,
 ) -> Checked:
-    """Return the result of check(). A ConfigError becomes the error of the parameter."""
+    """Return the result of check(). If it raises ConfigError, report that as an invalid value of the parameter."""
     try:
         return check()
     except ConfigError as error:
@@ -190,7 +192,7 @@ if TYPE_CHECKING:
 else:
 
     class ParamType(click.ParamType):
-        """click.ParamType, which accepts a type argument also before click 8.4, where it is not generic."""
+        """A click.ParamType that accepts a type argument. Before click 8.4, the class itself is not generic."""
 
         def __class_getitem__(cls, value_type):
             return cls
@@ -343,10 +345,7 @@ def make_app(factory: Callable[[], Any]) -> Any:
 
 @contextmanager
 def explain_state_errors(place: object) -> Iterator[None]:
-    """Context for loading the state that is stored at `place` into an app.
-
-    Raises Failed with advice if the app raises an exception.
-    """
+    """Convert an exception of the app to Failed with advice, while the block loads the state stored at `place`."""
     try:
         yield
     except Exception as error:
@@ -440,7 +439,7 @@ def _keep_tls(context: click.Context, parameter: click.Parameter, value: Tls | N
 
 
 class SiteCall(NamedTuple):
-    """The site for which the command runs, as in `manage.py geraft`.
+    """The web site for which the command runs, when it is called as `manage.py geraft` or `flask geraft`.
 
     has_other_seeds: whether GERAFT_SEEDS is set, which overrides the addresses in the site's settings.
     """
@@ -470,9 +469,10 @@ def current_credentials() -> Tls | None:
 
 
 def client_of(seeds: Sequence[str], timeout_seconds: float, group: str) -> Client:
-    """Create a client with the credentials of the running verb.
+    """Create a client with the credentials of the running command.
 
-    The command of a site reaches only the cluster of the site's directory, unless the user has named other seeds.
+    If the command runs for a web site and the user has named no other seeds, the client accepts only the cluster to
+    which the site's directory belongs.
     """
     from geraft.client import Client
 

@@ -24,7 +24,7 @@ ADMIN = "admin"
 
 
 def wait_until_started(node: NodeProcess, meanwhile: Callable[[], None] | None = None) -> None:
-    """Call NodeProcess.wait_until_ready for a verb: raises Failed instead of DidNotStart."""
+    """Wait until the node is ready, like NodeProcess.wait_until_ready(), but raise Failed instead of DidNotStart."""
     try:
         node.wait_until_ready(meanwhile)
     except DidNotStart as error:
@@ -32,8 +32,8 @@ def wait_until_started(node: NodeProcess, meanwhile: Callable[[], None] | None =
 
 
 def make_certificates(directory: str, members: Iterable[str]) -> None:
-    """Create a certificate authority in the directory, and credentials for each member and an admin in
-    subdirectories."""
+    """Create a certificate authority in the directory, and a subdirectory of credentials for each member and for an
+    admin."""
     from geraft.security.authority import CertificateAuthority, credentials_directory, identity_for, write_credentials
     from geraft.security.identity import SecurityRole
 
@@ -47,9 +47,12 @@ def make_certificates(directory: str, members: Iterable[str]) -> None:
 
 
 class LocalCluster:
-    """Nodes n1, n2, ... on loopback, each with its data below `directory`. A context manager that always stops them.
+    """A cluster of nodes n1, n2, ... on loopback, with their data below `directory`.
 
-    inside: ids of nodes that run in this process and are not started here. options: further options of geraft serve.
+    It is a context manager that always stops the nodes on exit.
+
+    inside: the ids of the nodes that the caller runs in this process. This class does not start them.
+    options: additional options of `geraft serve`.
     encrypted: use TLS with new certificates.
     """
 

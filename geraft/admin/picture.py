@@ -1,4 +1,7 @@
-"""Derives a picture of the cluster from two samples of its members' status: rates, lag, slow members and events."""
+"""Computes a summary ("picture") of the cluster from two samples of its members' status.
+
+The summary contains rates, lag, slow members and events.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,10 @@ from geraft.runtime.reports.measurements import BOUNDS_SECONDS, Durations, Measu
 LATENCIES = ("commit", "apply", "log_write", "read_confirm")
 SLOW_FACTOR = 4.0
 SLOW_MS = 20.0
-"""A member is slow if its median latency is at least SLOW_MS, and at least SLOW_FACTOR times that of the others."""
+"""Minimum median latency at which a member counts as slow.
+
+The latency must also be at least SLOW_FACTOR times that of the other members.
+"""
 LAG_ENTRIES = 1000
 HEARD_SECONDS = 3.0
 
@@ -37,9 +43,9 @@ LEVELS = ("release", "log_version", "feature_level", "feature_level_supported", 
 
 
 def picture_of(now: ClusterSample, before: ClusterSample | None) -> Figures:
-    """Describe the cluster as one dict, for the monitor and for GET /v1/status of geraft-web.
+    """Return a summary of the cluster as one dict, for the monitor and for GET /v1/status of geraft-web.
 
-    before: an earlier sample for rates and latencies, None for a picture without them.
+    before: an earlier sample, from which rates and latencies are computed. With None, the summary has neither.
     """
     leader = leader_of(now.nodes)
     earlier = {node["id"]: node for node in before.nodes if "error" not in node} if before is not None else {}
@@ -76,7 +82,7 @@ def databases_of(nodes: Sequence[dict[str, Any]]) -> list[Figures]:
 
 
 def headline(cluster_id: str, leader_id: str, term: int, answering: int, asked: int) -> str:
-    """Describe the leader and the number of answering members. leader_id: "" without a leader."""
+    """Return one line that names the leader and the number of answering members. leader_id is "" without a leader."""
     leads = f"{leader_id} leads term {term}" if leader_id else "no leader"
     return f"cluster {cluster_id}: {leads}, {answering} of {asked} answer"
 
@@ -88,9 +94,10 @@ def leader_of(nodes: Sequence[dict[str, Any]]) -> dict[str, Any] | None:
 
 
 def lag_of(node: dict[str, Any], leader: dict[str, Any] | None) -> int | None:
-    """Return the number of entries in the leader's log that the node lacks; None if unknown.
+    """Return the number of entries in the leader's log that the node lacks; None if it is unknown.
 
-    A new leader does not know the logs of the members yet. The last index that the node itself reports is used then.
+    A new leader does not yet know how far the members' logs reach. In that case the lag is computed from the last index
+    that the node itself reports.
     """
     if leader is None or node is leader:
         return None if leader is None else 0

@@ -20,8 +20,10 @@ PAUSE_SECONDS = 0.1
 def survey_members(query_status: Callable[[str], dict[str, Any]], seeds: Iterable[str]) -> list[dict[str, Any]]:
     """Request the status of the nodes at the seeds and of all members that they list.
 
-    Returns one dict per node, ordered by id. query_status: returns the NodeStatus fields of the node at an address, or
-    its address and an error. Several threads call it.
+    Returns one dict per node, ordered by id.
+
+    query_status: a function that returns the NodeStatus fields of the node at an address, or the address and an error.
+    Several threads call it concurrently.
     """
     from concurrent.futures import ThreadPoolExecutor  # slow to import, and geraft kv does not need it
 
@@ -48,10 +50,11 @@ def survey_members(query_status: Callable[[str], dict[str, Any]], seeds: Iterabl
 
 
 def query_status(client: Client, address: str, timeout_seconds: float) -> dict[str, Any]:
-    """Return the NodeStatus fields of a node, or its address and an error.
+    """Return the NodeStatus fields of a node as a dict. If the request fails, return the address and the error
+    instead.
 
-    With an error, the key unknown_group is set if the server has no such group, and the key refused if it denied
-    access.
+    After a failure, the dict also has the key "unknown_group" if the server has no such group, or the key "refused" if
+    the server denied access.
     """
     deadline = time.monotonic() + timeout_seconds
     try:
@@ -74,7 +77,8 @@ def query_status(client: Client, address: str, timeout_seconds: float) -> dict[s
 def other_app_than_kv(client: Client) -> str:
     """Return the name of the cluster's app if it is not a key-value store, else "". Raises the errors of a read.
 
-    The function tries a read instead of comparing names, as an app of another class may implement the same commands.
+    The function tries a key-value read instead of comparing class names, because an app of another class may implement
+    the same commands.
     """
     from google.protobuf.message import DecodeError
 

@@ -15,7 +15,10 @@ if TYPE_CHECKING:
 def tune_all(client: Client, nodes: dict[str, str], wanted: dict[str, float]) -> Iterator[str]:
     """Change the settings on one node after the other, and yield the id of each node that has applied them.
 
-    nodes: addresses by id, the leader first. If a node rejects a change, raises Failed with the nodes changed so far.
+    nodes: the address of each node by id, the leader first.
+    wanted: the new values, by setting name.
+
+    If a node rejects a change, raises Failed, which lists the nodes changed so far.
     """
     done: list[str] = []
     for node in _order(client, nodes, wanted) if len(nodes) > 1 else list(nodes):

@@ -23,11 +23,12 @@ INTERVAL_SECONDS = 1.0
 ANSWER_SECONDS = 1.0
 """Time limit for the answer of a member."""
 GRACE_SECONDS = 0.2
-"""Extra time that the poller waits beyond the time limit of an answer. Also the whole wait for a member whose last
-answer was missing.
+"""Time that the poller waits beyond the time limit of an answer.
+
+If a member did not answer the previous poll, the poller waits only this time for it.
 """
 IDLE_SECONDS = 15.0
-"""Polling stops when no viewer has made a request for this long."""
+"""Time without a viewer's request after which polling stops."""
 POINTS = 180
 """Number of points kept for each plot, which covers three minutes."""
 EVENTS = 200
@@ -46,12 +47,12 @@ class ClusterEvent(NamedTuple):
 
     @property
     def sentence(self) -> str:
-        """The name of `message` that released versions of geraft-web use."""
+        """Alias of `message`, which released versions of geraft-web use."""
         return self.message
 
 
 class NumberedPicture(NamedTuple):
-    """A picture from picture_of with its sequence number."""
+    """A cluster summary from picture_of(), with its sequence number."""
 
     number: int
     picture: Figures
@@ -62,7 +63,12 @@ class StatusPoller:
     others."""
 
     def __init__(self, query_status: Callable[[str], dict[str, Any]], patience_seconds: float) -> None:
-        """query_status: returns the NodeStatus fields of the node at an address, or its address and an error."""
+        """Create the poller.
+
+        query_status: a function that returns the NodeStatus fields of the node at an address, or the address and an
+        error.
+        patience_seconds: the longest time that poll() waits for an answer.
+        """
         self._ask = query_status
         self._patience_seconds = patience_seconds
         self._threads = ThreadPoolExecutor(max_workers=32, thread_name_prefix="geraft watcher")
@@ -95,8 +101,10 @@ class StatusPoller:
 
 
 class Watcher:
-    """Collects pictures, plots and events of one cluster for all viewers. Sends no requests while there is no
-    viewer."""
+    """Polls one cluster on behalf of all viewers, and collects status summaries, plot data and events.
+
+    It sends no requests while there is no viewer.
+    """
 
     def __init__(
         self,
@@ -106,9 +114,11 @@ class Watcher:
         answer_seconds: float = ANSWER_SECONDS,
         earlier: Callable[[], Iterable[tuple[float, str, str]]] = tuple,
     ) -> None:
-        """client: returns the client to use.
-        earlier: returns time, kind and message of the events that this process has logged, the oldest first. They fill
-        the periods without viewers.
+        """Create the watcher.
+
+        client: a function that returns the Client with which to poll the members.
+        earlier: a function that returns (time, kind, message) of the events that this process has logged, the oldest
+        first. These events fill the periods in which nothing was polled, because there was no viewer.
         """
         self._client = client
         self._interval_seconds = interval_seconds
@@ -128,9 +138,10 @@ class Watcher:
         self._polled_until = 0.0  # in Unix time
 
     def next(self, after: int = 0, timeout_seconds: float = 10.0) -> NumberedPicture:
-        """Block until there is a picture with a number above `after`, and return it. On timeout return the latest one.
+        """Block until there is a cluster summary with a number above `after`, and return it.
 
-        Starts polling if it has stopped. Raises ReadTimeout if there is no picture at all.
+        Starts polling if it has stopped. On timeout, returns the latest summary, or raises ReadTimeout if there is none
+        at all.
         """
         deadline = time.monotonic() + timeout_seconds
         with self._changed:
@@ -155,8 +166,9 @@ class Watcher:
 
     @property
     def newest_if_fresh(self) -> int:
-        """The argument for next() that returns the latest picture at once if it is recent, and else waits for a new
-        one.
+        """Return the value to pass to next() as `after` in order to get a recent cluster summary.
+
+        With this value, next() returns the latest summary at once if it is recent, and otherwise waits for a new one.
         """
         sample, number = self._sample, self._latest.number
         return (
@@ -255,8 +267,10 @@ class Watcher:
 
 
 def point_of(member: Figures) -> list[float | None]:
-    """Return a member's point in the plots: commits per second, median log write and commit in ms, and lag in
-    entries."""
+    """Return a member's data point for the plots.
+
+    It is [commits per second, median log write latency in ms, median commit latency in ms, lag in entries].
+    """
     latencies = member.get("latency_ms") or {}
     medians = [(latencies.get(name) or {}).get("p50") for name in ("log_write", "commit")]
     return [member.get("commits_per_second"), *medians, member["lag_entries"]]

@@ -103,10 +103,12 @@ def main() -> None:
 
 
 def run_for(seeds: Iterable[str], arguments: Sequence[str], *, tls_dir: str = "", **options: Any) -> None:
-    """Run the command with these defaults for --seeds and --tls-dir. This is for frameworks that configure the nodes.
+    """Run the command `geraft` with these defaults for --seeds and --tls-dir, for a framework that configures the
+    nodes.
 
-    The environment variables GERAFT_SEEDS and GERAFT_TLS_DIR take precedence. options: arguments of click.Command.main,
-    such as prog_name and standalone_mode.
+    The environment variables GERAFT_SEEDS and GERAFT_TLS_DIR take precedence.
+
+    options: arguments of click.Command.main, such as prog_name and standalone_mode.
     """
     defaults = {"GERAFT_SEEDS": ",".join(seeds), "GERAFT_TLS_DIR": tls_dir}
     set_here = {name: value for name, value in defaults.items() if value and name not in os.environ}
@@ -119,9 +121,11 @@ def run_for(seeds: Iterable[str], arguments: Sequence[str], *, tls_dir: str = ""
 
 
 def run_for_site(site: Site, arguments: Sequence[str], **options: Any) -> None:
-    """Run the command with the class, directory, id, members and credentials of a site as its defaults.
+    """Run the command `geraft` with the class, directory, id, members and credentials of a web site as its defaults.
 
-    options: as in run_for. Raises ConfigError if the directory holds a store that a site can't open.
+    options: arguments of click.Command.main, such as prog_name and standalone_mode.
+
+    Raises ConfigError if the directory holds a store that a site can't open.
     """
     defaults: dict[str, dict[str, Any]] = {
         "restore": {"factory": lambda: site.app},

@@ -23,7 +23,7 @@ BACKUP_INDEX_MAX = 1 << 56
 """Highest log index that is accepted in a backup. No real cluster reaches it."""
 SEALED = "backup"
 SEALED_MAGIC = b"geraft encrypted 1\n"
-"""Copy of the constant in geraft.security.at_rest, which takes long to import."""
+"""First bytes of an encrypted file. Copied from geraft.security.at_rest, because that module takes long to import."""
 NAME = re.compile(r"(\d{4}-\d\d-\d\dT\d\d-\d\d-\d\d\.\d{6}Z)-(\d+)\.geraft")
 NAMED_TIME = "%Y-%m-%dT%H-%M-%S.%fZ"
 CLOCK_TOLERANCE = timedelta(hours=1)
@@ -79,8 +79,10 @@ class BackupDirectory:
         return [match[0] for match in sorted(found, key=lambda match: (match[1] <= latest, match[1], int(match[2])))]
 
     def keep(self, count: int, now: datetime) -> list[str]:
-        """Delete all but the newest backups, and return the names of the deleted ones. now: time of the latest
-        backup."""
+        """Keep the newest `count` backups, delete the others, and return the names of the deleted ones.
+
+        now: the time of the latest backup. Backups with a time in the future count as the oldest, as in names().
+        """
         deleted = self.names(now)[:-count]
         with self._explaining_errors("cleaned up"):
             for name in deleted:
@@ -151,10 +153,10 @@ def decrypted_backup(file: Path, key_file: Path | None) -> Iterator[Path]:
 
 @contextlib.contextmanager
 def fetched_backup(source: str, at: datetime | None) -> Iterator[Path]:
-    """Yield a local file with the backup. Raises Failed.
+    """Yield the path of a local file that holds the backup. Raises Failed.
 
-    source: a file, the URL of a backup, or the URL of a directory of backups, from which the newest is taken. at:
-    ignore backups that are later than this time.
+    source: a file, the URL of a backup, or the URL of a directory of backups. From a directory, the newest is taken.
+    at: if given, backups later than this time are ignored.
     """
     if "://" not in source:
         if not os.path.exists(source):
@@ -182,7 +184,7 @@ def fetched_backup(source: str, at: datetime | None) -> Iterator[Path]:
 
 
 def read_verified_head(file: Path) -> pb.BackupHead:
-    """Verify the whole file and return its head. Raises Failed."""
+    """Verify the whole backup file and return its header. Raises Failed."""
     from geraft.errors import ConfigError
     from geraft.names import check_id
     from geraft.replicated.encoding import BadRecord, check_level, decode_snapshot, level_in_session_table
@@ -231,7 +233,7 @@ def _head(file: Path) -> pb.BackupHead:
 
 
 def read_app_state(file: Path) -> Iterator[bytes]:
-    """Yield the app's state, which follows the head of the backup file."""
+    """Yield the app's state in chunks. It follows the header of the backup file."""
     with file.open("rb") as opened:
         opened.seek(len(MAGIC))
         length, _ = HEAD.unpack(opened.read(HEAD.size))

@@ -308,7 +308,7 @@ def _through_client(setting: BenchmarkSetting, cluster: LocalCluster) -> Benchma
 
 
 def _run_all(operation: Operation, count: int, setting: BenchmarkSetting) -> list[float]:
-    """Run this number of operations with all callers, and return the duration of each in seconds."""
+    """Run `count` operations, spread over all callers, and return the duration of each in seconds."""
     latencies: list[float] = []
     numbers = iter(range(count))
 

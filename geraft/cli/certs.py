@@ -12,7 +12,8 @@ from geraft.admin.command import Failed, NodeIdParam, TextParam, Verb, VerbGroup
 DIRECTORY = click.Path(file_okay=False)
 DAYS_MAX = 36_500
 TOKENS = "tokens"
-"""Copy of the constant in geraft.security.tls, which takes long to import."""
+"""Name of the file with the digests of tokens. Copied from geraft.security.tls, because that module is slow to
+import."""
 
 
 @click.group(cls=VerbGroup)

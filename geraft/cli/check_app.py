@@ -66,7 +66,7 @@ def check_app(factory: str, file: BinaryIO | None, is_base64: bool, timeout_seco
 
 
 def _calls(factory: str, file: BinaryIO | None) -> Calls | None:
-    """Return the calls for a ReplicatedObject; None if the factory creates another app or fails."""
+    """Return the calls to replay if the factory creates a ReplicatedObject; None if it creates another app or fails."""
     from geraft.objects.replicated import ReplicatedObject
 
     try:

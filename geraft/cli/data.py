@@ -91,7 +91,10 @@ def data(name: str, limit: int, seeds: tuple[str, ...], group: str, timeout_seco
 
 
 def structures_of(client: Client) -> Structures:
-    """Return the Structures object of the client's cluster, as the site's class if there is a site. Raises Failed."""
+    """Return a proxy of the cluster's Structures object. Raises Failed.
+
+    If the command runs for a web site, the proxy has the site's class.
+    """
     from geraft.structures import Structures
 
     site = current_site()
@@ -105,8 +108,10 @@ def structures_of(client: Client) -> Structures:
 
 
 def structures_over(kind: Any, cluster: Any) -> Structures:
-    """Return a proxy of this class that sends its calls to the cluster. Raises Failed unless the class has
-    structures."""
+    """Return a proxy of the class `kind` that sends its calls to the cluster.
+
+    Raises Failed unless the class is Structures or a subclass of it.
+    """
     from geraft.structures import Structures
 
     if not isinstance(kind, type) or not issubclass(kind, Structures):

@@ -150,11 +150,12 @@ def _require_apsw() -> None:
 def _opened(
     data_dir: Path | None, factory: Callable[[], Any] | None, timeout_seconds: float, *, may_create: bool
 ) -> Iterator[Any]:
-    """Yield the replicated object of the directory.
+    """Open the node directory, and yield its replicated object.
 
-    If a process runs the node, the command attaches to it and never takes the node over. Otherwise the node runs in
-    this process. may_create: whether this may be the first start of a site's node. SQLite errors within the block raise
-    Failed.
+    If another process runs the node, the command attaches to that process and never takes the node over. Otherwise the
+    node runs in this process. SQLite errors within the block are converted to Failed.
+
+    may_create: whether to create the node of a web site if it has never run.
     """
     from geraft.opening import storage_in
     from geraft.storage.store_lock import is_held
@@ -186,8 +187,10 @@ def _opened(
 
 
 def _attach(directory: str, storage: DiskStorage, timeout_seconds: float) -> Any:
-    """Attach to the process that runs the node. This needs only a placeholder class with the name of the node's
-    class."""
+    """Attach to the process that runs the node, and return the replicated object.
+
+    The node's real class is not imported: a placeholder class with the same name is enough.
+    """
     from geraft import Config, opening
     from geraft.node.directory_client import directory_client
     from geraft.storage.store_lock import holder_of
@@ -208,8 +211,10 @@ def _attach(directory: str, storage: DiskStorage, timeout_seconds: float) -> Any
 
 
 def _run(directory: str, storage: DiskStorage, factory: Callable[[], Any] | None, timeout_seconds: float) -> Any:
-    """Run the node in this process. The class is never guessed, because a wrong class would skip commands of the
-    log."""
+    """Run the node in this process, and return the replicated object.
+
+    The factory is required. The class is never guessed, because a wrong class would skip commands of the log.
+    """
     from geraft import opening
 
     if factory is None:
@@ -226,10 +231,10 @@ def _run(directory: str, storage: DiskStorage, factory: Callable[[], Any] | None
 
 
 def _check_class(app: ObjectApp, storage: RaftStorage, state: StoredState) -> None:
-    """Check that the app's class fits the store, and raise if it does not.
+    """Check that the app's class matches the data in the store, and raise if it does not.
 
-    The app must be able to load the newest snapshot. Without a snapshot, the calls in the log must name its class. A
-    node would not fail by itself: it would skip the data that does not fit, and continue.
+    The app must be able to load the newest snapshot. Without a snapshot, the calls in the log must name the app's
+    class. The check is needed because a node with the wrong class would not fail: it would skip the data and continue.
     """
     from geraft.core.entries import EntryKind
     from geraft.objects import method_calls

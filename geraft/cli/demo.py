@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 VALUE_BYTES = 100
 KEYS_PER_PAGE = 1000
 STALL_SECONDS = 60.0
-"""The demo fails if no write is acknowledged for this long, or if a node takes this long to catch up."""
+"""Time limit for the next acknowledged write, and for a node to catch up. The demo fails if it is exceeded."""
 
 
 @click.command()
@@ -278,7 +278,8 @@ def leader_among(client: Client, addresses: Iterable[str]) -> NodeStatus:
 
 
 def longest_silence(moments: list[float], since: float) -> float:
-    """Return the longest time between two acknowledged writes that ended after `since`, in seconds."""
+    """Return the longest gap between two consecutive moments, in seconds. Gaps that ended before `since` are
+    ignored."""
     ordered = sorted(moments)
     return max((later - earlier for earlier, later in pairwise(ordered) if later >= since), default=0.0)
 

@@ -237,7 +237,10 @@ def _bytes(value: str) -> bytes:
 
 @contextmanager
 def _client_of_store(seeds: tuple[str, ...], timeout_seconds: float, group: str) -> Iterator[Client]:
-    """Provide a client. Raises Failed if the cluster runs another app: a key-value command would stay in its log."""
+    """Yield a client of the key-value store.
+
+    Raises Failed if the cluster runs another app, because a key-value command would stay in that app's log.
+    """
     with client_of(seeds, timeout_seconds, group) as client:
         if other := other_app_than_kv(client):
             raise Failed(f"the cluster holds a {other}, not a key-value store: geraft data shows structures")

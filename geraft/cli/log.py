@@ -102,9 +102,10 @@ def open_log_store(place: Path) -> Iterator[tuple[RaftStorage, StoredState]]:
 
 
 def find_store(place: Path) -> tuple[str, RaftStorage]:
-    """Return the kind of the store at a path, as a value of `geraft serve --storage`, and the unopened store.
+    """Return the kind of the log store at the path, and the unopened store.
 
-    The kind is detected from the files, and nothing is created. Raises Failed if there is no store.
+    The kind is a value of `geraft serve --storage`, and is detected from the files. Nothing is created. Raises Failed
+    if there is no store.
     """
     from geraft.storage import FileStorage, RocksdbStorage, SqliteStorage
     from geraft.storage.segment import FILE_NAME
@@ -207,7 +208,8 @@ def _entry(batch: EntryBatch, index: int, command: bytes) -> dict[str, Any]:
 
 
 def _describe_session_entry(encoded: bytes, index: int) -> tuple[dict[str, Any], bytes]:
-    """Describe the effect of an entry on a session or feed. If the entry is a write, also return the app's command."""
+    """Return a description of the entry's effect on a session or feed, and the app's command if the entry is a
+    write."""
     from geraft.pb import geraft_pb2 as pb
 
     record = pb.SessionCommand.FromString(encoded)
@@ -288,7 +290,10 @@ ENTRIES: dict[str, type[Any]] = {
     "upto": int,
     "configuration": str,
 }
-"""Columns of the tables. They have the names of the dump's JSON fields, except `command`, which holds the bytes."""
+"""Columns of the exported table of entries, with their types.
+
+The columns have the names of the dump's JSON fields, except `command`, which holds the raw bytes.
+"""
 
 
 @contextmanager
@@ -325,9 +330,10 @@ def _has_only_dump_tables(database: Database) -> bool:
 
 
 def write_tables(database: Database, store: dict[str, Any], entries: Iterable[dict[str, Any]]) -> int:
-    """Replace a node's rows by the given store and entries, which have the form of the dump's JSON.
+    """Replace a node's rows in the exported tables, and return the number of entries written.
 
-    Returns the number of entries.
+    store: the description of the node's store, as `geraft log dump --json` prints it.
+    entries: the node's log entries, in the same form.
     """
     node_id = store["node_id"]
     with database.atomic():

@@ -34,7 +34,7 @@ COLUMNS = (
 DISPENSABLE_COLUMNS = ("applied/s", "commits/s", "heard", "waiting", "applied", "log", "term", "committed", "address")
 """Columns that a narrow terminal leaves out, in this order."""
 PLAIN_WIDTH = 1000
-"""Width of a frame that is not printed to a terminal, so that no line is folded."""
+"""Width of the output when stdout is not a terminal. It is so large that no line is wrapped."""
 
 
 @dataclass(frozen=True)
@@ -117,9 +117,9 @@ def _print(console: Console, shown: RenderableType) -> None:
 def _next(
     before: Sample, seeds: tuple[str, ...], group: str, interval_seconds: float, timeout_seconds: float
 ) -> Sample:
-    """Wait for the interval and take the next sample.
+    """Wait for the interval, and return the next sample of the members' status.
 
-    Also polls the members of the previous sample, as all seeds may have failed.
+    The members of the previous sample are polled too, because all seeds may have failed.
     """
     time.sleep(max(0.0, before.taken_at + interval_seconds - time.monotonic()))
     known = {node["address"] for node in before.nodes}
@@ -132,9 +132,9 @@ def _sample(seeds: tuple[str, ...], timeout_seconds: float, group: str) -> Sampl
 
 
 def frame(now: Sample, before: Sample | None, width: int = PLAIN_WIDTH) -> RenderableType:
-    """Render one frame. Rates are computed between the two samples, and are left out if `before` is None.
+    """Render one screen of the monitor. Rates are computed between the two samples, and omitted if `before` is None.
 
-    width: width of the terminal. If it is too narrow for all columns, those in DISPENSABLE_COLUMNS are left out first.
+    width: the width of the terminal. If it is too narrow for all columns, DISPENSABLE_COLUMNS are omitted first.
     """
     from rich.console import Group
     from rich.text import Text

@@ -159,7 +159,8 @@ def replay(
 
 
 class _LocalQueries:
-    """Replaces the cluster behind a replicated object: answers the object's queries from an app in this process."""
+    """A stand-in for the cluster behind a replicated object, which answers the object's queries from an app in this
+    process."""
 
     def __init__(self, app: RaftApp) -> None:
         self._app = app
@@ -186,7 +187,11 @@ def _write(target: Path, pieces: Iterable[bytes]) -> None:
 
 
 def _state_of(made: RaftApp | SimpleRaftApp, app: RaftApp, index: int) -> Iterable[bytes]:
-    """Return the app's state as chunks of bytes. app: the RaftApp that wraps the factory's result. Raises Failed."""
+    """Return the app's state as chunks of bytes. Raises Failed.
+
+    made: the object that the factory returned.
+    app: the RaftApp that wraps that object.
+    """
     from geraft.app import DiskRaftApp
     from geraft.replicated.app_files import databases_in
     from geraft.simple import SimpleRaftApp
@@ -214,9 +219,11 @@ def _request(text: str | None, encoded: str | None) -> bytes | None:
 
 
 def apply_log(app: RaftApp, storage: RaftStorage, snapshot: Snapshot | None, last_index: int) -> Applier:
-    """Apply the entries after a snapshot up to last_index, as a node does. Return the Applier, which has the sessions.
+    """Apply the entries after the snapshot up to last_index, as a node does. Return the Applier, which holds the
+    sessions.
 
-    The app must hold the state of the snapshot. An exception of process_write raises Failed instead of being retried.
+    The app must already hold the state of the snapshot. If process_write raises, the entry is not retried, and Failed
+    is raised.
     """
     from geraft.runtime.applying.applier import Applier, ApplierEvents, ApplyWork, SnapshotMaker
 

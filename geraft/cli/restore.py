@@ -188,10 +188,11 @@ def restore(
 
 
 def last_until(batches: Iterable[EntryBatch], until_us: float) -> EntryId | None:
-    """Return the last entry written up to a Unix time in microseconds; None if there is none.
+    """Return the id of the last entry written no later than until_us (Unix time in microseconds); None if there is
+    none.
 
-    The log's time goes back after the clocks of a majority were ahead. Entries after such a period are judged by their
-    own time, although earlier entries have later times.
+    Entry times can decrease: this happens when a majority of the clocks was ahead and is corrected. An entry after such
+    a correction is judged by its own time, even if entries before it have times later than until_us.
     """
     last, wall_us, is_later = None, 0, False
     for batch in batches:
@@ -261,7 +262,10 @@ def _fill(
     factory: Callable[[], Any] | None,
     log: _LaterLog | None,
 ) -> int:
-    """Store the app's snapshot, then create a log store that begins with it. Return the index of its last entry."""
+    """Fill a new data directory from a backup, and return the index of the last restored entry.
+
+    Stores the app's snapshot, then creates a log store that begins with that snapshot.
+    """
     from geraft.core.entries import EntryId
     from geraft.core.membership import initial_configuration, restored_cluster_id
     from geraft.objects.factory import open_empty

@@ -50,7 +50,7 @@ STORAGES = [*LOG_NAMES, "memory"]
 PEER_ANSWER_SECONDS = 0.5
 """Time that a starting node waits for running members to accept or reject it."""
 NODES_CHECKED_MAX = 10
-"""Maximum number of nodes that a process with many groups checks before it reports that it is ready."""
+"""Maximum number of nodes whose readiness is checked at the start of a process that runs many groups."""
 
 
 class StorageParam(click.Choice[str]):
@@ -401,10 +401,10 @@ def _start_callers(node: RaftNode, description: Path) -> None:
 
 
 def describe_readiness(nodes: Collection[RaftNode], address: str) -> str:
-    """Return the part of the start message that states whether the nodes are ready, or why one of them is rejected.
+    """Return the part of the start message that states whether the nodes are ready, or why the cluster rejects one.
 
-    Blocks until each node has a leader or is rejected, for up to PEER_ANSWER_SECONDS: the other members may not run
-    yet.
+    Blocks until each node has a leader or is rejected. The wait is limited to PEER_ANSWER_SECONDS, because the other
+    members may not be running yet.
     """
     deadline = time.monotonic() + PEER_ANSWER_SECONDS
     unsure = list(nodes)[:NODES_CHECKED_MAX]
@@ -425,7 +425,7 @@ def describe_readiness(nodes: Collection[RaftNode], address: str) -> str:
 
 @contextmanager
 def explain_first_start(bootstrap: dict[str, str] | None, join: tuple[str, ...] | None) -> Iterator[None]:
-    """Context for the start of a node. Turns the error of a missing member list into one that names the options."""
+    """Convert BootstrapRefused to a usage error that names --bootstrap and --join, if neither option was given."""
     try:
         yield
     except BootstrapRefused:
@@ -446,8 +446,8 @@ def make_app_and_storage(
 ) -> tuple[RaftApp, RaftStorage]:
     """Create the app and the log store, both in data_dir or both in memory. The default app is a key-value store.
 
-    snapshots: URL of another location for the snapshots. Only a SimpleRaftApp can use it, as other apps store snapshots
-    by themselves.
+    snapshots: the URL of another location for the snapshots. Only a SimpleRaftApp can use it, because other apps store
+    their snapshots themselves.
     """
     from geraft.app import RaftApp
     from geraft.kv import KeyValueApp
@@ -501,10 +501,10 @@ def _durable_storage(storage: str, data_dir: Path, sync: str) -> RaftStorage:
 
 
 class StopRequest:
-    """Request to end the process, made by a signal handler.
+    """A flag by which a signal handler requests the end of the process.
 
-    The handler may interrupt code that holds the lock of the event, such as the handler of an earlier signal. It
-    therefore never waits for that lock, which would be a deadlock.
+    The flag is a threading event. A signal handler may interrupt code that holds the event's lock, such as the handler
+    of an earlier signal. Waiting for the lock would then deadlock, so ask() never waits for it.
     """
 
     def __init__(self) -> None:

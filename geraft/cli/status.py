@@ -111,7 +111,7 @@ def explain_silence(nodes: list[dict[str, Any]]) -> str:
 
 
 def collect_statuses(seeds: tuple[str, ...], timeout_seconds: float, group: str = "") -> list[dict[str, Any]]:
-    """Create a client, and return the result of survey_members for the cluster."""
+    """Return the status of the nodes at the seeds and of all members that they list, as survey_members() does."""
     with client_of(seeds, timeout_seconds, group) as client:
         return survey_members(lambda address: query_status(client, address, timeout_seconds), seeds)
 

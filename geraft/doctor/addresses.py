@@ -31,7 +31,10 @@ class ResolvedAddress(NamedTuple):
     names: frozenset[str] = frozenset()
     """Names of the IP addresses, by reverse lookup."""
     connect_error: str = ""
-    """Error of a connection to the port. Empty if it succeeded, or if the machine refused it as no node runs yet."""
+    """Error of a test connection to the port.
+
+    It is empty if the connection succeeded, or if it was refused, which only means that no node runs yet.
+    """
 
 
 def probe(members: Mapping[str, str]) -> dict[str, ResolvedAddress]:
@@ -73,7 +76,11 @@ def _resolve(address: str) -> ResolvedAddress:
 
 
 def check(members: Mapping[str, str], resolved: Mapping[str, ResolvedAddress]) -> Iterator[Finding]:
-    """Yield the problems of these addresses. members: addresses by id. resolved: from probe."""
+    """Yield the problems of the members' addresses.
+
+    members: the address of each member, by id.
+    resolved: the result of probe() for these members.
+    """
     for id, found in resolved.items():
         if found.error:
             yield Finding(

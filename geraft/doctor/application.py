@@ -74,7 +74,7 @@ def probe(module: str) -> ImportReport:
 
 
 def _unpatched_modules(warning: str) -> str:
-    """Return the modules that a warning of gevent names, worded as the subject of a finding."""
+    """Return the names of the modules in gevent's late-patching warning, as a phrase with which a finding can begin."""
     named = re.search(r"NOT patched\): \[(.*?)\]", warning)
     if named is None:
         return "other modules have"

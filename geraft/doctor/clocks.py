@@ -8,8 +8,9 @@ from typing import Any
 from geraft.doctor.findings import Finding
 
 TOLERATED_SECONDS = 1.0
-"""Largest difference from the clocks of a majority that is not reported. The leader can only estimate a clock from
-messages.
+"""Largest clock offset from the majority of the members that is not reported.
+
+The tolerance is needed because the leader can only estimate a member's clock from its messages.
 """
 UNITS = ((365.25 * 86400, "year"), (86400.0, "day"), (3600.0, "hour"), (60.0, "minute"), (1.0, "second"))
 

@@ -15,9 +15,10 @@ from geraft.doctor.findings import Finding, with_unit
 APPLY_LAG_MAX = 10_000
 """Maximum number of committed entries that a healthy member has not applied yet."""
 FEED_LAG_MAX = 1_000_000
-"""Maximum number of entries by which the consumer of a feed may lag. The cluster keeps these entries for it."""
+"""Largest lag of a feed's consumer, in entries, that is not reported. The cluster must keep these entries in its
+log."""
 LOG_ENTRIES_MAX = 2_000_000
-"""Maximum number of entries in a healthy log. A node needs about ten seconds to apply that many again at a start."""
+"""Largest log length, in entries, that is not reported. Replaying such a log at a start takes about ten seconds."""
 ANSWERS_PER_ELECTION_TIMEOUT = 10
 """Minimum number of round trips to a member that should fit into the election timeout."""
 

@@ -8,8 +8,10 @@ from typing import NamedTuple
 class Finding(NamedTuple):
     """One problem that the diagnosis has found.
 
-    about: where it is, such as "disk" or the id of a node. message: what is wrong. advice: what to do. serious: whether
-    it can cause a loss of data or an outage.
+    about: the location of the problem, such as "disk" or the id of a node.
+    message: a description of the problem.
+    advice: what the operator should do.
+    serious: whether the problem can cause a loss of data or an outage.
     """
 
     about: str
@@ -19,7 +21,7 @@ class Finding(NamedTuple):
 
     @property
     def sentence(self) -> str:
-        """The name of `message` in 0.2.0."""
+        """Alias of `message`, which had this name in release 0.2.0."""
         return self.message
 
 

@@ -14,7 +14,8 @@ from geraft.doctor.findings import Finding, with_unit
 
 DESCRIPTORS_MIN = 512
 CLOCK_STEP_SECONDS = 0.1
-"""If the wall clock moves by this much relative to the monotonic clock, it counts as having been set."""
+"""Threshold for the movement of the wall clock relative to the monotonic clock, from which it counts as a clock
+jump."""
 UNSYNCHRONISED = 5
 """Result of adjtimex (TIME_ERROR) for a clock without a time service."""
 FIXED_SQLITE = "3.51.3, 3.50.7 or 3.44.6"
@@ -43,7 +44,10 @@ class ClockStepDetector:
 
 
 def probe(clock: ClockStepDetector) -> MachineReport:
-    """Read the limits and the state of the clock. Create the detector some time before, so that it can see a jump."""
+    """Return a report of this machine's limits and the state of its clock.
+
+    clock: a detector that was created some time earlier, so that it can have observed a jump.
+    """
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return MachineReport(
         descriptors_max=float("inf") if soft == resource.RLIM_INFINITY else soft,

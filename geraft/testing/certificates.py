@@ -54,7 +54,10 @@ class Certificates:
     def write(
         self, directory: Path, identity: TlsIdentity, days: float = 1, by: CertificateAuthority | None = None
     ) -> str:
-        """Write new credentials to the directory, replacing any in it. by: the issuer, by default `authority`."""
+        """Write new credentials to the directory, replacing any that it holds.
+
+        by: the certificate authority that issues them, by default `authority`.
+        """
         from geraft.security.authority import write_credentials
 
         certificate, key = (by or self.authority).issue(identity, days)

@@ -74,7 +74,7 @@ def wait_until(what: str, condition: Callable[[], T], timeout_seconds: float = 3
 
 
 def write_surely(client: Client, key: str, value: bytes, timeout_seconds: float = 30.0) -> None:
-    """Put a value, and repeat that while the outcome is unknown: putting the same value twice does no harm."""
+    """Write the value under the key, and retry while the outcome is unknown. Writing it twice does no harm."""
 
     def written() -> bool:
         client.apply(put(key, value), timeout_seconds=timeout_seconds)
@@ -100,10 +100,13 @@ class NodeProcess:
         prefix: Iterable[str] = (),
         may_fork: bool = True,
     ) -> None:
-        """patched: run the node with the standard library monkey-patched by gevent, as in a web server on gevent.
+        """Prepare the process without starting it.
+
+        patched: run the node with the standard library monkey-patched by gevent, like a web server on gevent.
         prefix: a wrapper command, such as nsenter. It must exec the rest of its arguments, so that the process id stays
         the same.
-        may_fork: start the process from a fork server where the system allows that, which is ten times as fast.
+        may_fork: start the process from a fork server if the system supports that. A forked process starts ten times as
+        fast.
         """
         self.id = node_id
         self.log_path = log_path
@@ -158,7 +161,10 @@ class NodeProcess:
                 )
 
     def wait_until_ready(self, meanwhile: Callable[[], None] | None = None) -> None:
-        """Block until the node takes part in the cluster. Raises DidNotStart. meanwhile: called 20 times a second."""
+        """Block until the node takes part in the cluster. Raises DidNotStart if its process ends first.
+
+        meanwhile: a function that is called 20 times a second during the wait.
+        """
         assert self._process is not None and self._process.stdout is not None
         while meanwhile is not None and not select.select([self._process.stdout], [], [], 0.05)[0]:
             meanwhile()
@@ -222,17 +228,19 @@ def _environment_with(secret: str | None) -> dict[str, str]:
 
 
 class Cluster:
-    """Key-value nodes n1, n2, ... in separate processes. As a context manager, it starts the nodes and always ends
-    them.
+    """A cluster of key-value nodes n1, n2, ... in separate processes.
 
-    directory: where the nodes keep their data and logs.
-    members: addresses by id; by default `size` free addresses.
-    listen: by id, the address on which a node listens if a proxy stands between it and its member address.
-    options: more arguments of `geraft serve` for all nodes. options_of: returns more arguments for a single node.
-    patched: number of nodes, counted from the last, that run in a process monkey-patched by gevent.
-    prefix_of: returns a wrapper command for a node, which must exec the rest of its arguments.
-    certificates: issues the credentials of nodes and clients, and turns on TLS for all connections.
-    secret: the secret of nodes and clients, instead of certificates; by default GERAFT_SECRET.
+    As a context manager, it starts the nodes on entry and always stops them on exit.
+
+    directory: the directory in which the nodes keep their data and logs.
+    members: the address of each member, by id. The default is `size` free addresses.
+    listen: the address on which a node listens, by id. It is needed if the node's member address is that of a proxy.
+    options: additional arguments of `geraft serve` for all nodes.
+    options_of: a function that returns additional arguments for a single node.
+    patched: the number of nodes, counted from the last, that run in a process monkey-patched by gevent.
+    prefix_of: a function that returns a wrapper command for a node. The command must exec the rest of its arguments.
+    certificates: the issuer of credentials for nodes and clients. Passing it turns on TLS for all connections.
+    secret: the secret that nodes and clients use instead of certificates. The default is GERAFT_SECRET.
     """
 
     def __init__(
@@ -335,10 +343,12 @@ class Cluster:
                 return
 
     def add(self, node: str, *, join: Iterable[str] = (), address: str = "", options: Iterable[str] = ()) -> None:
-        """Start one more node, with an empty store unless it ran before; block until the cluster has admitted it.
+        """Start one more node, and block until the cluster has admitted it. Raises DidNotStart.
 
-        join: the nodes to join through, by default all. options: more arguments of `geraft serve`, such as --learner.
-        Raises DidNotStart.
+        The node has an empty store unless it ran before.
+
+        join: the ids of the nodes to join through, by default all.
+        options: additional arguments of `geraft serve`, such as --learner.
         """
         seeds = [self.address(seed) for seed in join or self.members if seed != node]
         self.members[node] = address or self.members.get(node) or free_addresses(1)[0]
@@ -492,10 +502,11 @@ OUTSIDE = "outside"
 
 
 class LinkedCluster(Cluster):
-    """Cluster whose traffic passes through `links`: from n1 to n2, from OUTSIDE to n1, and so on.
+    """A Cluster whose traffic passes through TCP proxies (`links`), so that a test can disturb the network.
 
-    Each node reaches each other node through a link of its own. The member addresses are links too, for clients outside
-    the cluster. Only this object and the clients it makes connect to the nodes directly.
+    Each node reaches each other node through a separate proxy. The member addresses belong to proxies too, which serve
+    the clients outside the cluster (OUTSIDE). Only this object and the clients that it creates connect to the nodes
+    directly.
     """
 
     def __init__(

@@ -1,9 +1,9 @@
-"""Check that the same log leads to the same state on every node, by replaying it under the conditions that can differ
-between nodes.
+"""Check that the same log leads to the same state on every node, by replaying it under the conditions that can
+differ between nodes.
 
-assert_deterministic and check_determinism run the check. The latter lists the replays.
+assert_deterministic() and check_determinism() run the check. The docstring of check_determinism() lists the replays.
 
-Run as a program (python -m geraft.testing.determinism JOB RESULT), this module is one of the replaying processes.
+When run as a program (python -m geraft.testing.determinism JOB RESULT), this module is one of the replaying processes.
 """
 
 from __future__ import annotations
@@ -40,8 +40,9 @@ AppFactory = Callable[[], RaftApp | SimpleRaftApp | ReplicatedObject]
 ItemsOf = Callable[[bytes], Mapping[Any, Any]]
 
 CHECKPOINTS_MAX = 200
-"""Maximum number of checkpoints, spread evenly over the log. At each, states and answers are compared and a snapshot is
-restored.
+"""Maximum number of checkpoints, which are spread evenly over the log.
+
+At each checkpoint, states and answers are compared and a snapshot is restored.
 """
 SHOWN_MAX = 5
 """Maximum number of differences printed."""
@@ -52,8 +53,9 @@ TIME_ZERO = 1_800_000_000.0
 RESTORES_ONCE_MAX = 16
 """Maximum number of replays that restore a single snapshot and then continue to the end."""
 LOADED_BEFORE = ("geraft.objects.replicated", "geraft.objects.factory", "geraft.simple", "geraft.testing.fork_server")
-"""Modules that a replaying process may load early. The app's modules are not among them, as they must be imported after
-the clock is replaced.
+"""Modules that a replaying process may import before its clock is replaced.
+
+The app's modules are not among them, because they must see the replaced clock.
 """
 
 
@@ -86,10 +88,12 @@ class Difference:
 
 @dataclass(frozen=True, kw_only=True)
 class DeterminismResult:
-    """Result of check_determinism, with counts of the comparisons that it made.
+    """Result of check_determinism(), with counts of the comparisons that it made.
 
-    states: number of entries after which states were compared. copies, folds: number of copied and folded snapshots
-    installed. note: what could not be tried, and why.
+    states: the number of entries after which states were compared.
+    copies: the number of copied snapshots that were installed.
+    folds: the number of folded snapshots that were installed.
+    note: a description of the checks that could not be run, with the reason.
     """
 
     differences: tuple[Difference, ...]
@@ -141,30 +145,33 @@ def check_determinism(
     items_of: ItemsOf | None = None,
     timeout_seconds: float = 60.0,
 ) -> DeterminismResult:
-    """Replay the commands under all conditions that may differ between nodes, and report the first difference of each
-    replay.
+    """Replay the commands under all conditions that may differ between nodes, and report the first difference of
+    each replay.
 
-    The commands are replayed in separate processes, each with one change: the seed of Python's hashes (the order of
-    sets), the clock and time zone, or the random numbers. The clock is replaced in `time` and `datetime`, for modules
-    that are imported afterwards; time.monotonic is not replaced. Further replays run in a process that has applied the
-    commands before, and with snapshots saved and installed between entries, both copied by the app and folded from the
-    log. One replay has a full disk at the first attempt of each command, so that a node would have to repeat the
-    command. One replay leaves out the refused commands, which finds apps that change their state before they raise
-    Refused.
+    The commands are replayed in separate processes. Each process changes one condition: Python's hash seed (the order
+    of sets), the clock and time zone, or the random numbers. The clock is replaced in `time` and `datetime`, for
+    modules that are imported afterwards. time.monotonic is not replaced.
 
-    Every reply must equal that of the first replay, and so must the state wherever it can be read. A log of more than
-    200 commands is compared at 200 entries. The state of a plain RaftApp can be read only where process_write asks for
-    MakeSnapshot.COPY, or by folding. Elsewhere the answers to the queries are compared.
+    Further replays cover these cases:
+    - The process has applied the commands before.
+    - Snapshots are saved and installed between entries, both copied by the app and folded from the log.
+    - The disk is full at the first attempt of each command, so that a node would have to repeat the command.
+    - The refused commands are left out. This finds apps that change their state before they raise Refused.
+
+    Every reply must equal the reply in the first replay, and so must the state wherever it can be read. A log of more
+    than 200 commands is compared at 200 entries. The state of a plain RaftApp can be read only by folding, or at
+    entries for which process_write returns MakeSnapshot.COPY. At other entries, the answers to the queries are
+    compared.
 
     app_factory: creates an app that shares no file and no global with other apps. It is called often, also in other
-    processes, so it must be a class or function of a module, or a string "module:name".
-    queries: passed to process_read; the answers are compared as well.
-    items_of: returns the state by key from a snapshot, to compare it without regard to order. By default the snapshots
-    of a ReplicatedObject, a KeyValueApp and JSON objects are read by key, and other snapshots must be equal byte by
-    byte.
+    processes, so it must be a module-level class or function, or a string "module:name".
+    queries: read requests for process_read. Their answers are compared as well.
+    items_of: a function that converts a snapshot to a mapping, so that states are compared without regard to order. By
+    default, JSON objects and the snapshots of a ReplicatedObject or a KeyValueApp are compared by key. Other snapshots
+    must be equal byte by byte.
 
-    Blocks for a few seconds, until all replays are done; each process may take timeout_seconds. Raises ConfigError if
-    the app can't be created in another process, and TimeoutError if a process takes too long.
+    Blocks for a few seconds, until all replays are done. Raises ConfigError if the app can't be created in another
+    process, and TimeoutError if a process takes longer than timeout_seconds.
     """
     log = [bytes(command) for command in commands]
     if not log:
@@ -202,8 +209,10 @@ def check_determinism(
 
 @dataclass(frozen=True, kw_only=True)
 class Surroundings:
-    """The conditions of a replaying process. Its clock is always replaced, so that only the intended conditions
-    differ."""
+    """The conditions under which one process replays the log.
+
+    Every such process gets a fake clock, so that replays differ only in the intended conditions.
+    """
 
     changed: str
     hash_seed: int = 0
@@ -424,7 +433,7 @@ class _Replica:
         return list(self.app.open_snapshot(entry))
 
     def install(self, chunks: Iterable[bytes], entry: int) -> None:
-        """Install the snapshot as if another node had sent it: in chunks of other sizes."""
+        """Install the snapshot as if another node had sent it, which splits it into chunks of other sizes."""
         snapshot = b"".join(chunks)
         size = len(snapshot) // 3 + 1
         self.app.save_snapshot((snapshot[start : start + size] for start in range(0, len(snapshot), size)), entry)
@@ -499,7 +508,11 @@ class _Replayer:
 
     @contextmanager
     def _replay(self, changed: str) -> Iterator[dict[str, Any]]:
-        """Yield the record of a replay, for the block to fill. An exception of the app ends it and is recorded."""
+        """Yield a dict in which the `with` block records one replay. An exception ends the block and is recorded
+        there.
+
+        changed: a description of the condition that differs in this replay.
+        """
         self._clock.reset()
         random.seed(self.surroundings.random_seed)
         replay: dict[str, Any] = {"changed": changed, "entry": 1, "replies": {}, "states": {}, "answers": {}}
@@ -516,7 +529,7 @@ class _Replayer:
         last: int | None = None,
         write: Callable[[_Replica, bytes, int], str] = _Replica.write,
     ) -> Iterator[int]:
-        """Apply the log, or its entries [first, last], to the replica; yield after each entry."""
+        """Apply the entries from first to last (by default all) to the replica, and yield the number of each entry."""
         for entry in range(first, (last or len(self.commands)) + 1):
             for _ in range(self.surroundings.draws):
                 random.random()
@@ -555,8 +568,9 @@ class _Replayer:
         return replay
 
     def without_refused(self, first: dict[str, Any]) -> list[dict[str, Any]]:
-        """Replay without the commands that the app refused. They must not change the state, so the result must be
-        equal.
+        """Replay the log without the commands that the app refused.
+
+        Refused commands must not change the state, so the result must equal that of the `first` replay.
         """
         self._left_out = {entry for entry, reply in first["replies"].items() if reply.startswith(_REFUSED)}
         replays = [self.plain("without the commands that it refused")] if self._left_out else []
@@ -595,8 +609,10 @@ class _Replayer:
         return replay
 
     def folded(self, first: _Replica) -> list[dict[str, Any]]:
-        """Replay with folded snapshots: each from the previous snapshot and the entries since, and one from the whole
-        log.
+        """Run two replays that install folded snapshots, and return their records.
+
+        One replay folds each snapshot from the previous snapshot and the entries since. The other replay folds the
+        whole log into one snapshot.
         """
         if needs_copied_snapshots(first.app):
             return []  # nodes copy the state of such an app instead
@@ -732,11 +748,12 @@ _ITEMS_OF: dict[str, ItemsOf] = {
     "geraft.kv.app.KeyValueApp": _key_value_items,
     "geraft.objects.app.ObjectApp": _object_items,
 }
-"""Functions that read a state by key. They are looked up by the class name that the replaying process reports."""
+"""Functions that convert a snapshot to a mapping, by the name of the app's class as the replaying process reports
+it."""
 
 
 def _known_kind(app: object) -> str:
-    """Return the name of the app's class or base class whose states can be read by key."""
+    """Return the name of the app's class or base class for which _ITEMS_OF has a function."""
     names = (f"{kind.__module__}.{kind.__qualname__}" for kind in type(app).__mro__)
     return next((name for name in names if name in _ITEMS_OF), "")
 

@@ -3,10 +3,10 @@
     def test_it_survives_crashes(tmp_path):
         assert_survives_crashes(lambda directory: Ledger(directory / "ledger.db"), tmp_path, commands, queries=[b"sum"])
 
-The commands are applied as by a node, in groups of random size, and snapshots are made. At any step the process or the
-power fails, and a new app is made over the contents of the disk at that moment. Its records must be those of a single
-commit, no older than the newest snapshot, and its answers must be those after that commit. The remaining commands must
-then give the same replies and answers as without a crash.
+The check applies the commands like a node, in groups of random size, and creates snapshots. At each step it simulates a
+crash of the process or a power failure, and opens a new app on the files that would be left. The new app must return
+the records of a single commit that is no older than the newest snapshot. It must answer queries with the state of that
+commit. The remaining commands must then give the same replies and answers as in a run without a crash.
 """
 
 from __future__ import annotations
@@ -37,7 +37,10 @@ LosePower = Callable[[Path, random.Random, Mapping[str, int]], None]
 
 @dataclass(frozen=True, kw_only=True)
 class CrashCounts:
-    """Counts of the crashes that were checked. older: number of disks whose state was older than the last commit."""
+    """Counts of the crashes that were checked.
+
+    older: the number of crashes after which the app's state was older than its last commit.
+    """
 
     commits: int
     disks: int
@@ -45,10 +48,12 @@ class CrashCounts:
 
 
 def cut_wal(directory: Path, rng: random.Random, synced: Mapping[str, int]) -> None:
-    """Remove a random part of the WAL, as a power loss may do to a SQLite database in WAL mode with synchronous=NORMAL.
+    """Remove a random part of a SQLite WAL file, as a power loss may do in WAL mode with synchronous=NORMAL.
 
-    Use it only for runs of less than 1000 pages, which are too short for a checkpoint. synced: the number of bytes of
-    each file that were synced with os.fsync or os.fdatasync, by path below the directory. These bytes are kept.
+    Use this function only for runs that write less than 1000 pages, so that SQLite makes no checkpoint.
+
+    synced: the number of bytes that os.fsync or os.fdatasync has synced in each file, by path below the directory.
+    These bytes are kept.
     """
     for wal in directory.rglob("*-wal"):
         size_bytes = wal.stat().st_size
@@ -86,14 +91,17 @@ def assert_survives_crashes(
     disks_max: int = 60,
     seed: int = 1,
 ) -> CrashCounts:
-    """Apply the commands, and check that the app recovers from each disk that a crash could have left meanwhile.
+    """Apply the commands, and check that the app recovers from every disk content that a crash could have left.
 
-    make_app: returns an unopened app that stores its data in the directory. directory: an empty directory for the run
-    and the simulated disks. queries: passed to process_read; the answers must show the state. lose_power: needed if a C
-    library such as SQLite writes the files. It gets a copy of the files, taken at any moment, and changes it as a power
-    loss could. For SQLite in WAL mode pass cut_wal. Without lose_power the app must write with the functions of `os`,
-    as geraft.testing.power_loss describes. Raises AssertionError with the moment and the disk, which is then left in
-    the directory.
+    make_app: a function that returns an unopened app, which stores its data in the given directory.
+    directory: an empty directory for the run and the simulated disks.
+    queries: read requests for process_read, whose answers must reveal the app's state.
+    lose_power: a function that gets a copy of the files, taken at any moment, and changes the copy as a power loss
+    could. It is needed if a C library such as SQLite writes the files. For SQLite in WAL mode, pass cut_wal. Without
+    lose_power, the app must write with the functions of `os`, as geraft.testing.power_loss describes.
+
+    Raises AssertionError, which names the moment of the crash and the simulated disk. The files of that disk are left
+    in the directory.
     """
     rng = random.Random(seed)
     run = _Run(commands, queries)
@@ -130,15 +138,16 @@ def assert_survives_crashes(
 
 
 class _Step(NamedTuple):
-    """The last action of the run, and the entry of the newest snapshot at that time."""
+    """One step of a run: the action just completed, and the index of the newest snapshot at that time."""
 
     what: str
     snapshot_index: int
 
 
 class _Moment(NamedTuple):
-    """The disk contents at one possible moment of a crash. write_to: writes them to a directory that does not exist
-    yet.
+    """The disk contents at one possible moment of a crash.
+
+    write_to: a function that writes these contents to a directory that does not exist yet.
     """
 
     where: str
@@ -157,7 +166,10 @@ class _Run:
         self._steps: list[_Step] = []
 
     def left_by(self, disk: Disk) -> _Moment:
-        """Convert a disk that PowerLoss has recorded to a _Moment. Each step of the run has set one mark."""
+        """Convert a disk that PowerLoss has recorded to a _Moment.
+
+        The run calls PowerLoss.mark() once per step, so disk.marks identifies the last step before the failure.
+        """
         snapshot_index = self._steps[disk.marks - 1].snapshot_index if disk.marks else 0
         where = f"the power failed after {disk.point} changes; on the disk: {disk.what}"
         return _Moment(where, snapshot_index, disk.write_to)
@@ -226,7 +238,8 @@ class _Run:
         return CrashCounts(commits=len(self._answers), disks=count, older=older)
 
     def _check(self, app: DiskRaftApp, where: str, disk: Path) -> int:
-        """Check that the app continues correctly from the disk; return the entry that its state had reached."""
+        """Check that the app continues correctly from the disk. Return the index of the last entry in its recovered
+        state."""
         records = app.open()
         if not records:  # nothing had reached the disk: a node then installs a snapshot, or the empty state
             app.install_snapshot(None)

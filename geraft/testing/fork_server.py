@@ -1,11 +1,11 @@
 """Start Python programs quickly, by forking a process that has already loaded their modules.
 
-start_forked runs `python -m geraft` or another program in a tenth of the usual time. Two fork servers take turns, so
-that the nodes of a test have different hash seeds, which determine the order of sets, like the processes of a real
-cluster. run_program runs a program to its end, with a hash seed chosen by the caller; run_script does so for a script
-in a string.
+start_forked() starts `python -m geraft` or another program in a tenth of the usual time. It alternates between two fork
+servers, so that the nodes of a test have different hash seeds like the processes of a real cluster. (The hash seed
+determines the order of sets.) run_program() runs a program to its end, with a hash seed chosen by the caller.
+run_script() does the same for a script in a string.
 
-Run as a program (python -m geraft.testing.fork_server DESCRIPTOR MODULE ...), this module is a fork server.
+When run as a program (python -m geraft.testing.fork_server DESCRIPTOR MODULE ...), this module is a fork server.
 """
 
 from __future__ import annotations
@@ -41,8 +41,9 @@ PATCHED = ("geraft.testing.patched", *MODULES)
 """The modules for a `geraft serve` process that gevent patches before all other imports."""
 REQUEST_BYTES_MAX = 1 << 17
 HASH_SEEDS = 2
-"""Number of fork servers for MODULES, which take turns. Other lists of modules get one server, as each takes a second
-to start.
+"""Number of fork servers, each with its own hash seed, that are used in turn for MODULES.
+
+Other lists of modules get only one server, because each server takes a second to start.
 """
 
 POSSIBLE = hasattr(os, "pidfd_open")
@@ -53,7 +54,7 @@ class ForkedProcess:
     """The part of subprocess.Popen's interface that nodes need, for a process that a fork server started."""
 
     def __init__(self, pid: int, stdin: IO[str], stdout: IO[str], ended: int) -> None:
-        """ended: a pipe from which the exit code can be read."""
+        """Wrap a running process. ended: the descriptor of a pipe from which the exit code can be read."""
         self.pid = pid
         self.stdin = stdin
         self.stdout = stdout
@@ -165,15 +166,16 @@ def start_forked(
     output: int | None = None,
     new_session: bool = False,
 ) -> ForkedProcess:
-    """Run `python -m geraft ARGUMENTS` with pipes to its stdin and from its stdout. stderr: a descriptor.
+    """Start `python -m geraft ARGUMENTS` with pipes to its stdin and from its stdout, and return the process.
 
+    stderr: the file descriptor for the program's stderr.
     program: another module to run, or the path of a file that ends in .py.
     directory: the working directory, by default the current one.
-    modules: the modules that may be loaded before the program's environment is set. Pass PATCHED for a program that
-    gevent patches, because the other lists load the standard library unpatched.
-    hash_seed: by default the seed of one of the fork servers.
-    output: a descriptor for stdout, instead of the pipe.
-    new_session: run the program in a session of its own, as with subprocess.Popen.
+    modules: the modules that the fork server may import before the program's environment is set. Pass PATCHED for a
+    program that gevent patches, because the other lists load the standard library unpatched.
+    hash_seed: the program's PYTHONHASHSEED, by default the seed of one of the fork servers.
+    output: a file descriptor for stdout, instead of the pipe.
+    new_session: run the program in a session of its own, like start_new_session of subprocess.Popen.
     """
     with _lock:
         drawn = next(_turn) % HASH_SEEDS if modules == MODULES else 0

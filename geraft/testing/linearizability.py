@@ -53,9 +53,11 @@ class Model(Protocol):
 class Operation:
     """One call as its caller saw it.
 
-    called, returned: times from the same clock, in any unit. returned is None if the outcome is unknown: the call may
-    have taken effect at any time after its start, may still do so, or never will; output has no meaning then. Leave
-    calls that are known to have had no effect out of the history.
+    called: the time at which the call began, in any unit.
+    returned: the time at which the call returned, by the same clock. None means that the outcome is unknown: the call
+    may take effect at any time after its start, or never. `output` has no meaning then.
+
+    Omit from the history all calls that are known to have had no effect.
     """
 
     client: str
@@ -79,13 +81,13 @@ class Verdict(Enum):
 
 @dataclass(frozen=True, kw_only=True)
 class Report:
-    """Result of check(), with a short counterexample if the history is illegal.
+    """Result of check(), with a short counterexample if the history is not linearizable.
 
     part: the operations of the counterexample, in the order of their calls. All of them use `key`, and no order of them
-    explains their answers. Adding any single omitted operation that was called before the failing one returned would
-    not change that.
+    explains their answers. The counterexample stays illegal if any single omitted operation is added that was called
+    before the failing operation returned.
     failing: the operation of `part` after which no valid order was left.
-    configurations: number of pairs (operations ordered, state) that were tried.
+    configurations: the number of search states that were tried. Each is a set of ordered operations with a model state.
     """
 
     verdict: Verdict
@@ -112,24 +114,28 @@ class Report:
 
 
 CONFIGURATIONS_MAX = 2_000_000
-"""Maximum number of configurations in memory for one key, at about 200 bytes each. Beyond it the verdict is
-"unknown"."""
+"""Maximum number of search states in memory for one key, at about 200 bytes each.
+
+If the search needs more, the verdict is "unknown".
+"""
 SHRINK_SECONDS = 10.0
-"""Time for reducing an illegal history to a counterexample, in addition to the time limit."""
+"""Time limit for reducing an illegal history to a counterexample, in addition to the time limit of the check."""
 SHRINK_CONFIGURATIONS_MAX = 20_000
-"""Budget for checking whether an operation can be omitted from the counterexample. If it is exceeded, the operation
-stays.
+"""Maximum number of search states for checking whether one operation can be omitted from the counterexample.
+
+If the check needs more, the operation stays.
 """
 
 CHAIN_STATES_MAX = 2_000
-"""Maximum number of states of a key that are searched for a chain of operations that explains an answer."""
+"""Maximum number of model states to visit in the search for a chain of operations that explains an answer."""
 
 
 def check(history: Iterable[Operation], model: Model, *, time_limit_seconds: float = 60.0) -> Report:
-    """Check whether an order of the operations, each at a moment between its call and its return, explains all answers.
+    """Check whether the history is linearizable with respect to the model, and return a report.
 
-    Operations overlap if one returns at the moment at which the other is called. Blocks for at most about
-    time_limit_seconds, plus SHRINK_SECONDS if the history is illegal.
+    A history is linearizable if each operation can be placed at a moment between its call and its return so that the
+    resulting order explains all answers. Two operations count as concurrent if one returns at the very moment at which
+    the other is called. Blocks for at most about time_limit_seconds, plus SHRINK_SECONDS if the history is illegal.
     """
     started = time.monotonic()
     deadline = started + time_limit_seconds
@@ -170,7 +176,7 @@ def check(history: Iterable[Operation], model: Model, *, time_limit_seconds: flo
 
 
 def assert_linearizable(history: Iterable[Operation], model: Model, *, time_limit_seconds: float = 60.0) -> Report:
-    """Run check(). Raises AssertionError with a picture of the operations unless the history is linearizable."""
+    """Run check(). Raises AssertionError with a diagram of the operations unless the history is linearizable."""
     report = check(history, model, time_limit_seconds=time_limit_seconds)
     if report.verdict is not Verdict.OK:
         raise AssertionError(str(report))
@@ -181,13 +187,15 @@ def assert_linearizable(history: Iterable[Operation], model: Model, *, time_limi
 
 
 class _Search:
-    """Search for an order of the operations, which are sorted by their calls.
+    """Search for a valid order of the operations, which must be sorted by the times of their calls.
 
-    The events (call or return) of operations that are not yet ordered form a linked list, sorted by time. The
-    operations called before the first return in the list may come next. Two rules keep the search small. A read that
-    may come next and whose recorded answer fits the state is placed next at once: in any valid order of the rest, it
-    could be moved to the front. An operation of unknown outcome is tried only after all others and only if it changes
-    the state; of several with equal input, only the earliest is tried.
+    The call and return events of the operations that are not yet ordered form a linked list, sorted by time. An
+    operation may come next if its call precedes the first return in the list. Two rules keep the search small:
+
+    1. If a read may come next and its recorded answer fits the state, it is placed next without trying alternatives.
+    This is safe because the read could be moved to the front of any valid order of the remaining operations.
+    2. An operation of unknown outcome is tried last, and only if it changes the state. If several such operations have
+    the same input, only the earliest is tried.
     """
 
     def __init__(
@@ -198,7 +206,7 @@ class _Search:
         self.final_state: Hashable = None
         """The state after the order that was found."""
         self.furthest = -1
-        """Number of the operation at whose return the search got stuck, in the attempt that got furthest in time."""
+        """Number of the latest operation at whose return any branch of the search got stuck."""
         self._step = model.step
         self._state = state
         self._deadline = deadline
@@ -323,11 +331,14 @@ class _Search:
 class _Shrinker:
     """Reduce an illegal history to a small counterexample.
 
-    An omitted operation must not be the cause of the violation: any read looks wrong without the write of its value. So
-    a set of operations is a counterexample only if it is illegal, stays illegal when any single omitted operation is
-    added at any time, and would be legal if the failing operation had not been answered. Several omitted operations may
-    explain the answer only together. A shortest chain of such operations is then included too, for example the
-    compare-and-sets that led to the value read.
+    Omitting operations can cause a false violation: any read looks wrong without the write of its value. So a set of
+    operations counts as a counterexample only if all of these conditions hold:
+    - The set is illegal.
+    - It stays illegal if any single omitted operation is added at any time.
+    - It would be legal if the failing operation had not been answered.
+
+    Sometimes several omitted operations explain the failing answer only together, for example the compare-and-sets that
+    led to the value read. The shortest chain of such operations is then included too.
     """
 
     def __init__(self, operations: Sequence[Operation], furthest: int, model: Model, state: Hashable) -> None:
@@ -365,8 +376,9 @@ class _Shrinker:
         return self._verdict(chosen, failing_answered=False) is not Verdict.OK
 
     def _explaining_operations(self, chosen: set[int], *, failing_answered: bool = True) -> Iterator[int]:
-        """Yield each omitted operation that might make a valid order possible if it took effect at any time; latest
-        first.
+        """Yield the omitted operations that might make the chosen ones legal, the latest first.
+
+        Each omitted operation is tried as if it could take effect at any time.
         """
         for number in reversed(self._changing):
             if number not in chosen:
@@ -498,8 +510,8 @@ class Recorder:
     def operation(self, client: str, input: Any) -> Iterator[OpenCall]:
         """Record the `with` block as one call.
 
-        An exception that excludes any effect (NothingHappened, Rejected) removes the call from the history. After any
-        other exception its outcome is unknown. The exception is raised again in both cases.
+        If the block raises NothingHappened or Rejected, the call had no effect and is removed from the history. After
+        any other exception, the call's outcome is unknown. The exception is raised again in both cases.
         """
         call = OpenCall(client, input, time.monotonic_ns())
         with self._lock:

@@ -35,7 +35,7 @@ _ABORT = struct.pack("ii", 1, 0)  # SO_LINGER: closing sends a reset
 
 
 class _End:
-    """One of the two sockets of a connection, with the bytes read from it for the other socket."""
+    """One of the two sockets of a proxied connection, with a buffer of the bytes to forward to the other socket."""
 
     __slots__ = (
         "closed",
@@ -72,8 +72,10 @@ class _End:
 
 
 class _Connection:
-    """The two sockets of a proxied connection: one to the client and one to the listener. Either can stay open
-    alone."""
+    """The two sockets of a proxied connection: one to the client and one to the server.
+
+    One socket can stay open after the other is closed.
+    """
 
     __slots__ = ("far", "hanging", "near", "owed", "target")
 
@@ -84,11 +86,14 @@ class _Connection:
         """The socket to the listener. None until the proxy connects, which it does only while neither direction is
         cut."""
         self.hanging = False
-        """Whether the connection is half open: one socket is closed, and the other peer has not noticed. Its bytes are
-        discarded.
+        """Whether the connection is half open: one socket is closed, and the peer of the other socket has not
+        noticed.
+
+        Bytes from that peer are discarded.
         """
         self.owed: Pair | None = None
-        """The direction in which a reset must be delivered as soon as the cut of that direction ends."""
+        """The direction in which a connection reset is pending. The reset is delivered once that direction is no
+        longer cut."""
 
     @property
     def ends(self) -> list[_End]:
@@ -120,9 +125,11 @@ class Links:
     # Adding and closing links
 
     def add(self, dialler: str, listener: str, target: str) -> str:
-        """Listen on a free address of 127.0.0.1 for connections from `dialler`; return the address.
+        """Start a proxy for connections from `dialler` to `listener`, and return its address, a free port of
+        127.0.0.1.
 
-        target: "host:port" of the listener, which need not listen yet.
+        dialler, listener: the names of the client and the server.
+        target: "host:port" of the server, which need not listen yet.
         """
         host, _, port = target.rpartition(":")
         accepting = socket.create_server(("127.0.0.1", 0), backlog=128)

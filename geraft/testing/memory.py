@@ -28,14 +28,16 @@ BEGAN_AT = 1_800_000_000.0
 
 
 class MemoryCluster(Generic[Object]):
-    """Hold a replicated object in this process and treat calls as a cluster does. Thread-safe.
+    """A test double for a cluster, which holds a replicated object in this process. Thread-safe.
 
-    Arguments and answers are converted to bytes and back, values that can't be sent are refused, and the changes of a
-    method that raises are undone. make: the class, or a function that makes the object. Time advances only through
-    pass_time and run_by. feature_level: by default the newest, as in a cluster founded by this release.
+    Calls behave as in a real cluster. Arguments and answers are converted to bytes and back, values that can't be sent
+    are refused, and the changes of a method that raises are undone. Types and limits are checked too, except the size
+    of a command. Time advances only through pass_time() and run_by().
 
-    Types and limits are checked as in a cluster, except the size of a command. Set the attribute `unreachable` to an
-    error, such as NoLeader("cut off"), and every call raises that error.
+    make: the class of the object, or a function that creates the object.
+    feature_level: the cluster's feature level. The default is the newest, as in a cluster founded by this release.
+
+    Set the attribute `unreachable` to an error, such as NoLeader("cut off"), to make every call raise that error.
     """
 
     def __init__(self, make: Callable[[], Object], *, feature_level: int = FEATURE_LEVEL) -> None:
@@ -47,7 +49,7 @@ class MemoryCluster(Generic[Object]):
         self.index = 0
         self.seconds = 0.0
         self.wall_clock: Callable[[], float] | None = None
-        """An optional function that returns the Unix time for each command, for a time of day that advances by
+        """An optional function that returns the Unix time for each command. Set it to let the time of day advance by
         itself."""
         self.unreachable: Exception | None = None
         """If set, every call raises this exception. Use it to test the behaviour when the cluster is unreachable."""
@@ -81,7 +83,7 @@ class MemoryCluster(Generic[Object]):
 
     @contextmanager
     def rolled_back(self) -> Iterator[None]:
-        """Restore the object, the time and the reachability of the cluster at the end of the block."""
+        """At the end of the block, restore the object, the time and `unreachable` to their values at its beginning."""
         before, seconds, unreachable = self.app.snapshot(), self.seconds, self.unreachable
         try:
             yield

@@ -208,7 +208,8 @@ class Lock:
 class Hold:
     """Try to acquire a fenced lock without waiting. The answer is whether the owner got the lock.
 
-    token: the owner's fencing token, set on the recorded call once it is known. A later holder must get a higher one.
+    token: the owner's fencing token, which the caller sets on the recorded call once it is known. A later holder must
+    get a higher token.
     """
 
     lock: str

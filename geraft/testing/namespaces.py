@@ -56,7 +56,7 @@ def inside_own_namespace() -> bool:
 
 
 class Namespaces:
-    """A network namespace for each node; clients outside use that of this process. A context manager."""
+    """A context manager that creates a network namespace for each node. Clients use the namespace of this process."""
 
     def __init__(self, nodes: Sequence[str], outside: str) -> None:
         if not inside_own_namespace():

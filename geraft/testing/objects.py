@@ -104,8 +104,10 @@ def _parse(number: int, line: str, target: Any) -> tuple[str, list[Any], dict[st
 
 
 def _call(method: Callable[..., object], *args: Any, **kwargs: Any) -> None:
-    """Make the call and ignore its errors, as refused calls are recorded too. Invalid arguments raise
-    ArgumentRefused."""
+    """Call the method and ignore its errors, because refused calls are recorded too.
+
+    Only invalid arguments raise an error, ArgumentRefused.
+    """
     try:
         method(*args, **kwargs)
     except ArgumentRefused:
@@ -120,7 +122,8 @@ def _call(method: Callable[..., object], *args: Any, **kwargs: Any) -> None:
 def make_up(factory: Callable[[], Any]) -> Calls:
     """Generate calls of every command and query, with arguments that match their annotations.
 
-    The result is the same each time. If annotations are too vague, raises ConfigError with the method and the cause.
+    The result is the same each time. Raises ConfigError, which names the method and the cause, if an annotation is too
+    vague.
     """
 
     def story(target: Any) -> None:

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from itertools import cycle, islice
 
 PORTS = range(10_000, 32_000)
-"""Ports for nodes. They are below the ephemeral range, as an outgoing connection could take the port of a stopped
+"""Ports for nodes. They lie below the ephemeral range, so that no outgoing connection takes the port of a stopped
 node."""
 PORTS_OF_A_PROCESS = 500
 

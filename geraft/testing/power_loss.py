@@ -3,16 +3,18 @@
     def test_it_survives_a_power_loss(tmp_path):
         assert_survives_power_loss(lambda directory: MyStorage(directory / "log"), tmp_path, calls)
 
-calls: functions that get the store in turn, such as `lambda storage: storage.write(Ballot(2), [])`. All changes that
-the store makes to its files are recorded. For this the store must use the functions of `os` (os.open, os.pwrite,
-os.fdatasync, os.replace and so on), without file objects. Then, for each single write, sync and change of a name, disks
-are generated as a power failure at that point could have left them, and the store is opened on each. The store must
-hold all data of the finished calls, and either all or nothing of the call in progress.
+`calls` is a sequence of functions that take the store, such as `lambda storage: storage.write(Ballot(2), [])`. They run
+in order, and all changes that the store makes to its files are recorded. For this the store must use the functions of
+`os` (os.open, os.pwrite, os.fdatasync, os.replace and so on), without file objects.
 
-Synced data is always on the disk. Unsynced changes are the writes to a file, and the names created, changed or removed
-in a directory, since its last sync. For each file and directory, the disk holds none of these changes, all of them, or
-a random part in any order. Single writes may be torn at sector boundaries and within a sector. `PowerLoss` can also
-record code that is not a store, and `Recording.disks` returns the disks.
+For each write, sync and change of a file name, the check then generates "disks": the sets of files that a power failure
+at that point could have left. The store is opened on each disk. It must hold all data of the finished calls, and either
+all or nothing of the call in progress.
+
+Synced data is always on the disk. A file's unsynced changes are the writes since its last sync. A directory's unsynced
+changes are the names created, changed or removed since its last sync. For each file and directory, the disk holds none
+of these changes, all of them, or a random part in any order. Single writes may be torn at sector boundaries and within
+a sector. `PowerLoss` can also record code that is not a store, and `Recording.disks` returns the disks.
 """
 
 from __future__ import annotations
@@ -76,9 +78,9 @@ class Truncate:
 
 @dataclass(frozen=True, slots=True)
 class Rename:
-    """Names of a directory that changed in one atomic step, each with its new inode, or None if it was removed.
+    """An atomic change of directory entries. Each changed name has its new inode, or None if it was removed.
 
-    made_directory: whether the name is that of a new directory.
+    made_directory: whether the change creates a directory.
     """
 
     inode: int
@@ -123,7 +125,8 @@ ROOT: Final = 0
 class Disk:
     """Contents of a directory that a power failure could have left.
 
-    point: number of changes before the failure. marks: number of marks set by then.
+    point: the number of recorded changes before the failure.
+    marks: the number of calls of PowerLoss.mark() before the failure.
     """
 
     point: int
@@ -158,10 +161,11 @@ class Recording:
     marks: tuple[int, ...]
 
     def disks(self, rng: random.Random, *, random_disks: int = 3) -> Iterator[Disk]:
-        """Yield disks for the point before the first change and for the point after each change.
+        """Yield the disk contents that a power failure could leave before the first change and after each change.
 
-        At each point, one disk has none of the unsynced data, one has all of it, and `random_disks` more have random
-        parts of it. Marks set at a point count as set before the failure.
+        At each such point, one disk has none of the unsynced data, one has all of it, and `random_disks` more have
+        random parts of it. A call of PowerLoss.mark() directly after a change counts as made before the failure at that
+        point.
         """
         inodes = _copy(self.before)
         for point in range(len(self.changes) + 1):
@@ -317,7 +321,7 @@ class PowerLoss:
         self._originals: list[tuple[Any, str, Any]] = []
         self._before: Inodes = {}
         self.changes_until_kill: int | None = None
-        """If set, Killed is raised once after this number of further changes."""
+        """Number of further file changes after which Killed is raised once; None for never."""
 
     @property
     def recording(self) -> Recording:
@@ -539,9 +543,11 @@ Content = tuple[StoredState, list[Entry]]
 class PowerLossCounts:
     """Counts of the power failures that were checked.
 
-    points: number of points of the run at which the power failed. disks: number of disks on which the store was opened.
-    under_way: number of disks that held all data of the call in progress. in_recovery: number of disks left by a second
-    failure, while the store was being opened. kills: number of calls during which the process was killed and restarted.
+    points: the number of points of the run at which a power failure was simulated.
+    disks: the number of simulated disks on which the store was opened.
+    under_way: the number of disks that held all data of the call in progress.
+    in_recovery: the number of disks left by a second failure while the store was being opened.
+    kills: the number of calls during which the process was killed and restarted.
     """
 
     calls: int
@@ -573,16 +579,16 @@ def assert_survives_power_loss(
     second_losses: float = 0.02,
     kills: float = 0.1,
 ) -> PowerLossCounts:
-    """Make the calls, and check the store on each disk that a power failure could have left meanwhile.
+    """Run the calls on a store, and check the store on every disk content that a power failure could have left.
 
-    make_storage: returns an unopened store that keeps its data in the directory. directory: an empty directory for the
-    run and the simulated disks. second_losses: share of the disks on which the power fails again while the store is
-    opened. kills: share of the calls during which the process is killed. A new process then opens the store and finds
-    all writes, synced or not, in the cache of the operating system. The data that it finds there must survive a later
-    power failure.
+    make_storage: a function that returns an unopened store, which keeps its data in the given directory.
+    directory: an empty directory for the run and the simulated disks.
+    second_losses: the fraction of the disks on which the power fails again while the store is being opened.
+    kills: the fraction of the calls during which the process is killed. A new process then opens the store and finds
+    all writes, synced or not, in the cache of the operating system. That data must survive a later power failure.
 
-    Raises AssertionError with the point and the disk, which is then left in the directory; NotRecorded if the store
-    does not use the functions of os.
+    Raises AssertionError, which names the point of the failure and the simulated disk. The files of that disk are left
+    in the directory. Raises NotRecorded if the store does not use the functions of `os`.
     """
     rng = random.Random(seed)
     model = MemoryStorage()
@@ -633,7 +639,10 @@ def assert_survives_power_loss(
 
 
 def _done_or_killed(call: Call, storage: RaftStorage) -> bool:
-    """Make the call; return False if it was killed. After a kill, only the caller still refers to the store."""
+    """Run the call on the store. Return False if the call was interrupted by Killed.
+
+    After a kill, only the caller of this function still holds a reference to the store.
+    """
     try:
         call(storage)
     except Killed:
@@ -682,7 +691,7 @@ class _Check:
 
 
 def with_sync(control: Any, sync: Callable[[int], object]) -> Any:
-    """Return a replacement of fcntl.fcntl that calls the given function for the command by which macOS syncs a file."""
+    """Return a replacement for fcntl.fcntl (`control`) that calls `sync` for F_FULLFSYNC, the sync command of macOS."""
 
     def call(descriptor: int, command: int, *argument: Any) -> Any:
         return sync(descriptor) if command == FULL_SYNC else control(descriptor, command, *argument)

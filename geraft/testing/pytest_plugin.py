@@ -58,8 +58,11 @@ LOG_SECONDS = 10.0
 class _CurrentLogCapture(pytest.LogCaptureFixture):  # type: ignore[misc]  # final only for type checkers
     @property
     def handler(self) -> Any:
-        """Return the log handler after the records of geraft's threads have reached it. All methods of caplog use
-        it."""
+        """Wait until the queued log records of geraft's threads have reached the log handler, and return the
+        handler.
+
+        All methods of caplog read the records through this property.
+        """
         log_queue = sys.modules.get("geraft.threads.log_queue")
         if log_queue is not None:
             log_queue.flush_logs(LOG_SECONDS)
@@ -94,14 +97,15 @@ def raft_cluster(request: pytest.FixtureRequest, tmp_path: Any) -> Iterator[Clus
 
 @pytest.fixture
 def simulated_cluster(request: pytest.FixtureRequest) -> SimulatedCluster:
-    """Simulate a cluster with your app on virtual time, once for each of `seeds`. Raises SimulationFailed.
+    """Return a function that simulates a cluster with your app on virtual time, once for each of its `seeds`.
 
-    simulated_cluster(app_factory, commands): app_factory makes a SimpleRaftApp. commands: a sequence from which
-    simulated callers choose, or a function that makes a command from a random.Random. Returns how often each rare
-    situation occurred.
+    Call it as simulated_cluster(app_factory, commands). It returns how often each rare situation occurred, and raises
+    SimulationFailed if a check fails. One check is that equal states have equal state hashes.
 
-    The app may also be a DiskRaftApp, or a replicated object with record(Bank, story).commands as its commands. Without
-    an app, geraft's own registers are simulated. Equal states must have equal state hashes.
+    app_factory: creates a SimpleRaftApp, a DiskRaftApp or a replicated object. Without an app, geraft's own registers
+    are simulated.
+    commands: a sequence from which simulated callers choose, or a function that makes a command from a random.Random.
+    For a replicated object, pass record(Bank, story).commands.
     """
     from geraft.testing.simulation import Simulation
 

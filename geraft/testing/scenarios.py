@@ -147,7 +147,7 @@ def replay(text: str) -> str:
 
 
 class FixedChance(random.Random):
-    """Random source that always returns the same point of a range: `fraction` of the way from its lower end."""
+    """A fake random source that always returns the value at `fraction` (0 to 1) of the requested range."""
 
     fraction = 0.0
 
@@ -276,8 +276,9 @@ class Story:
             self._deliver_all()
 
     def do_elect(self, id: str) -> None:
-        """elect ID: let time pass until this server leads. It gets the shortest random delays, and the others the
-        longest.
+        """elect ID: let time pass until this server is the leader.
+
+        The server gets the shortest random delays, and the other servers get the longest.
         """
         for other, chance in self.chance.items():
             chance.fraction = 0.0 if other == id else 1.0
@@ -362,7 +363,7 @@ class Story:
         self.cut.clear()
 
     def do_connect(self, id: str, peer: str) -> None:
-        """connect ID PEER: this server's streams to the peer broke and were opened again."""
+        """connect ID PEER: report to server ID that its streams to PEER broke and were opened again."""
         self._step(id, PeerDisconnected(peer=peer))
         self._step(id, PeerConnected(peer=peer))
 
@@ -490,10 +491,9 @@ class Story:
         self._start(id)
 
     def do_replace(self, id: str, server: str) -> None:
-        """replace ID SERVER: SERVER, which has an empty store now, asks server ID to remove the earlier member of its
-        name.
+        """replace ID SERVER: SERVER, whose store is now empty, asks server ID to remove the old member named SERVER.
 
-        If that member is gone already, SERVER asks to be added.
+        If that member was already removed, SERVER asks to be added.
         """
         store_id = self.servers[server].store_id
         if server in self._raft(id).configuration.members:

@@ -90,9 +90,11 @@ def entry_ids(batches: Sequence[EntryBatch]) -> list[EntryId]:
 
 
 class StorageSuite:
-    """Base class for the tests of a store. The subclass needs a name that begins with Test, and make_storage.
+    """Base class for the tests of a log store.
 
-    persistent: whether stored data outlives the object, so that a second object made for the same directory finds it.
+    The name of a subclass must begin with Test, and the subclass must define make_storage().
+
+    persistent: whether stored data outlives the store object, so that a second object for the same directory finds it.
     If false, the same object must keep its data across close() and open().
     """
 
@@ -548,7 +550,8 @@ class StorageSuite:
     # Everything at once ----------------------------------------------------------------------------------------------
 
     def test_any_sequence_of_calls_agrees_with_a_list_of_entries(self) -> None:
-        """Compare random writes, compactions, reads and reopenings from Hypothesis with a plain list as the model."""
+        """The store must behave like a plain list under random writes, compactions, reads and reopenings (by
+        Hypothesis)."""
         check_any_sequence_of_calls(self)
 
 
@@ -691,8 +694,10 @@ class _Checked:
     def _batches(
         self, parts: list[tuple[int, int, list[bytes] | EntryKind | Configuration]]
     ) -> tuple[list[EntryBatch], list[Entry]]:
-        """Return the parts as batches that each start shortly before the end of the log, and the expected log
-        afterwards.
+        """Build one batch from each part. Return the batches, and the entries that the log must hold once they are
+        written.
+
+        Each part is (back, term, content). Its batch overwrites the last `back` entries of the log.
         """
         batches, entries = [], list(self.entries)
         for back, term, piece in parts:

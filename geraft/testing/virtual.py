@@ -29,11 +29,15 @@ def bootstrap_batch(configuration: Configuration) -> EntryBatch:
 
 
 class VirtualServer:
-    """A server whose clock and disk are controlled by its owner: a scenario or a simulation.
+    """A server whose clock and disk are controlled by its owner, which is a scenario or a simulation.
 
-    raft: None while the server is down. A crash leaves the store as it is, and drops writes that wait for the disk.
-    clock_seconds: the server's own clock; the owner advances it and sends Tick. starts: number of starts, by which the
-    owner recognises events of an earlier run. ballot, catalogue: contents of the disk.
+    A crash leaves the store as it is, and drops the writes that wait for the disk.
+
+    raft: the server's Raft instance, or None while the server is down.
+    clock_seconds: the server's own clock. The owner advances it and sends Tick.
+    starts: the number of starts, by which the owner recognises events from before a restart.
+    ballot: the term and vote on the disk.
+    catalogue: the snapshot records on the disk.
     """
 
     def __init__(self, id: str, store_id: str, batches: Sequence[EntryBatch]) -> None:

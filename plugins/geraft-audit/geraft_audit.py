@@ -102,10 +102,13 @@ class Audit:
 
 
 class Trail:
-    """The SQLite file with every command. days, rows_max: how many commands are kept; 0 for all.
+    """The audit trail: an SQLite file that records every command.
 
-    A feed of each node provides the commands without a gap, also after restarts of the node and of this process. If the
-    log was compacted before it was read, the table `gaps` lists the missing ranges of entries.
+    days: the number of days for which commands are kept, 0 for no limit.
+    rows_max: the maximum number of commands that are kept, 0 for no limit.
+
+    The commands come from a feed of each node, which has no gaps even across restarts of the node and of this process.
+    If the log was compacted before the feed read it, the table `gaps` lists the missing ranges of entries.
     """
 
     def __init__(self, path: str, days: float = 0.0, rows_max: int = 0) -> None:
@@ -115,7 +118,8 @@ class Trail:
         self._pruned_at = 0.0
 
     def open(self) -> Database:
-        """Open the database, and create it if it does not exist. For one thread; the caller closes it."""
+        """Open the database, and create it if it does not exist. Only one thread may use the result, and the caller
+        closes it."""
         from sqlite_utils import Database
 
         with suppress(FileExistsError):
@@ -227,15 +231,18 @@ def _is_commit(command: bytes) -> bool:
 
 @contextmanager
 def _writing(database: Database) -> Iterator[None]:
-    """Run the block in one transaction, which takes the write lock at its beginning: SQLite does not let a transaction
-    wait for the lock after a read."""
+    """Run the block in one transaction that takes the write lock at its beginning.
+
+    The lock is taken early because SQLite does not let a transaction wait for it after a read.
+    """
     database.conn.execute("BEGIN IMMEDIATE")
     with database.conn:
         yield
 
 
 def _enable_wal(database: Database) -> None:
-    """Enable WAL mode. Retries while other connections use the file, as SQLite itself does not wait for this."""
+    """Enable WAL mode. Retries while other connections use the file, because SQLite does not wait for them in this
+    case."""
     until = time.monotonic() + BUSY_SECONDS
     while True:
         try:

@@ -14,8 +14,10 @@ from geraft import RaftNode, signals, tracing
 
 TRACE_BYTES, SPAN_BYTES = 16, 8
 LOOK_SECONDS = 0.01
-"""Interval between checks whether the program has set a provider. Checking at each call would double the call's
-cost."""
+"""Interval between checks whether the program has set a tracer provider.
+
+Checking at each call would double the cost of the call.
+"""
 
 
 class OtelTracer(tracing.Tracer):
@@ -42,7 +44,7 @@ class OtelTracer(tracing.Tracer):
     def step_taken(
         self, node: RaftNode, *, step: str, index: int, context: bytes, began: float, ended: float, **_: Any
     ) -> None:
-        """Record a step of a write, as a receiver of write_traced."""
+        """Create a span for one stage of a traced write at a node. This is a receiver of the signal write_traced."""
         parent = unpacked(context)
         if parent is None:
             return  # traced by another tracer

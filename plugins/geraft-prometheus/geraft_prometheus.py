@@ -94,7 +94,10 @@ class _Counts:
 
 
 def _ignores_attached(receiver: Any) -> Any:
-    """Mark a receiver as local, so that an attached process does not fetch signals for it from the node's process."""
+    """Mark a signal receiver as one that only needs the signals of nodes in its own process.
+
+    A process that is attached to another process's node then does not fetch signals for this receiver.
+    """
     receiver._geraft_ignores_attached = True
     return receiver
 
@@ -118,7 +121,10 @@ class Exporter(Collector):
         }
 
     def connect(self) -> None:
-        """Connect to the signals of nodes, and register this exporter. A registry reads only its first exporter."""
+        """Connect to the signals of nodes, and register this exporter.
+
+        If several exporters are connected to one registry, only the first one exports.
+        """
         with _connecting:
             exporters = _exporters.setdefault(self._registry, [])
             if self not in exporters:
@@ -301,10 +307,13 @@ def gauges_of(statuses: Iterable[NodeStatus]) -> Iterator[GaugeMetricFamily]:
 
 
 def page_of(status: NodeStatus, measured: Measurements | None = None, names: Collection[str] = ()) -> bytes:
-    """Return the metrics of one node in the format of Prometheus, also in a process that does not run the node.
+    """Return the metrics of one node in the format of Prometheus. This also works in a process that does not run the
+    node.
 
-    Without `measured` the result has only gauges. Counts that only signals report are missing: failures of the app,
-    snapshots, transfers. names: the only metrics to return, as in the request parameter name[].
+    The result lacks the counts that only signals report: failures of the app, snapshots and transfers.
+
+    measured: the node's measurements. Without them, the result has only gauges.
+    names: if given, only the metrics with these names are returned, like the request parameter name[].
     """
 
     class OneNode(Collector):

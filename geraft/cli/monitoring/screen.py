@@ -33,7 +33,8 @@ class TransferConfirmed:
 class TransferPrompt:
     """The prompt in which the user selects a voter and confirms a leadership transfer.
 
-    targets: ids of voters, "" for the one with the longest log. at: index of the selected target.
+    targets: the ids of the voters to choose from. "" stands for the voter with the longest log.
+    at: the index of the selected target.
     """
 
     leader_id: str
@@ -47,11 +48,15 @@ class TransferPrompt:
 
 @dataclass(slots=True, kw_only=True)
 class Screen:
-    """State of the display. update(), show_transfer_result() and press() change it.
+    """State of the monitor's display. update(), show_transfer_result() and press() change it.
 
-    seeds: addresses that are asked first. picture: from picture_of, {} before the first answer. points: as in Watcher.
-    chosen: id of the member under the cursor. message: result of the last key. is_transferring: a transfer was
-    requested and its outcome is unknown. age_seconds: age of the picture if that is unusually old, else 0.
+    seeds: the addresses that are polled first.
+    picture: the cluster summary from picture_of(), or {} before the first answer.
+    points: the data points of the plots, by member id, as in Watcher.points.
+    chosen: the id of the member under the cursor.
+    message: the text that reports the result of the last key press.
+    is_transferring: whether a leadership transfer was requested and its outcome is still unknown.
+    age_seconds: the age of the cluster summary if it is unusually old, else 0.
     """
 
     seeds: Sequence[str] = ()
@@ -78,7 +83,10 @@ class Screen:
         return next((at for at, member in enumerate(self.rows) if member["id"] == self.chosen), 0)
 
     def update(self, picture: Figures) -> None:
-        """Show a new picture. A seed that has never answered has no id and appears with its address."""
+        """Show a new cluster summary from picture_of().
+
+        A seed that has never answered has no id, and is listed under its address.
+        """
         members = [{**member, "id": member["id"] or member["address"]} for member in picture["members"]]
         self.picture = {**picture, "members": members}
         rows = self.rows

@@ -23,7 +23,7 @@ BLOCKS = " ▁▂▃▄▅▆▇█"
 ASCII_BLOCKS = " _.-=+*#"
 """Characters of the plots, the lowest first."""
 POINTS = {"committed": 0, "log write": 1, "commit": 2, "lag": 3}
-"""For each figure that has a plot beside it, the index of its value in a point of the Watcher."""
+"""Maps the label of each plotted figure to the index of its value in a data point (see watcher.point_of)."""
 RECENT_COMMITS = "recent commits/s"
 PLOT_WIDTH_MAX = 60
 LABEL_WIDTH = 11

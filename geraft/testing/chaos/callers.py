@@ -26,13 +26,16 @@ END_FILE = "callers-end"
 
 @dataclass(frozen=True, kw_only=True)
 class Load:
-    """Settings of the callers.
+    """Settings of the callers that generate the load of a chaos run.
 
-    directory: where the journals are written. began: start of the load by time.monotonic(), which all processes of the
-    machine share. pause_seconds: average pause between two calls of a caller. keys: number of keys in use at a time.
-    Other keys replace them every epoch_seconds, as many calls of unknown outcome on one key would make the history hard
-    to check. reads: "linearizable", "lease", or "both" at random. "stale" makes the check fail on purpose, as the
-    history treats all reads as linearizable.
+    directory: the directory to which the journals of calls are written.
+    began: the start of the load, by time.monotonic(). All processes of the machine share that clock.
+    pause_seconds: the average pause between two calls of a caller.
+    keys: the number of keys in use at a time.
+    epoch_seconds: the interval at which the keys are replaced by new ones. Many calls of unknown outcome on a single
+    key would make the history hard to check.
+    reads: the consistency of reads: "linearizable", "lease", or "both" for a random choice. "stale" makes the check
+    fail on purpose, because the history treats all reads as linearizable.
     """
 
     directory: str
@@ -90,9 +93,9 @@ def _call_on(
     journal: Journal,
     ended: Callable[[], bool],
 ) -> None:
-    """Make calls until ended() is true.
+    """Make random calls through the caller and record them in the journal, until ended() is true.
 
-    Each value is written once. A compare-and-set expects the value that this caller saw last.
+    Each write uses a new value. A compare-and-set expects the value that this caller saw last.
     """
     count = 0
     seen: dict[str, bytes | None] = {}
@@ -148,10 +151,13 @@ def call_from_within(node: RaftNode, path: Path) -> None:
 
 
 class OutsideCallers:
-    """Threads outside of the nodes, each with a Client. errors: exceptions that ended a thread; none are expected."""
+    """Caller threads that run outside of the nodes, each with its own Client.
+
+    errors: the exceptions that ended a thread. The list is empty in a successful run.
+    """
 
     def __init__(self, addresses: list[str], load: Load, credentials: str | None = None) -> None:
-        """credentials: the directory of the credentials that all clients use."""
+        """Start the threads. credentials: the directory of the TLS credentials that all clients use."""
         self._credentials = credentials
         self.journal = Journal(Path(load.directory) / "outside.jsonl")
         self.errors: list[BaseException] = []

@@ -39,8 +39,9 @@ class Played:
     error: str = ""
     """An error that fails the run, "" if there was none."""
     refused: list[str] = field(default_factory=list)
-    """Errors of the fault's own requests, such as a transfer, that the cluster did not carry out. They don't fail the
-    run.
+    """Errors of the requests that the fault made and the cluster did not carry out, such as a leadership transfer.
+
+    These errors do not fail the run.
     """
 
     def __str__(self) -> str:
@@ -77,7 +78,7 @@ class Player:
             thread.join()
 
     def is_controlled(self, node: str) -> bool:
-        """Whether a fault currently controls the node's process. If so, it is not an error that the process is down."""
+        """Whether a fault currently controls the node's process, in which case the process is allowed to be down."""
         with self._lock:
             return node in self._in_hand
 
@@ -215,8 +216,8 @@ class Player:
                 raise ValueError(f"unknown kind of fault: {kind}")
 
     def _ask(self, played: Played, what: Callable[[Client], object]) -> None:
-        """Make a request to the cluster. An error is only recorded, as the faults may keep the cluster from serving
-        it."""
+        """Make a request to the cluster. An error is recorded and not raised, because faults may make the request
+        fail."""
         try:
             with self.cluster.client(ADMIN_SECONDS) as client:
                 what(client)

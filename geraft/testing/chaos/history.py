@@ -78,7 +78,8 @@ class Journal:
 class Seen:
     """The calls that were read from journals.
 
-    refused, unknown: the number of calls with that outcome, by error. The error `lost` stands for calls that were
+    refused: the number of calls that had no effect, for each error.
+    unknown: the number of calls of unknown outcome, for each error. The error `lost` stands for calls that were
     interrupted by SIGKILL.
     """
 

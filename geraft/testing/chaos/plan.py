@@ -51,7 +51,8 @@ BY_LINKS_ONLY = frozenset({"slow", "half-open", "reset"})
 class Fault:
     """One fault of a plan.
 
-    at_seconds: its start, counted from the start of the load. draw: seed of the random choices made when it is played.
+    at_seconds: the start of the fault, counted from the start of the load.
+    draw: the seed of the random choices that are made when the fault is injected.
     """
 
     at_seconds: float

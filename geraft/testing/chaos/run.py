@@ -29,12 +29,13 @@ SNAPSHOT_OPTIONS = ["--snapshot-every", "300", "--trailing-entries", "100"]
 """Options that make each node compact its log so often that a node that was down needs a snapshot to catch up."""
 PROGRESS_SECONDS = 5.0
 HEAL_SECONDS = 30.0
-"""Time after the last fault within which a write must be acknowledged."""
+"""Time limit after the last fault for the cluster to acknowledge a write."""
 EVEN_SECONDS = 60.0
-"""Time after the last call within which all nodes must hold the same state."""
+"""Time limit after the last call for all nodes to reach the same state."""
 SHADOW_SECONDS = 3.0
-"""A gap without acknowledged writes is attributed to a fault if it begins up to this long after the fault's end, unless
-another fault has begun by then.
+"""Time after the end of a fault during which a new gap in the acknowledged writes is still attributed to that fault.
+
+The period ends early if another fault begins.
 """
 CHECK_SECONDS = 120.0
 CERTIFICATE_SECONDS = 60.0
@@ -89,8 +90,8 @@ class FaultResult:
 class ChaosOutcome:
     """Result of a run. The run has passed if the history is linearizable and there are no complaints.
 
-    complaints: problems found outside of the history. silence: the longest time without an acknowledged write, in
-    seconds, and when it began.
+    complaints: the problems that were found by other checks than the linearizability check.
+    silence: the length and the start of the longest period without an acknowledged write, in seconds.
     """
 
     setting: ChaosSetting
@@ -164,8 +165,8 @@ def _in_order(operations: Sequence[Operation], began: float) -> str:
 class Chaos:
     """One run of a cluster under load and faults.
 
-    directory: an empty directory for the nodes' data and logs, the plan, the journals and the history. say: called with
-    each line of progress.
+    directory: an empty directory for the nodes' data and logs, the plan, the journals and the history.
+    say: a function that is called with each progress message.
     """
 
     def __init__(self, directory: Path, setting: ChaosSetting, say: Callable[[str], None] = lambda line: None) -> None:

@@ -8,8 +8,11 @@ from typing import Any
 
 
 class Agenda:
-    """Queue of scheduled actions. Those due at the same time run in the order of their scheduling. now: seconds since
-    the start."""
+    """Queue of scheduled actions. Actions that are due at the same time run in the order in which they were
+    scheduled.
+
+    now: the virtual time in seconds since the start.
+    """
 
     __slots__ = ("_heap", "_number", "now")
 

@@ -1,5 +1,6 @@
-"""A user's state machine in a simulated cluster. Its commands are attached to the simulation's own writes. Its replies
-and states are compared between the servers.
+"""Runs a user's state machine in a simulated cluster, and compares its replies and states between the servers.
+
+The commands of the state machine are attached to the simulation's own writes.
 """
 
 from __future__ import annotations
@@ -22,12 +23,14 @@ AppFactory = Callable[[], Any]
 Commands = Sequence[bytes] | Callable[[random.Random], bytes]
 
 COMPARED_EVERY = 8
-"""States are compared at intervals of this many entries, and at the end."""
+"""Number of entries between two comparisons of the states. The states are also compared at the end."""
 
 
 class FromDisk(SimpleRaftApp):
-    """Adapts a DiskRaftApp, created in an empty directory, to a SimpleRaftApp, whose snapshots are bytes. The app is
-    closed when its adapter is garbage-collected."""
+    """An adapter that makes a DiskRaftApp look like a SimpleRaftApp, whose snapshots are bytes.
+
+    The app must have been created in an empty directory. It is closed when the adapter is garbage-collected.
+    """
 
     def __init__(self, app: DiskRaftApp) -> None:
         self._app = app
@@ -82,10 +85,10 @@ class Judge(Protocol):
 
 
 class AppUnderTest:
-    """The app on one server, from the server's start to its end.
+    """The user's app on one simulated server, from the server's start to its end.
 
-    At random times the app is replaced by a new app that is restored from a snapshot, as after a restart or on a server
-    that lagged. Any state that the snapshot lacks is then lost, and the comparison finds this error.
+    At random times the app is replaced by a new one that is restored from a snapshot, as happens after a restart or on
+    a lagging server. If the snapshot omits part of the state, the comparison between the servers detects that.
     """
 
     def __init__(self, server: str, factory: AppFactory, judge: Judge, rng: random.Random) -> None:
@@ -141,8 +144,9 @@ class AppUnderTest:
         self._judge.has_state(self._server, index, self._app.snapshot())
 
     def compare_snapshot(self, index: int, snapshot: bytes) -> None:
-        """Compare the snapshot stored at the index. It may have been copied or folded here, or fetched from another
-        server.
+        """Compare the snapshot stored at the index with the state of the other servers.
+
+        The snapshot may have been copied or folded on this server, or fetched from another server.
         """
         self._judge.has_state(f"{self._server} (in a snapshot)", index, snapshot)
 
@@ -157,7 +161,10 @@ def can_fold(factory: AppFactory) -> bool:
 
 
 class Comparison:
-    """Judge that raises InvariantBroken for the first reply or state that differs. factory: as passed to Simulation."""
+    """A Judge that raises InvariantBroken for the first reply or state that differs between servers.
+
+    factory: the app_factory that was passed to Simulation.
+    """
 
     def __init__(self, factory: AppFactory | None = None) -> None:
         self._factory = factory

@@ -26,8 +26,11 @@ class _Operation:
 
 
 class SimulatedClient:
-    """Sends one call at a time. done: number of calls answered with a value. stopped: whether the client sends no more
-    calls."""
+    """A simulated client that sends one call at a time.
+
+    done: the number of calls that were answered with a value.
+    stopped: whether the client has stopped sending calls.
+    """
 
     def __init__(self, world: World, referee: Referee) -> None:
         self.world = world

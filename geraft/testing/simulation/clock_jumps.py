@@ -1,7 +1,8 @@
-"""A fault in which the wall clocks of one or more servers jump by hours or years for some seconds, and its checks.
+"""A fault that makes the wall clocks of one or more servers wrong by hours or years for some seconds, and its
+checks.
 
-A job runs once for each second of the log's date and time. No slot of the job may run twice, whatever the jumps. Once
-the clocks are correct again, the log's time must become correct, and the job must continue.
+A periodic job has one time slot for each second of the log's wall-clock time. No slot may run twice, however the clocks
+jump. Once the clocks are correct again, the log's time must become correct, and the job must continue.
 """
 
 from __future__ import annotations
@@ -30,7 +31,8 @@ written."""
 
 
 class ClockJumps:
-    """Makes wall clocks jump. Has a random generator of its own, so the other faults stay the same."""
+    """Makes wall clocks jump. It has its own random generator, so enabling it does not change the other faults of a
+    seed."""
 
     def __init__(self, world: World, servers: Mapping[str, SimulatedServer]) -> None:
         self._world = world
@@ -66,7 +68,8 @@ class ClockJumps:
             server.wall_leap_seconds = 0.0
 
     def applied(self, time: EntryTime) -> None:
-        """Handle the time of an entry when it is first applied on any server. Runs the job if its next slot is due."""
+        """Run the periodic job if its next time slot is due. Called when an entry is applied for the first time on
+        any server."""
         if not time.wall_us:
             return
         date_seconds = time.wall_us / 1e6
@@ -83,7 +86,8 @@ class ClockJumps:
             self._jobs.once_finish("job", b"claim")
 
     def describe_problem(self) -> str:
-        """Correct all clocks, and return a description of the remaining problem, or an empty string."""
+        """Correct all wall clocks, and return what is still wrong with the log's time or the periodic job; "" if
+        nothing is."""
         self._set_right()
         if abs(self._error_seconds) > RIGHT_SECONDS:
             return f"date and time are {self._error_seconds:.0f} s ahead though the clocks are right"

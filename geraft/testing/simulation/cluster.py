@@ -50,7 +50,8 @@ from geraft.threads.waiters import fail, finish
 from geraft.transport.members.read_questions import OnReadIndex
 
 LATE_SECONDS = 3.0
-"""How long after the faults delayed messages may still arrive, including those for a paused server."""
+"""Time after the end of the faults during which delayed messages may still arrive, including those for a paused
+server."""
 HEAL_SECONDS = 6.0
 """Time limit, after LATE_SECONDS, for electing one leader that all other servers follow."""
 SERVED_SECONDS = 12.0
@@ -60,11 +61,11 @@ CALM_SECONDS = 2.5
 CUT_OFF_SECONDS = 3.0
 """Length of the phase after CALM_SECONDS in which a minority is cut off. This must not disturb the other servers."""
 QUIET_SECONDS = 4.5
-"""At the end: time allowed for the replies to the last calls."""
+"""Time allowed at the end of a simulation for the replies to the last calls."""
 CATCH_UP_SECONDS = 10.0
-"""After QUIET_SECONDS: time limit for all servers to apply all committed entries."""
+"""Time limit, after QUIET_SECONDS, for all servers to apply all committed entries."""
 ENTRY_SECONDS = 0.02
-"""Additional time for each missing entry, because a message may carry only one."""
+"""Time added to CATCH_UP_SECONDS for each entry that a server lacks, because a message may carry only one entry."""
 LONG_PAUSE_SECONDS = 1.3
 """Value of acceptable_pause_seconds in some simulated clusters. It is longer than an election timeout."""
 STATE_CHECK_ENTRIES = 5
@@ -72,15 +73,16 @@ STATE_CHECK_ENTRIES = 5
 SPARE_SERVERS = 2
 """Number of servers in addition to the first members, in simulations with membership changes."""
 REUNITE_SECONDS = 60.0
-"""After the faults: time limit until all servers are voters."""
+"""Time limit after the faults for all servers to become voters."""
 QUIESCENCE_SECONDS = 3.0
-"""Time limit for all nodes to become quiescent before the last test of a quiescing cluster. If it expires, the test is
-skipped.
+"""Time limit for all nodes to become quiescent before the last check of a cluster that quiesces when idle.
+
+If the limit is exceeded, that check is skipped.
 """
 OVERDUE_SECONDS = 2.0
-"""At the end: how long after its deadline an item of the app may still exist."""
+"""Maximum time for which an item of the app may outlive its deadline, checked at the end of a simulation."""
 TRACE_LINES = 60
-"""Number of lines from the end of the trace that the error message of a failed run contains."""
+"""Number of trace lines, the last ones, that are included in the error message of a failed run."""
 
 
 class SimulationFailed(AssertionError):
@@ -115,23 +117,27 @@ class SimulationFailed(AssertionError):
 
 
 class Simulation(World):
-    """A cluster in virtual time. nodes: number of servers. seconds: how long faults occur. Then the cluster must
-    recover.
+    """A cluster in virtual time, which suffers faults for a while and must then recover.
 
-    quiescent: whether the nodes belong to one group among many, and quiesce when idle. resting: the earlier name of
-    quiescent. followers_read: whether followers answer linearizable reads themselves and get commit notices, as real
-    nodes do. Off by default, so that older seeds replay unchanged. own_disks: whether the apps keep their state on
-    disks of their own, as a DiskRaftApp does. state_checks: whether the servers compare their states, as real nodes do.
-    Off by default, because state checks add entries to the logs of older seeds. clock_jumps: whether wall clocks leap
-    by hours or years for some seconds. faults: which kinds of faults occur, and how often. By default the seed decides.
-
+    nodes: the number of servers.
+    seconds: the length of the period with faults.
+    quiescent: whether the nodes belong to one group among many, and quiesce when idle.
+    resting: the earlier name of `quiescent`.
+    followers_read: whether followers answer linearizable reads themselves and get commit notices, as real nodes do. Off
+    by default, so that older seeds replay unchanged.
+    own_disks: whether the apps keep their state on disks of their own, as a DiskRaftApp does.
+    state_checks: whether the servers compare their states, as real nodes do. Off by default, because state checks would
+    add entries to the logs of older seeds.
+    clock_jumps: whether wall clocks leap by hours or years for some seconds.
+    faults: the kinds of faults that occur, and their frequency. By default the seed decides.
     app_factory: creates your state machine on each server at each start: a SimpleRaftApp, a ReplicatedObject, or a
-    DiskRaftApp in an empty directory. It must produce the same replies and states on all servers, across restarts and
-    snapshots.
-    commands: each write carries one of these commands for the app, or the result of commands(rng).
-    geraft.testing.objects.record creates commands from method calls.
-    trace: called with each line of the trace. Equal arguments give equal lines, in every process.
-    counters: how often each rare situation occurred. now: simulated seconds so far.
+    DiskRaftApp in an empty directory. The state machine must produce the same replies and states on all servers, across
+    restarts and snapshots.
+    commands: the commands for your state machine, of which each write carries one. It may also be a function that makes
+    a command from a random.Random. geraft.testing.objects.record creates commands from method calls.
+    trace: a function that is called with each line of the trace. Equal arguments give equal lines, in every process.
+
+    The attribute `counters` holds how often each rare situation occurred, and `now` holds the simulated seconds so far.
     """
 
     servers: dict[str, SimulatedServer]
@@ -417,8 +423,10 @@ class Simulation(World):
                 server.tune(self.settings)
 
     def _reunite(self) -> str:
-        """Request that all servers become voters, which must be possible after any faults. Returns what is still
-        missing, or an empty string."""
+        """Request that all servers become voters, which must be possible after any faults.
+
+        Returns a description of what is still missing, or an empty string if all servers are voters.
+        """
         rafts = [server.raft for server in self.servers.values() if server.raft is not None]
         leading = [raft for raft in rafts if raft.role is Role.LEADER]
         if len(leading) != 1:
@@ -450,10 +458,11 @@ class Simulation(World):
         return f"not all servers are members after the faults ended: {configuration}"
 
     def _stay_calm(self, seconds: float) -> None:
-        """Run the cluster with disturbances that it must tolerate: no server may campaign.
+        """Run the cluster with disturbances that it must tolerate, and require that no server campaigns.
 
-        Servers pause for less than acceptable_pause_seconds, and receive messages that no server of this cluster can
-        have sent. Messages from a foreign store are sent only if the configuration contains the members' store ids.
+        Servers pause for less than acceptable_pause_seconds. They also receive forged messages that no server of this
+        cluster could have sent. Messages with a foreign store id are forged only if the configuration contains the
+        members' store ids.
         """
         self.referee.calm_for = frozenset(self.servers)
         end = self.now + seconds
@@ -546,8 +555,12 @@ class Simulation(World):
         require(set(terms) == {term}, f"a minority that was cut off moved the term from {term} to {terms}")
 
     def _lose_the_quiescent_leader(self, keepalives: KeepAlives) -> None:
-        """Once all nodes are quiescent, stop the leader's node but not its process, or pause the whole process. Another
-        server must become leader. Does nothing if not all nodes quiesce in time."""
+        """Wait until all nodes are quiescent, disable the leader, and require that another server becomes the
+        leader.
+
+        Either the leader's node is stopped while its process keeps running, or the whole process is paused. Does
+        nothing if the nodes do not all quiesce in time.
+        """
         end = self.now + QUIESCENCE_SECONDS
         servers = self.servers.values()
         while self.now < end and not all(server.quiescent for server in servers):
@@ -739,8 +752,11 @@ class Simulation(World):
             broke()
 
     def forward(self, origin: Server, leader_id: str, call: Call) -> None:
-        """Forward a call to the leader over a stream that may break. If it breaks, a write that may have reached the
-        leader fails with OutcomeUnknown. Any other call returns to the server and waits for a leader."""
+        """Forward a call to the leader over a stream that may break.
+
+        If the stream breaks, a write that may have reached the leader fails with OutcomeUnknown. Any other call returns
+        to the origin server and waits there for a leader.
+        """
         self.count("call forwarded to the leader")
         life, loop = origin.life, origin.loop
         sending = self.next_number()

@@ -18,10 +18,13 @@ from geraft.storage.memory import MemoryStorage
 
 
 class SimulatedDisk(MemoryStorage):
-    """A log store whose writes are durable when they return. broken: whether every write fails. ballot, last_index: the
-    stored values.
+    """A simulated log store whose writes are durable when they return.
 
-    watch: called after each write that removed entries. recorded: called with each snapshot whose record was stored.
+    broken: whether every write fails.
+    ballot: the stored term and vote.
+    last_index: the index of the last stored entry.
+    watch: a function that is called after each write that removed entries.
+    recorded: a function that is called with each snapshot whose record was stored.
     """
 
     def __init__(self) -> None:
@@ -88,12 +91,12 @@ class SimulatedDisk(MemoryStorage):
 
 
 class SimulatedFiles(MemoryRepository):
-    """The snapshots of a server, which survive a crash. saved: called with each stored snapshot before any other
-    component sees it.
+    """The snapshot files of a simulated server, which survive a crash.
 
-    fails: called before and after each snapshot is stored; returns whether the disk fails at that point. damaged:
-    indexes of the snapshots that differ from the log store's records. A snapshot that replaces a damaged one counts as
-    intact once its record is stored.
+    saved: a function that is called with each stored snapshot, before any other component sees the snapshot.
+    fails: a function that returns whether the disk fails now. It is called before and after each snapshot is stored.
+    damaged: the indexes of the snapshots that do not match their records in the log store. If a damaged snapshot is
+    replaced, its index stays in this set until the record of the new snapshot is stored.
     """
 
     def __init__(self, saved: Callable[[int, bytes], None], fails: Callable[[], bool]) -> None:

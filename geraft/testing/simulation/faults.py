@@ -8,15 +8,17 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Faults:
-    """Kinds of faults that may occur in a cluster. per_second: average number of faults, 0 for none.
+    """Kinds of faults that may occur in a simulated cluster.
 
-    app_errors: the app raises, and gets the same command again. snapshots: a caller requests a snapshot, which the app
-    creates by a fold. tunings: the election timeout changes on single servers. members: servers join and leave. Two
-    spare servers with empty stores stand by, and in the end all servers are members. storms: planned sequences of
-    faults for situations that single faults cause too rarely: each new leader crashes, a server is cut off again and
-    again, messages are held back and delivered out of order. clock_drift: how much faster or slower than true time a
-    clock may run, as a fraction. If two clocks may differ by more than Settings.clock_drift_max allows, lease reads are
-    not required to be fresh.
+    per_second: the average number of faults per second, 0 for none.
+    app_errors: the app raises an exception, and gets the same command again.
+    snapshots: a caller requests a snapshot, which the app creates by a fold.
+    tunings: the election timeout changes on single servers.
+    members: servers join and leave. Two spare servers with empty stores stand by. In the end all servers are members.
+    storms: planned sequences of faults cause situations that single faults cause too rarely. For example, each new
+    leader crashes, a server is cut off again and again, or messages are held back and delivered out of order.
+    clock_drift: the fraction by which a clock may run faster or slower than true time. If two clocks may differ by more
+    than Settings.clock_drift_max allows, lease reads are not required to be fresh.
     """
 
     per_second: float = 1.2
@@ -37,8 +39,10 @@ class Faults:
 
     @staticmethod
     def drawn(rng: random.Random) -> Faults:
-        """Choose the kinds of faults and their frequency at random. One mixture can hide an error that another
-        reveals."""
+        """Choose the kinds of faults and their frequency at random.
+
+        The mixture varies because one mixture of faults can hide a bug that another reveals.
+        """
 
         def some() -> bool:
             return rng.random() < 0.7

@@ -10,7 +10,7 @@ from geraft.testing.simulation.world import World
 
 READS_PER_SECOND = 3.0
 REST_SECONDS_MAX = 10.0
-"""Longest pause that a reader sometimes makes. The log may be compacted meanwhile."""
+"""Maximum length of a feed reader's occasional long pause, during which the log may be compacted."""
 
 
 class FeedReader:

@@ -1,8 +1,8 @@
-"""Last phase of some simulations: a server returns with an older copy of its store (docs/hazards.md).
+"""Last phase of some simulations: a server restarts with an older copy of its store (docs/hazards.md).
 
-The server has lost entries and votes that it acknowledged after the copy, so the referee leaves this server out of its
-durability checks. Everything else must hold: the server learns of the loss from the leader that received the
-acknowledgements, and from then on no quorum counts this server, whatever other faults occur.
+The server has lost the entries and votes that it acknowledged after the copy was taken, so the referee leaves it out of
+the durability checks. All other invariants must hold. The server must learn of the loss from the leader that received
+the acknowledgements. From then on no quorum may count this server, whatever other faults occur.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from geraft.testing.simulation.world import World
 WRITE_SECONDS = 1.5
 """How long clients keep writing after the copy was taken, so that the copy lacks entries."""
 NOTICE_SECONDS = 3.0
-"""Within this time after its return, the server must detect that it has lost data."""
+"""Time limit for a server to detect its data loss after it has restarted with an older copy of its store."""
 ALONE_SECONDS = 6.0
-"""How long the returned server runs together with only the servers that lack the entries it had acknowledged."""
+"""Length of the phase in which the server that lost data runs only with servers that also lack the lost entries."""
 RAGE_SECONDS = 6.0
 
 
@@ -39,7 +39,7 @@ def let_one_lose_data(
     injector: FaultInjector,
     referee: Referee,
 ) -> None:
-    """Return one follower to its older copy, then let faults occur again.
+    """Restart one follower with the older copy of its store, then let faults occur again.
 
     All servers must be healthy at the start. At the end they are healthy again, and the follower that lost data has no
     vote.

@@ -69,8 +69,10 @@ class FaultInjector(Injector):
         self._ends_with_candidate = self.faults.partitions and self._rng.random() < 0.3
 
     def end(self) -> None:
-        """End all faults: restore links and disk speed, and deliver the messages held back. The simulation itself
-        resumes paused servers and repairs broken disks."""
+        """End all faults: restore links and disk speed, and deliver the messages that were held back.
+
+        Paused servers and broken disks are left to the Simulation, which resumes and repairs them.
+        """
         self.is_active = False
         self.loss = 0.0
         self.slow_disks.clear()
@@ -273,8 +275,9 @@ class FaultInjector(Injector):
             victim.at_once(self._ask_for_transfer, victim, transfer)
 
     def _ask_for_transfer(self, victim: SimulatedServer, transfer: TransferRequest) -> None:
-        """Request a leadership transfer. It is recorded only when it reaches the node, as a lost request needs no
-        answer.
+        """Request a leadership transfer.
+
+        The request is recorded only when it reaches the node, because a lost request needs no answer.
         """
         victim.transfers.append((self.world.now, transfer))
         victim.put(transfer)
@@ -423,9 +426,9 @@ class FaultInjector(Injector):
             seconds += rng.uniform(0.05, 0.6)
 
     def _tune_and_cut_leader_off(self, victim: SimulatedServer) -> None:
-        """Change election timeouts shortly before the leader is cut off.
+        """Change election timeouts shortly before the leader is cut off, to test leases.
 
-        A follower must honour a lease that it granted before the change. It must not grant a lease that is longer than
+        A follower must honour a lease that it granted before the change. It must also never grant a longer lease than
         it would honour after a restart.
         """
         rng, world = self._rng, self.world
@@ -545,9 +548,9 @@ class FaultInjector(Injector):
                 self.world.at(self._rng.choice((0.05, 0.3, 1.0, 2.5)) * self._rng.random(), self._let_go, link)
 
     def depose(self) -> None:
-        """Pause the leader until another server could win an election.
+        """Pause the leader until another server gets a pre-vote that could win it an election.
 
-        The decisive pre-vote reaches that server only after the leader has resumed.
+        That pre-vote is delayed, so that it reaches the candidate only after the leader has resumed.
         """
         leaders = self.world.leaders()
         if len(leaders) == 1 and len(self.servers) > 2 and not self._kept_out:

@@ -51,8 +51,9 @@ class _End:
             self.server.put(item)
 
     def beaten(self) -> None:
-        """Record a keep-alive from the other process. If that process runs its node, this counts as a message of the
-        node.
+        """Record a keep-alive from the peer's process.
+
+        If the peer's node is running, the keep-alive also counts as a message from that node.
         """
         self.keepalive.seen()
         world = self.server.world
@@ -80,10 +81,11 @@ class Stream:
         self._last = {True: 0.0, False: 0.0}
 
     def send(self, *, there: bool, action: Callable[[_End], None]) -> None:
-        """Run the action at the other end, after all earlier actions in the same direction.
+        """Run the action at the receiving end of the stream, after all earlier actions in the same direction.
 
-        Breaks the stream if the sending end is closed or the receiver is unreachable. there: True from the dialler to
-        the listener, False for the way back.
+        Breaks the stream if the sending end is closed or the receiver is unreachable.
+
+        there: the direction. True is from the dialler to the listener, and False is the reverse.
         """
         if self.broken:
             return

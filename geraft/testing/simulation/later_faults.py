@@ -21,8 +21,10 @@ PAUSE_SECONDS_MAX = 5.0
 
 
 class LaterFaults:
-    """Injects quarantines and the deposing of leaders. It has its own random generator, so other faults stay the
-    same."""
+    """Injects faults that quarantine servers and depose leaders.
+
+    It has its own random generator, so enabling it does not change the other faults of a seed.
+    """
 
     def __init__(self, world: World, servers: Mapping[str, SimulatedServer], injector: FaultInjector) -> None:
         self._world = world

@@ -21,8 +21,10 @@ from geraft.transport.services import SnapshotSink
 
 
 class SimulatedMail(PeerTransport, QuiescenceTransport, NodeNetwork):
-    """The transport of one simulated server. keepalives: the cluster's keep-alive streams; None if nodes never
-    quiesce."""
+    """The transport of one simulated server.
+
+    keepalives: the cluster's keep-alive streams, or None if the nodes never quiesce.
+    """
 
     command_bytes_max = MIB
     address = ""

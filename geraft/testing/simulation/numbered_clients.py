@@ -19,8 +19,11 @@ from geraft.testing.simulation.world import World
 
 @dataclass
 class _Write:
-    """A write that may be repeated. value: new value of the register, by which the referee identifies the write.
-    number: the write's number in the session."""
+    """A write that the client may send several times.
+
+    value: the new value of the register, by which the referee identifies the write.
+    number: the sequence number of the write in its session.
+    """
 
     value: int
     key: bytes
@@ -33,9 +36,12 @@ class _Write:
 
 
 class NumberedClient:
-    """Sends one write at a time, and repeats it until its outcome is known. Earlier attempts may still be under way.
+    """A client that sends one write at a time, and resends it until its outcome is known.
 
-    done: number of opened sessions and answered writes. stopped: whether the client sends no more calls.
+    Earlier copies of a write may still be in transit when it is resent.
+
+    done: the number of opened sessions plus answered writes.
+    stopped: whether the client has stopped sending calls.
     """
 
     def __init__(self, world: World, referee: Referee) -> None:
@@ -76,7 +82,7 @@ class NumberedClient:
         self._ask(write.kind, write.message, name, partial(self._on_outcome, write), partial(self._answered, write))
 
     def _on_outcome(self, write: _Write, outcome: Any) -> None:
-        """Handle the outcome of the newest attempt, which is None after a timeout."""
+        """Handle the outcome of the most recent sending of the write. The outcome is None after a timeout."""
         world = self.world
         if outcome is None or (isinstance(outcome, OutcomeUnknown) and not isinstance(outcome, SessionExpired)):
             write.may_have_happened = True
@@ -95,7 +101,7 @@ class NumberedClient:
         world.at(world.rng.uniform(0.0, 0.3), self._send, write)
 
     def _answered(self, write: _Write, outcome: Any) -> None:
-        """Handle a reply to any attempt of the write, however late."""
+        """Handle a reply to any copy of the write that was sent, even a reply that arrives after the timeout."""
         referee = self.referee
         if isinstance(outcome, AnswerForgotten):
             self.world.count("answer of a numbered write forgotten")
@@ -117,8 +123,8 @@ class NumberedClient:
     ) -> None:
         """Send a call once, to a random server.
 
-        on_outcome: called with the outcome, or with None after the timeout. answered: called with any reply, however
-        late.
+        on_outcome: a function that is called with the outcome, or with None after the timeout.
+        answered: a function that is called with the reply, even if it arrives after the timeout.
         """
         world, rng = self.world, self.world.rng
         id = rng.choice(list(world.servers))

@@ -37,8 +37,9 @@ class SimulatedAppDisk:
 
 
 class RegistersOnDisk(DiskRaftApp):
-    """The registers, stored on the app's disk beside their snapshots. may_fail: called before each commit; raises to
-    simulate a failure.
+    """An app that stores the simulation's registers on its own disk, beside their snapshots.
+
+    may_fail: a function that is called before each commit, and raises to simulate a failure.
     """
 
     def __init__(

@@ -1,6 +1,6 @@
-"""Components of a simulated server, wired as in a real node. The agenda schedules their work instead of threads.
+"""Components of a simulated server, wired as in a real node. Their work is scheduled by the Agenda, not by threads.
 
-Power may fail in most calls between them.
+A simulated power failure may occur in most calls between the components.
 """
 
 from __future__ import annotations
@@ -129,8 +129,8 @@ class AgendaInbox(Inbox):
 class AgendaQueue(SimpleQueue[Any]):
     """A worker's queue that calls a function after each new item.
 
-    takeable: how many items the worker may still take, None for all. A real worker thread takes only the items that
-    wait when it begins.
+    takeable: the number of items that the worker may still remove, or None for no limit. The limit imitates a real
+    worker thread, which takes only the items that are queued when it begins a batch.
     """
 
     def __init__(self, put: Callable[[], None]) -> None:
@@ -171,7 +171,7 @@ class DelayedReaders(ReadWorkers):
         finish(calls, [self._read_by(call.message) for call in calls])
 
     def drop_queue(self) -> None:
-        """Fail the queued reads, as real read threads do not run them when the node ends."""
+        """Fail the queued reads, because real read threads also do not run them when the node ends."""
         for calls in self._queued.values():
             fail(calls, ReadTimeout("the node stopped before process_read got the read: ask another node"))
 
@@ -252,7 +252,10 @@ NODE_LOOP_SIGNALS = (
     signals.snapshot_created,
     signals.node_stopping,
 )
-"""Signals that the node loop sends for one effect each. Power may fail before that effect is carried out."""
+"""Signals that the node loop sends while it handles an effect, one signal per effect.
+
+The power may fail at such a signal, before the effect is carried out.
+"""
 
 
 class CheckingDispatcher(SignalDispatcher):
@@ -315,10 +318,12 @@ class AgendaThreads:
 
 
 class SimulatedParts(NodeComponents):
-    """Components wired as in a real node. Power may fail when they report to the node loop, and the referee sees what
-    the app gets.
+    """The components of a simulated server, wired as in a real node.
 
-    applied_index: index of the last entry in the app's state.
+    The power may fail whenever a component reports to the node loop. The referee checks everything that is passed to
+    the app.
+
+    applied_index: the index of the last entry in the app's state.
     """
 
     events_kind = FragileEvents
@@ -411,8 +416,10 @@ class SimulatedParts(NodeComponents):
         return waiting
 
     def end_workers(self) -> None:
-        """End the workers and drop their queued work. The node's life cycle calls this at its end, and does not
-        wait."""
+        """End the workers and drop their queued work.
+
+        The node's life cycle calls this method when the node ends, and does not wait for the workers.
+        """
         self._disk_queue.takeable = None
         if self._fetch_held is not None:
             self._fetch_held.fetch.cancel()
@@ -490,7 +497,8 @@ class SimulatedParts(NodeComponents):
     # The app ----------------------------------------------------------------------------------------------------------
 
     def doubt_state(self) -> bool:
-        """Make the applier treat its state as wrong. Returns False if it did so already."""
+        """Make the applier treat its state as wrong, which quarantines the node. Return False if it is already in
+        quarantine."""
         if self.applier.state_error:
             return False
         self.applier._quarantine(self.applier.done_index)

@@ -136,7 +136,7 @@ TIME_SLACK_SECONDS = 2.0
 
 
 NOTIFY_SECONDS = 0.25
-"""Time limit after a pause of its process for notifying a leader's application that the node may be deposed."""
+"""Time limit for a leader to notify its application that it may be deposed, counted from the end of a process pause."""
 
 
 def term_in(state: StoredState, index: int) -> int | None:
@@ -175,11 +175,11 @@ def voters_of(configuration: Configuration) -> set[str]:
 
 
 class Watched(Raft):
-    """A Raft whose every step the referee checks.
+    """A Raft instance whose every step the referee checks.
 
     seen: the part of the state that the referee compares, as of the last step or the start.
-    reads_asked: for each read by token: the highest committed index and the latest term with a leader at its arrival,
-    and whether it is a lease read.
+    reads_asked: a tuple for each read, by the read's token. It holds the highest committed index and the latest term
+    with a leader, both as of the read's arrival, and whether the read is a lease read.
     """
 
     server: Server
@@ -218,11 +218,13 @@ CALM = frozenset((Tick, Heartbeat, HeartbeatReply, ReadRequested))
 
 
 class Referee:
-    """Checks each step of a simulation.
+    """Checks the invariants at each step of a simulation.
 
-    leases_hold: whether clocks differ by so little that lease reads must be fresh. log_step: writes each step to the
-    trace before the checks. servers: set by the simulation. calm_for: servers that have no reason to campaign at
-    present. nonsense: a forged message, which the receiver must reject.
+    leases_hold: whether the clocks differ so little that lease reads must be fresh.
+    log_step: a function that writes each step to the trace, before the checks.
+    servers: the simulated servers, which the simulation sets.
+    calm_for: the servers that have no reason to campaign at present.
+    nonsense: a forged message, which its receiver must reject.
     """
 
     servers: Mapping[str, Server]
@@ -393,8 +395,8 @@ class Referee:
     def check_committed_lasts(self, what_happened: str) -> None:
         """Require that, if all servers lost power now, only a server with the last committed entry could be elected.
 
-        Considers only the disks: enough voters must have newer logs to deny a majority to each server that lacks the
-        entry.
+        Only the contents of the disks count. For each server that lacks the entry, so many voters must have newer logs
+        that the server can't win a majority.
         """
         index = self._committed
         term = self.history.committed.get(index)
@@ -447,8 +449,8 @@ class Referee:
         """Record the lease that a follower grants with a heartbeat reply. The lease begins now, by the follower's
         clock.
 
-        Ignores replies that wait for the disk, and replies to heartbeats of round 0. Such a heartbeat stands for the
-        last keep-alive of quiescence, on which no lease rests.
+        Replies that wait for the disk are ignored. So are replies to heartbeats of round 0: such a heartbeat only
+        stands in for the last keep-alive of a quiescent period, and the leader derives no lease from it.
         """
         if not event.round:
             return
@@ -514,10 +516,11 @@ class Referee:
             require(not leased, f"{raft.id} leads term {raft.term}, but {id} still holds a lease of term {other.term}")
 
     def _check_earlier_leaders_notified(self, raft: Watched) -> None:
-        """Require that the processes of earlier leaders were notified, and that their exclusive leases have expired.
+        """Require, when a server becomes the leader, that the exclusive leases of earlier leaders have expired.
 
-        The lease also binds the other servers while its holder's process is paused, but a paused process may be
-        notified late. The lease holds as long as the process lives, even if its node has stopped.
+        Also require that the process of each earlier leader was notified that it no longer leads. A paused process may
+        be notified late, but the other servers must respect its lease during the pause. A lease is valid as long as its
+        holder's process lives, even if the node in that process has stopped.
         """
         for id, (process, until) in self._sole_until.items():
             server = self.servers[id]
@@ -612,8 +615,9 @@ class Referee:
             )
 
     def read_question_sent(self, sender: str) -> Callable[[ReadIndexAnswer], None]:
-        """Return a function that checks the answer to a follower's read-index request, as _read_confirmed checks a
-        read.
+        """Return a function that checks the answer to a follower's read-index request.
+
+        The function applies the same check as _read_confirmed() applies to a read.
         """
         committed, led = self._committed, self._led
 
@@ -669,8 +673,9 @@ class Referee:
             self.counters["snapshot over a conflicting log"] += 1
 
     def _compact_log(self, raft: Watched, event: Event, effect: CompactLog) -> None:
-        """Require that compaction keeps all entries after the older of two snapshots, and the trailing entries in the
-        cache.
+        """Require that a log compaction keeps all entries after the second-newest snapshot.
+
+        It must also keep the trailing entries (Settings.trailing_entries), as far as they are in the cache.
         """
         self.counters["log cut behind a snapshot"] += 1
         catalogue = raft.server.disk.state.snapshots
@@ -844,11 +849,10 @@ class Referee:
             raise InvariantBroken(f"{server.id} reports term {message.term}, its disk has {ballot.term}")
 
     def _judge_offer(self, server: Server, to: str, offer: OfferSnapshot) -> None:
-        """Require that a leader offers the same snapshot until the follower has it or can't get it. Otherwise the
-        transfer might restart forever.
+        """Require that a leader keeps offering the same snapshot until the follower has it or can no longer get it.
 
-        Followers that request a new state although their log is correct are exempt, because they finish the first
-        snapshot by themselves.
+        Otherwise the transfer might restart forever. The check skips a follower that has a correct log and requests a
+        new state, because such a follower finishes fetching the first snapshot by itself.
         """
         assert server.raft is not None
         if self._state_wanted.get((server.id, to)) == server.world.now:
@@ -913,8 +917,7 @@ class Referee:
         require(state == right, f"{server} becomes the state of snapshot {index}: {state!r}, but it was {right!r}")
 
     def saved(self, server: str, index: int, state: bytes) -> None:
-        """Check a snapshot that a server has stored, whether created there or received. Its cells may be in any
-        order."""
+        """Check a snapshot that a server has created or received. The registers in the snapshot may be in any order."""
         if server == self.wrong:
             return  # no server may install it, which installed() checks
         right = self._state_at(index)
@@ -936,8 +939,11 @@ class Referee:
         return self._floor.get(key, 0)
 
     def write_committed(self, key: bytes, number: int, index: int, *, unconditional: bool) -> None:
-        """Check a write that was answered with the index of its entry. unconditional: the write changes the key in any
-        state, so every read from now on must see it, even if no app has applied it yet."""
+        """Check a write that was answered with the index of its entry.
+
+        unconditional: whether the write changes the key regardless of its old value. Every later read must then see the
+        write, even if no app has applied it yet.
+        """
         require(
             self._promised_at.setdefault(index, number) == number and self._applied_at.get(number, index) == index,
             f"write {number} is answered with index {index}, which it is not",
@@ -948,16 +954,19 @@ class Referee:
             self._floor[key] = max(self.floor(key), index)
 
     def write_done(self, key: bytes, number: int, cell: Cell) -> None:
-        """Check a write whose reply contains the resulting cell."""
+        """Check a write whose reply contains the register's resulting version and value (`cell`)."""
         require(number in self._applied_at, f"write {number} is answered, but no app has applied it")
         self._floor[key] = max(self.floor(key), cell.version)
 
     def numbered_write_done(
         self, name: tuple[int, int], number: int, index: int | None, answer: bytes | int | None
     ) -> None:
-        """Check an answer to a write of a session, also a repeated one. index: where the write was applied.
+        """Check the answer to a write of a session. Answers to repetitions of the write are checked too.
 
-        answer: None if the write was applied, but its answer is no longer stored.
+        name: the session and the write's sequence number in it.
+        number: the unique number by which the referee identifies the write.
+        index: the log index at which the answer says that the write was applied.
+        answer: the answer, or None if the write was applied but its answer is no longer stored.
         """
         applied_at = self._applied_at.get(number)
         require(applied_at is not None, f"write {number} is answered, but no app has applied it")
@@ -967,7 +976,10 @@ class Referee:
             require(first == answer, f"write {name[1]} of session {name[0]} is answered {answer!r}, before {first!r}")
 
     def read_done(self, key: bytes, floor: int, cell: Cell, *, lease: bool, server: str) -> None:
-        """Check the cell that a read returned. floor: lowest version allowed, as of the start of the read."""
+        """Check the register version and value (`cell`) that a read returned.
+
+        floor: the lowest version that the read may return, as of its start.
+        """
         if lease and not self.leases_hold:
             return
         require(

@@ -12,10 +12,10 @@ from geraft.testing.simulation.app_under_test import AppUnderTest
 
 
 class Cell(NamedTuple):
-    """The value under a key.
+    """The content of one register.
 
-    version: index of the entry that wrote the cell, 0 for none. number: the unique number of the write, which serves as
-    the value.
+    version: the index of the entry that wrote the register, 0 if none did.
+    number: the unique number of that write, which serves as the register's value.
     """
 
     version: int = 0
@@ -23,14 +23,16 @@ class Cell(NamedTuple):
 
 
 class Registers(SimpleRaftApp):
-    """Commands are `set KEY NUMBER` and `cas KEY EXPECTED NUMBER`; a query is a key. Answers are `VERSION NUMBER`.
+    """The state machine of a simulation: registers by key.
 
-    The answer to a command is the cell after the command. So it has the command's own number if the command changed the
-    cell.
+    Commands are `set KEY NUMBER` and `cas KEY EXPECTED NUMBER`, and a query is a key. Answers are `VERSION NUMBER`. The
+    answer to a command is the register's content after the command, so it has the command's own NUMBER if the command
+    changed the register.
 
-    wrote: called with each command; returns whether and how to create a snapshot of the resulting state.
-    index_of: returns the log index of a command, which a fold does not receive otherwise.
-    app_under_test: gets the part of each command after the first line. Every snapshot includes its state.
+    wrote: a function that is called with each command. It returns whether and how to snapshot the resulting state.
+    index_of: a function that returns the log index of a command. A fold needs it, because it receives no indexes.
+    app_under_test: the user's app, which gets the part of each command after the first line. Every snapshot includes
+    its state.
     """
 
     def __init__(
@@ -64,7 +66,7 @@ class Registers(SimpleRaftApp):
         return self.cells() + (b"\0" + self._app_under_test.snapshot() if self._app_under_test is not None else b"")
 
     def cells(self) -> bytes:
-        """Return the snapshot without the part of the app under test."""
+        """Return a snapshot of the registers alone, without the state of the user's app."""
         return b"\n".join(b"%s %d %d" % (key, *cell) for key, cell in sorted(self._cells.items()))
 
     def restore(self, snapshot: bytes | None) -> None:
@@ -83,8 +85,10 @@ class Registers(SimpleRaftApp):
         self._cells[key] = cell._replace(number=cell.number ^ 1)
 
     def fold(self, old_snapshot: bytes | None, requests: Sequence[bytes]) -> bytes:
-        """Fold a snapshot from the arguments alone, as every app must, because the state of this server may be
-        newer."""
+        """Return the snapshot that results from applying the requests to the old snapshot.
+
+        Like every fold, it uses only its arguments, because the state of this server may be newer.
+        """
         cells, app_state = parts_of(old_snapshot)
         folded = Registers(self._wrote, self._index_of)
         folded._become(cells)
@@ -132,7 +136,8 @@ def app_state_part(command: bytes) -> bytes:
 
 
 def parts_of(snapshot: bytes | None) -> tuple[bytes, bytes | None]:
-    """Split a snapshot into the cells and the snapshot of the app under test, which is None for the empty state."""
+    """Split a snapshot into the registers and the snapshot of the user's app. The second part is None for the empty
+    state."""
     if snapshot is None:
         return b"", None
     cells, _, app_state = snapshot.partition(b"\0")

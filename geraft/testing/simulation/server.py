@@ -42,7 +42,7 @@ from geraft.transport.members.member_support import MemberSupport
 from geraft.transport.services import SnapshotSink
 
 CLOCK_LEVEL = 2
-"""First feature level at which date and time may go back."""
+"""First feature level at which the wall-clock time of the log may decrease."""
 
 
 class ImmediateHub:
@@ -58,8 +58,12 @@ class ImmediateHub:
 
 
 class SimulatedServer(Server):
-    """A server with its own clock, network and disk. raft: None while the server is down. life: how often the server
-    was started. clock_rate: speed of its clock, 1 for a perfect one."""
+    """A simulated server with its own clock, network and disk.
+
+    raft: the server's Raft instance, or None while the server is down.
+    life: the number of times that the server was started.
+    clock_rate: the speed of its clock, 1 for a perfect clock.
+    """
 
     def __init__(
         self, world: World, referee: Referee, id: str, batches: Sequence[EntryBatch], clock_rate: float
@@ -220,8 +224,8 @@ class SimulatedServer(Server):
         """Flip a bit of the newest snapshot, unless the node could not recover without it. Return whether a bit was
         flipped.
 
-        A node keeps its two newest snapshots and deletes the others, even if it has not yet detected damage in those
-        two. So one of the two must stay intact.
+        A node keeps its two newest snapshots and deletes the others, even if the two have damage that it has not yet
+        detected. So one of the two must stay intact.
         """
         damaged = self.repository.damaged
         if any(each.index in damaged for each in state.snapshots[-2:]):
@@ -245,8 +249,10 @@ class SimulatedServer(Server):
         self.at_once(self.put, SettingsChanged(settings=settings))
 
     def later(self, seconds: float, action: Callable[..., None], *args: Any) -> None:
-        """Run the action after the given time, or at the end of a pause. Does nothing if the server has crashed or
-        restarted by then. Power may fail during the action."""
+        """Run the action after the given time. If the server is paused then, run it at the end of the pause.
+
+        Does nothing if the server has crashed or restarted by then. The power may fail during the action.
+        """
         self._agenda.at(seconds, self._do, self.life, action, args)
 
     def at_once(self, action: Callable[..., None], *args: Any) -> None:
@@ -272,9 +278,10 @@ class SimulatedServer(Server):
             self.world.restart_later(self)
 
     def may_lose_power(self) -> None:
-        """Mark a point between two effects, and run the actions that wait for such a point.
+        """Mark a point between two effects of the node loop, at which the power may fail. Raises PowerFailed if it
+        does.
 
-        Raises PowerFailed if the power fails here.
+        Actions that were scheduled by amid_effects() run at this point.
         """
         if self._amid_effects:
             self._let_threads_in()
@@ -303,7 +310,7 @@ class SimulatedServer(Server):
         return term_in(state, self.disk.last_index) != term_in(self.disk.state, self.disk.last_index)
 
     def return_to_copy(self) -> None:
-        """Crash, and restart with the copy as if nothing had happened since it was taken."""
+        """Crash the server, and restart it with the saved older copy of its disk. All later changes are lost."""
         self.crash()
         image, self.repository = self._copy
         self.disk.put_back(image)
@@ -379,10 +386,10 @@ class SimulatedServer(Server):
     # The node loop ----------------------------------------------------------------------------------------------------
 
     def _ask_for_turn(self) -> None:
-        """Schedule a turn of the node loop.
+        """Schedule an iteration of the node loop.
 
-        A prompt loop runs right after the current action. Otherwise the turn comes later, and also handles the items
-        that arrive until then.
+        If the server is set to be prompt, the iteration runs right after the current action. Otherwise it runs after a
+        delay, and also handles the items that arrive meanwhile.
         """
         if not self._turn_due and not self._running:
             self._turn_due = True
@@ -553,7 +560,7 @@ class SimulatedServer(Server):
         self._wait_for_interval()
 
     def take_snapshot(self) -> None:
-        """Request a snapshot of the applied state, as a caller would that waits for the index of the snapshot."""
+        """Request a snapshot of the applied state, like a caller that waits for the index of the new snapshot."""
         waiter = Waiter()
         waiter.block_whole_thread()  # so the reply completes it, whatever hub this thread has
         self.snapshots_asked.append((self._parts.applied_index, waiter))
@@ -594,8 +601,9 @@ class SimulatedServer(Server):
         return self._parts.applied_log.read(after, bytes_max)
 
     def read_snapshot(self, last_entry: EntryId, read: list[tuple[Snapshot, bytes] | str]) -> None:
-        """Read a snapshot for a follower. Append it with its bytes to `read`, or append the reason why it is
-        unavailable.
+        """Read a snapshot for a follower, and append the result to the list `read`.
+
+        The result is the snapshot record with the snapshot's bytes, or the reason why the snapshot is unavailable.
         """
         try:
             with self._parts.snapshot_manager.reading(last_entry) as (snapshot, chunks):

@@ -24,7 +24,7 @@ It is long because clients may write only a few entries per second, and whole st
 QUARANTINE_SECONDS = 4.0
 RENEWAL_SECONDS = 20.0
 WRITES_SECONDS = 0.6
-"""How long the leader's writes reach only some of the servers."""
+"""Length of the phase in which the leader's writes reach only some of the servers."""
 ELECTION_SECONDS = 8.0
 
 
@@ -70,9 +70,10 @@ def let_a_bit_flip(
 def _lose_leader_beside(
     world: World, servers: Mapping[str, SimulatedServer], injector: FaultInjector, victim: SimulatedServer
 ) -> None:
-    """Crash all servers that hold the last entries, except the server in quarantine.
+    """Let the last entries reach only a bare majority that includes the quarantined `victim`, then crash the rest of
+    it.
 
-    The remaining servers are a majority only together with the one in quarantine, and must elect a leader.
+    The remaining servers form a majority only together with the victim. They must still elect a leader.
     """
     (leader,) = world.leaders()
     others = [id for id in servers if id not in (leader, victim.id)]

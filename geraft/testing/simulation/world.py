@@ -36,8 +36,8 @@ from geraft.transport.services import SnapshotSink
 GAP_SECONDS_MAX = 4.0
 """Longest pause between two calls of a client.
 
-It is long enough for a group to quiesce. It is short enough that two such pauses around an expired session fit into the
-time limit for serving every client after the faults.
+The pause is long enough for a group to quiesce. It must also be short: a client whose session has expired pauses twice,
+and must still be served within the time limit after the faults.
 """
 WALL_ZERO = 1_800_000_000.0
 """Unix time at which each simulation begins."""
@@ -46,9 +46,11 @@ WALL_ZERO = 1_800_000_000.0
 class Server(ABC):
     """Interface of a simulated server.
 
-    raft: None while the server is down. life: how often the server was started. process: how often its process was
-    started; a process with many groups outlives a node that fails. calls: unanswered calls, each with the function to
-    run if the server crashes.
+    raft: the server's Raft instance, or None while the server is down.
+    life: the number of times that the server's node was started.
+    process: the number of times that the server's process was started. It can be lower than `life`, because a process
+    with many groups outlives a node that fails.
+    calls: the unanswered calls, each with the function to run if the server crashes.
     """
 
     world: World
@@ -99,8 +101,10 @@ class Server(ABC):
 
     @abstractmethod
     def later(self, seconds: float, action: Callable[..., None], *args: Any) -> None:
-        """Run the action after the given time, or at the end of a pause. Does nothing if the server has crashed or
-        restarted by then. Power may fail during the action."""
+        """Run the action after the given time. If the server is paused then, run it at the end of the pause.
+
+        Does nothing if the server has crashed or restarted by then. The power may fail during the action.
+        """
 
     @abstractmethod
     def put(self, item: Any) -> None:
@@ -112,8 +116,9 @@ class Server(ABC):
 
     @abstractmethod
     def read_here(self, call: RemoteCall) -> None:
-        """Read in a thread of the server's process. The thread passes the read to the node loop only if it can't
-        answer.
+        """Run a read in a thread of the server's process.
+
+        The thread passes the read to the node loop only if it can't answer the read itself.
         """
 
     @abstractmethod
@@ -138,23 +143,28 @@ class Server(ABC):
 
     @abstractmethod
     def crash_and_return(self, life: int) -> None:
-        """Crash the server and restart it later, unless it has restarted since the given life."""
+        """Crash the server and restart it later. Does nothing if the server has restarted since its start number
+        `life`."""
 
     @abstractmethod
     def read_applied(self, after: int, bytes_max: int, *, from_disk: bool) -> FeedPage:
-        """Return the commands applied after an entry, for the consumer of a feed. from_disk: read the log store, not
-        memory.
+        """Return a page of the commands that were applied after the index `after`, for the consumer of a feed.
+
+        from_disk: read the commands from the log store instead of memory.
         """
 
     @abstractmethod
     def read_snapshot(self, last_entry: EntryId, read: list[tuple[Snapshot, bytes] | str]) -> None:
-        """Read a snapshot for a follower. Append it with its bytes to `read`, or append the reason why it is
-        unavailable.
+        """Read a snapshot for a follower, and append the result to the list `read`.
+
+        The result is the snapshot record with the snapshot's bytes, or the reason why the snapshot is unavailable.
         """
 
 
 class Injector(ABC):
-    """Injects faults into the cluster. Servers report the events after which a fault would be most harmful.
+    """Interface of the component that injects faults into the cluster.
+
+    Servers report to it the events after which a fault would be most harmful.
 
     is_active: whether faults still occur.
     """
@@ -167,7 +177,7 @@ class Injector(ABC):
 
     @abstractmethod
     def process_ended(self, id: str) -> None:
-        """Handle the end of a server's process. The machine may notify other servers of it."""
+        """Handle the end of a server's process. Other servers may be notified of it, as if by the operating system."""
 
     @abstractmethod
     def leads(self, id: str) -> None:
@@ -183,10 +193,11 @@ class Injector(ABC):
 
 
 class World(ABC):
-    """The simulation as servers and clients use it.
+    """Interface through which servers and clients use the simulation.
 
-    rng: random numbers that the seed determines. chance: a separate generator, so that drawing from it leaves the rest
-    of the history unchanged. at: runs an action after the given number of seconds.
+    rng: the main random generator, which the seed determines.
+    chance: a separate random generator. Drawing from it leaves the rest of the history unchanged.
+    at: a function that runs an action after the given number of seconds.
     """
 
     seed: int
@@ -249,8 +260,9 @@ class World(ABC):
         return f"{id}.test:1"
 
     def named(self, ids: Iterable[str], asked: Raft) -> tuple[Member, ...]:
-        """Return Member values for these ids. The address is left empty for each member that the asked server already
-        has.
+        """Return a Member for each id, for a membership request to the server `asked`.
+
+        The address is left empty for members that are already in that server's configuration.
         """
         known = asked.configuration.members
         return tuple(Member(id, "" if id in known else self.address(id)) for id in sorted(ids))
@@ -305,8 +317,11 @@ class World(ABC):
 
     @abstractmethod
     def forward(self, origin: Server, leader_id: str, call: Call) -> None:
-        """Forward a call to the leader over a stream that may break. If it breaks, a write that may have reached the
-        leader fails with OutcomeUnknown. Any other call returns to the server and waits for a leader."""
+        """Forward a call to the leader over a stream that may break.
+
+        If the stream breaks, a write that may have reached the leader fails with OutcomeUnknown. Any other call returns
+        to the origin server and waits there for a leader.
+        """
 
     @abstractmethod
     def ask_read_index(self, origin: Server, leader_id: str, term: int, answered: OnReadIndex) -> None:
@@ -325,5 +340,7 @@ class World(ABC):
 
     @abstractmethod
     def wait_until(self, what_lacks: Callable[[], str], seconds: float) -> None:
-        """Run the simulation until what_lacks() returns an empty string. Raises InvariantBroken with the returned text
-        if the time limit is over."""
+        """Run the simulation until what_lacks() returns an empty string.
+
+        Raises InvariantBroken with the last returned text if that takes longer than `seconds`.
+        """

@@ -90,7 +90,7 @@ def unit_of(setting: str) -> str:
 
 
 def settings_of(client: Client, addresses: dict[str, str]) -> Figures:
-    """Return the current settings of each member that responds. addresses: by id."""
+    """Return the current settings of each member that responds. addresses: the address of each member, by id."""
     values: dict[str, dict[str, float]] = {}
     known: dict[str, Any] = {}
     for id, address in addresses.items():

@@ -78,9 +78,10 @@ def web(seeds: tuple[str, ...], group: str, port: int, tries: bool, opens: bool)
 
 
 def open_browser(url: str, directory: Path) -> None:
-    """Open the URL in the browser through a file that redirects to it.
+    """Open the URL in the browser, through a file that redirects to it.
 
-    The URL contains the key, and all users of the machine could read it in the arguments of the browser's process.
+    The URL contains the access key. If it were passed as an argument of the browser's process, all users of the machine
+    could read it.
     """
     file = directory / "open.html"
     file.write_text(f'<!doctype html>\n<meta http-equiv="refresh" content="0; url={escape(url)}">\n')

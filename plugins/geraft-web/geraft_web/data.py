@@ -26,7 +26,7 @@ PAGE = 100
 SHOWN_CHARACTERS = 2000
 """Maximum length of the text that is shown for a command, or for a value that JSON can't represent."""
 PAGE_BYTES = 1024 * 1024
-"""A page of the log ends once its commands have this many bytes."""
+"""Total size of commands at which a page of the log ends."""
 
 
 class Missing(Exception):
@@ -50,7 +50,7 @@ def as_json(value: bytes) -> Figures:
 
 @contextmanager
 def _keys_of(client: Client) -> Iterator[Client]:
-    """Provide the client for commands of the key-value store. Raises Missing if the cluster holds another app."""
+    """Yield the client, for requests to the key-value store. Raises Missing if the cluster runs another app."""
     try:
         yield client
     except (Refused, ReadFailed):
@@ -90,9 +90,12 @@ def write_key(client: Client, command: bytes) -> bool:
 
 
 def structures_of(client: Client, app: str) -> Structures:
-    """Return the structures of the cluster. app: as in NodeStatus; a subclass of Structures has its own name.
+    """Return a proxy of the cluster's Structures object.
 
-    Raises Missing if the app is no replicated object.
+    app: the value of NodeStatus.app, which contains the class name of the cluster's object. The proxy gets that class
+    name, because the object may belong to a subclass of Structures.
+
+    Raises Missing if the app is not a replicated object.
     """
     word, _, name = app.partition(" ")
     if word != "object":
@@ -137,15 +140,18 @@ OPERATIONS: dict[str, tuple[str, dict[str, str]]] = {
     "queue": ("queue", {"put": "put"}),
     "event": ("event", {"set": "set", "clear": "clear"}),
 }
-"""The permitted changes. Maps each kind of structure to the method of Structures that returns such a structure, and to
-the structure's method for each operation. Locks and other leases are missing, because their holder must be a process
-that renews them.
+"""The changes that the API permits, as {kind of structure: (getter, {operation: method})}.
+
+`getter` names the method of Structures that returns such a structure, and `method` names the structure's method that
+performs the operation. Locks and other leases are not listed, because their holder must be a process that renews them.
 """
 
 
 def change_structure(store: Structures, name: str, kind: str, does: str, arguments: Sequence[Any]) -> Any:
-    """Carry out the operation, and return the result of the method. Raises ConfigError, and Missing for an unknown
-    key."""
+    """Run the operation `does` on the named structure, and return its result.
+
+    Raises ConfigError for an invalid request, and Missing for an unknown key.
+    """
     if kind not in OPERATIONS or does not in OPERATIONS[kind][1]:
         words = "; ".join(f"{each}: {', '.join(methods)}" for each, (_, methods) in OPERATIONS.items())
         raise ConfigError(f'unknown "kind" or "do"; the supported pairs are: {words}')
@@ -214,8 +220,10 @@ def _queue(store: Structures, name: str) -> Figures:
 
 
 def _claims(kind: str) -> Callable[[Structures, str], Figures]:
-    """Return a function that lists the holders of a structure and its waiting processes, by the names that they
-    chose."""
+    """Return a function that lists the holders and the waiters of a structure of this kind, such as a lock.
+
+    Each process is listed under the name that it chose.
+    """
     return lambda store, name: {
         "held by": [holder[0] for holder in store.claim_holders(kind, name)],
         "waiting": store.claim_waiting(kind, name),
@@ -267,9 +275,10 @@ def plain(value: Any) -> Any:
 
 
 def read_log(client: Client, before: int, limit: int) -> Figures:
-    """Return the commands of the entries [before - limit, before), the newest first. before: 0 for the end of the log.
+    """Return the commands of the entries [before - limit, before), the newest first. Internal entries of geraft are
+    omitted.
 
-    Entries of geraft itself are left out.
+    before: a log index, or 0 for the end of the log.
     """
     newest = client.read_index()
     end = min(before or newest + 1, newest + 1)

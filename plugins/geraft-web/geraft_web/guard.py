@@ -1,8 +1,8 @@
-"""Rejects requests that another site makes a browser send.
+"""Rejects cross-site requests (CSRF and DNS rebinding).
 
-Any page can make a browser send requests to any address, also to a node on this machine. Browsers mark such requests by
-the headers Host, Origin and Sec-Fetch-Site, which pages cannot forge, and ask for permission before they send requests
-that a form could not send.
+Any web page can make a browser send requests to any address, including a node on this machine. Such requests are
+recognised by the headers Host, Origin and Sec-Fetch-Site, which pages cannot forge. In addition, a browser sends a CORS
+preflight request before any cross-site request that an HTML form could not send.
 """
 
 from __future__ import annotations
@@ -23,7 +23,10 @@ class Refusal(NamedTuple):
 
 
 def refusal_of(environ: dict[str, Any], knows: Callable[[str], bool]) -> Refusal | None:
-    """Return why the request is rejected; None if it is accepted. knows: whether the page accepts a host name."""
+    """Return why the request is rejected; None if it is accepted.
+
+    knows: a function that returns whether a host name is accepted in the Host header.
+    """
     host = environ.get("HTTP_HOST", "")
     name = host_name(host)
     if name and not (is_own_name(name) or knows(name)):
@@ -53,8 +56,10 @@ def host_name(host: str) -> str:
 
 
 def is_own_name(name: str) -> bool:
-    """Whether no foreign web site can have this host name: an IP address, localhost, or a name from our
-    certificates."""
+    """Whether the host name is one that no foreign web site can have.
+
+    Such names are IP addresses, localhost, and the names in geraft's certificates.
+    """
     if name == "localhost" or name.endswith((".localhost", ".geraft")):
         return True
     try:

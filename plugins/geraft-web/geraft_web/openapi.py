@@ -51,8 +51,11 @@ NOT_DONE = {
 
 
 def _json_body(fields: Mapping[str, tuple[type, str]]) -> dict[str, Any]:
-    """Describe a JSON request body. Every POST needs one, at least {}, because a form on another site cannot send
-    JSON."""
+    """Return the OpenAPI description of a JSON request body with these fields.
+
+    Every POST must have a JSON body, at least {}. This prevents cross-site requests, because an HTML form cannot send
+    JSON.
+    """
     properties = {name: {"type": NAMES[kind], "description": means} for name, (kind, means) in fields.items()}
     schema = {"type": "object", "properties": properties, "additionalProperties": False}
     return {"required": True, "content": {"application/json": {"schema": schema}}}

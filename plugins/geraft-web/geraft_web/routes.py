@@ -20,8 +20,12 @@ LIMIT_MAX = 1000
 
 
 class ApiRequest(NamedTuple):
-    """A request for a route. path: the values of the parts in braces. query, body: as received; the body is decoded for
-    routes that expect JSON."""
+    """An HTTP request that matched a route of the API.
+
+    path: the values of the route's {placeholders}, by name.
+    query: the query parameters.
+    body: the request body, decoded if the route expects JSON.
+    """
 
     client: Client
     watcher: Watcher
@@ -83,7 +87,10 @@ class ApiRoute:
         return re.compile(re.sub(r"\[\^/\]\+\)$", ".+)", parts), re.DOTALL)
 
     def check(self, query: Mapping[str, str], body: Any) -> None:
-        """Raise ConfigError for unknown parameters and fields: a misspelt "expect" would otherwise overwrite a key."""
+        """Raise ConfigError for unknown query parameters and body fields.
+
+        If they were ignored, a misspelt "expect" would turn a conditional write into one that overwrites the key.
+        """
         if self.body != "bytes" and not isinstance(body, dict):
             raise ConfigError("the body must be a JSON object")
         fields = {} if self.body == "bytes" else body
@@ -376,9 +383,10 @@ BACKUP = StreamRoute(
 
 
 def find_route(method: str, path: str) -> tuple[ApiRoute, dict[str, str]] | list[str]:
-    """Return the route and the values in its path.
+    """Return the route for the request, and the values of the placeholders in its path.
 
-    If the path has no route for this method, returns the methods that it does have. An unknown path has none.
+    If the path has no route for this method, returns the list of methods that the path supports instead. That list is
+    empty for an unknown path.
     """
     methods = []
     for route in ROUTES:

@@ -71,7 +71,10 @@ class Site:
         hosts: Iterable[str],
         earlier: Callable[[], Iterable[tuple[float, str, str]]] = tuple,
     ) -> None:
-        """earlier: events from before the page was first opened, as for Watcher."""
+        """Create the application. site() describes cluster, role and hosts.
+
+        earlier: a function that returns the events from before the page was first opened. It is passed to Watcher.
+        """
         self._cluster = cluster
         self._role = role
         self._hosts = frozenset(hosts)
@@ -160,7 +163,10 @@ class Site:
         return role, caller
 
     def _client_for(self, environ: dict[str, Any]) -> Client:
-        """Return a client with the visitor's rights for keys, whose changes are logged under the visitor's name."""
+        """Return a client that acts on behalf of the visitor.
+
+        The visitor's access rules apply to its requests, and its changes are logged under the visitor's name.
+        """
         who = environ.get("geraft.caller", "")
         return self.client.acting_for(who, environ.get("geraft.client", "")) if who else self.client
 
@@ -240,8 +246,9 @@ def to_json(value: Any) -> str:
 
 
 def _body_of(environ: dict[str, Any]) -> bytes:
-    """Read the request body. Raises ConfigError if its length is unknown, as the body would be mistaken for an empty
-    value.
+    """Read the request body.
+
+    Raises ConfigError if the length is unknown, because the body would otherwise be mistaken for an empty value.
     """
     length = environ.get("CONTENT_LENGTH") or ""
     if length.isdigit():
@@ -254,8 +261,9 @@ def _body_of(environ: dict[str, Any]) -> bytes:
 
 
 def _status_and_message(error: Exception) -> tuple[int, str]:
-    """Return the HTTP status and message for an exception. The message has more details than those of geraft.web, as
-    operators read it.
+    """Return the HTTP status and message for an exception.
+
+    The message is meant for operators, so it has more details than the messages of geraft.web.
     """
     if isinstance(error, Unauthenticated):
         return 401, str(error)
@@ -278,10 +286,11 @@ def site(cluster: Cluster | Callable[[], Cluster], *, role: Role = "read", hosts
 
         app.wsgi_app = DispatcherMiddleware(app.wsgi_app, {"/cluster": geraft_web.site(node)})
 
-    cluster: a node, an opened object or a client; or a function that returns it at the first request, for sites that
-    open their node later. role: of all visitors, "read", "write" or "admin"; or a function that returns it for the WSGI
-    environment of a request, "" for none. hosts: accepted host names, beside localhost, IP addresses and the names of
-    members.
+    cluster: a node, an opened object or a client. A site that opens its node later passes a function that returns one
+    of these. The function is called at the first request.
+    role: the role of all visitors: "read", "write" or "admin". It may also be a function that takes the WSGI
+    environment of a request and returns the visitor's role, or "" for none.
+    hosts: the host names to accept, in addition to localhost, IP addresses and the names of members.
 
     The API rejects unknown parameters and fields, so a misspelt `expect` overwrites nothing. Numbers that JSON can't
     represent become the strings "NaN", "Infinity" and "-Infinity". Browsers and curl change names such as ".." in a
