@@ -275,8 +275,9 @@ class Config:
         least = max(2 * self.session_answer_bytes_max, 1024 * self.sessions_max)
         if self.session_table_bytes_max and not least <= self.session_table_bytes_max <= SESSION_TABLE_BYTES_MAX:
             raise ConfigError(
-                f"session_table_bytes_max must be from {least}, which is 1 KiB for each of sessions_max and twice"
-                f" session_answer_bytes_max, to {SESSION_TABLE_BYTES_MAX}, not {self.session_table_bytes_max}"
+                f"session_table_bytes_max must be from {least} to {SESSION_TABLE_BYTES_MAX}, not"
+                f" {self.session_table_bytes_max}: the table needs at least 1 KiB times sessions_max, and at least"
+                " twice session_answer_bytes_max"
             )
 
     @property

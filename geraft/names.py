@@ -36,8 +36,8 @@ def check_id(id: str, what: str = "a node id") -> str:
     """
     if not isinstance(id, str) or _ID.fullmatch(id) is None or _NOT_IN_IDS & set(id):
         raise ConfigError(
-            f"{what} is 1 to {ID_CHARACTERS_MAX} characters of printable ASCII without spaces, commas and equal signs,"
-            f" not {abridged(id)}"
+            f"{what} must be 1 to {ID_CHARACTERS_MAX} characters of printable ASCII without spaces, commas and equal"
+            f" signs, not {abridged(id)}"
         )
     return id
 
@@ -71,7 +71,7 @@ def split_address(address: str, what: str = "an address") -> tuple[str, int]:
     if not host:
         raise wrong("name the host too")
     if not port.isdigit() or len(port) > 10 or int(port) > PORT_MAX:
-        raise wrong(f"the port is a number up to {PORT_MAX}")
+        raise wrong(f"the port must be a number up to {PORT_MAX}")
     if host.startswith("[") and host.endswith("]"):
         if not _is_ipv6(host[1:-1]):
             raise wrong("the text in brackets is not an IPv6 address")
@@ -81,7 +81,7 @@ def split_address(address: str, what: str = "an address") -> tuple[str, int]:
     host = host.lower()
     labels = host.removesuffix(".").split(".")
     if len(host) > HOST_CHARACTERS_MAX or not all(_LABEL.fullmatch(label) for label in labels):
-        raise wrong("the host is an IP address or a name of letters, digits, dots and dashes")
+        raise wrong("the host must be an IP address or a name of letters, digits, dots and dashes")
     if labels[-1].isdigit() and not _is_ipv4(host):
         raise wrong("the host looks like an IPv4 address but is not valid")
     return host, int(port)

@@ -132,7 +132,7 @@ def open(
     of RaftNode and RaftNode.start.
     """
     if not os.fspath(directory):
-        raise ConfigError("the directory is empty text, which means the current directory: pass a path")
+        raise ConfigError('directory is an empty string: pass a path, or "." for the current directory')
     handle = handle_class(app)
     apps = _AppSource(app)
     directory = os.path.abspath(directory)
@@ -198,7 +198,8 @@ class _AppSource:
     def __init__(self, given: Any) -> None:
         if isinstance(given, ReplicatedObject):
             raise ConfigError(
-                f"pass the class {type(given).__name__}, or a function that returns the object, not the object"
+                f"app is an instance of {type(given).__name__}: pass the class {type(given).__name__},"
+                " or a function that returns the object"
             )
         self._make: Callable[[], Any] | None = None
         made = given

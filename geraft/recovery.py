@@ -119,7 +119,7 @@ def _new_beginning(
     own = before.configuration.members.get(id)
     if voters is None:
         if own is None:
-            raise ConfigError(f"the log does not name {id}: pass voters={{{id!r}: its address}}")
+            raise ConfigError(f"the log has no address for the node {id}: pass voters={{{id!r}: 'HOST:PORT'}}")
         voters = {id: own.address}
     voters = checked_members(voters, "the list of voters")
     if id not in voters:

@@ -138,7 +138,9 @@ def to_raft_app(app: SimpleRaftApp, repository: SnapshotRepository | None = None
     if not isinstance(app, SimpleRaftApp):
         raise ConfigError(f"to_raft_app takes a SimpleRaftApp, not {app!r}")
     if repository is not None and not isinstance(repository, SnapshotRepository):
-        raise ConfigError(f"repository must be a SnapshotRepository, as FileRepository(directory), not {repository!r}")
+        raise ConfigError(
+            f"repository must be a SnapshotRepository, such as FileRepository(directory), not {repository!r}"
+        )
     make_adapter = getattr(app, "_geraft_make_adapter", None)
     if make_adapter is not None:  # Structures have their databases beside them
         adapter: RaftApp = make_adapter(app, repository)

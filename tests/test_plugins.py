@@ -306,7 +306,7 @@ def test_node_serves_plugin_pages_and_a_broken_page_affects_no_other(
         ("doctor", "a verb"),
         ("old", "exists"),
         ("class", "word of Python"),
-        ("chart", "geraft-charts 1.0 adds chart"),
+        ("chart", "geraft-charts 1.0 already provides a verb or page named chart"),
     ],
 )
 def test_new_plugin_rejects_a_taken_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, why: str) -> None:

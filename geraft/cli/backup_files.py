@@ -209,7 +209,9 @@ def read_verified_head(file: Path) -> pb.BackupHead:
         size_bytes += len(chunk)
         checksum = crc32(chunk, checksum)
     if (size_bytes, checksum) != (head.snapshot.size_bytes, head.snapshot.checksum):
-        raise Failed(f"{file} is damaged: its {size_bytes} bytes of state don't match size or checksum in its head")
+        raise Failed(
+            f"{file} is damaged: its {size_bytes} bytes of state don't match the size or checksum in its header"
+        )
     return head
 
 
@@ -225,11 +227,11 @@ def _head(file: Path) -> pb.BackupHead:
         length, checksum = HEAD.unpack(start[len(MAGIC) :])
         encoded = opened.read(min(length, 1 << 30))
     if len(encoded) < length or crc32(encoded) != checksum:
-        raise Failed(f"{file} is damaged: the checksum of its head is wrong")
+        raise Failed(f"{file} is damaged: the checksum of its header is wrong")
     try:
         return pb.BackupHead.FromString(encoded)
     except DecodeError:
-        raise Failed(f"{file} is damaged: its head can't be decoded") from None
+        raise Failed(f"{file} is damaged: its header can't be decoded") from None
 
 
 def read_app_state(file: Path) -> Iterator[bytes]:

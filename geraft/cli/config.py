@@ -123,7 +123,7 @@ def set_(
         for node in tune_all(client, nodes, wanted):
             click.echo(f"{node} at {nodes[node]}: " + ", ".join(f"{k}={_number(v)}" for k, v in wanted.items()))
     if silent:
-        raise Failed(f"not changed on nodes that did not answer: {'; '.join(silent)}")
+        raise Failed(f"the settings were not changed on nodes that did not answer: {'; '.join(silent)}")
 
 
 def _nodes(

@@ -164,7 +164,7 @@ def _opened(
     if site is None and data_dir is None:
         raise click.UsageError("--data-dir is required: name the directory of a node on this machine")
     if site is not None and factory is not None:
-        raise click.UsageError("--app needs --data-dir, as the node of a site has the class of the site")
+        raise click.UsageError("--app needs --data-dir: without it, the command uses the site's own node and class")
     directory = site.directory if site is not None else str(data_dir)
     storage = storage_in(directory)
     if not os.path.exists(storage.path) and not (site is not None and may_create):

@@ -229,7 +229,10 @@ class Demo:
             if len(indexes) == 1 and indexes == last:
                 return
             if time.monotonic() > deadline:
-                raise Failed(f"the nodes did not apply the same log: entries {sorted(indexes)} of {sorted(last)}")
+                raise Failed(
+                    f"the nodes did not apply the same log: their applied indexes are {sorted(indexes)},"
+                    f" and their last log indexes are {sorted(last)}"
+                )
             time.sleep(0.02)
 
     def _compare(self, client: Client) -> int:
@@ -245,7 +248,7 @@ class Demo:
             lost |= missing
         first, *others = contents.values()
         if any(other != first for other in others):
-            raise Failed(f"the nodes differ; acknowledged {len(numbers)}, lost {len(lost)}")
+            raise Failed(f"the nodes differ in their data; {len(lost)} of {len(numbers)} acknowledged writes are lost")
         report("The three nodes hold the same data.")
         return len(lost)
 

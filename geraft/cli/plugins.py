@@ -88,7 +88,7 @@ def new_plugin(name: str) -> None:
         )
     added = installed.names(installed.PAGES) | installed.names(installed.VERBS)
     if name in added:
-        raise Failed(f"{added[name]} adds {name} already: choose another name")
+        raise Failed(f"the package {added[name]} already provides a verb or page named {name}: choose another name")
     if iskeyword(module):
         raise Failed(f"{name} is a keyword of Python, which can't be imported: choose another name")
     if importlib.util.find_spec(module) is not None:

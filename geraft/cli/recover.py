@@ -61,7 +61,10 @@ def recover(data_dir: Path, voters: dict[str, str] | None, accepted: bool) -> No
         "that only other members had are LOST, INCLUDING ACKNOWLEDGED WRITES."
     )
     if not accepted:
-        raise Failed(f"nothing was changed: stop all other nodes of this cluster for good, then add {ACCEPT}")
+        raise Failed(
+            "nothing was changed. To recover, permanently shut down all other nodes of this cluster,"
+            f" then repeat the command with {ACCEPT}"
+        )
     after = recover_store(storage, voters=voters)
     click.echo(f"It now is the beginning of cluster {after.identity.cluster_id}:")
     _print(after)

@@ -107,7 +107,8 @@ def replay(
         )
     if snapshot_to is not None and not isinstance(made, SimpleRaftApp | DiskRaftApp):
         raise click.UsageError(
-            "--snapshot-to needs a SimpleRaftApp or a DiskRaftApp: others may be unable to save a snapshot at any entry"
+            "--snapshot-to needs a SimpleRaftApp or a DiskRaftApp:"
+            " other apps may be unable to save a snapshot at an arbitrary entry"
         )
     if snapshot_to is not None:
         check_no_node_file(snapshot_to)

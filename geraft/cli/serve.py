@@ -293,7 +293,7 @@ def serve(
     if bootstrap is not None and node_id not in bootstrap:
         raise click.UsageError(f"--bootstrap must include this node: {node_id}=HOST:PORT")
     if join is not None and own_address is None:
-        raise click.UsageError("--join needs --listen HOST:PORT, the address of this node for the others")
+        raise click.UsageError("--join needs --listen HOST:PORT, the address at which other nodes reach this node")
     if learner and join is None:
         raise click.UsageError("--learner needs --join")
     if groups and callers is not None:
@@ -485,8 +485,8 @@ def _durable_storage(storage: str, data_dir: Path, sync: str) -> RaftStorage:
     for other, name in logs.items():
         if other != storage and (data_dir / name).exists():
             raise click.UsageError(
-                f"{data_dir} holds a log of --storage {other}: with a new store the node would lose its vote and"
-                " entries"
+                f"{data_dir} holds a log of --storage {other}: pass that option, because with a new store the node"
+                " would lose its vote and entries"
             )
     path = data_dir / logs[storage]
     if storage == "sqlite":

@@ -68,7 +68,7 @@ def wait_until(what: str, condition: Callable[[], T], timeout_seconds: float = 3
         except GeraftError as error:
             last = error
         if time.monotonic() > deadline:
-            raise AssertionError(f"not within {timeout_seconds} s: {what}; last result: {last!r}")
+            raise AssertionError(f"condition not met within {timeout_seconds} s: {what}; last result: {last!r}")
         time.sleep(pause)
         pause = min(2 * pause, 0.1)  # leave processor time to the process that is waited for
 

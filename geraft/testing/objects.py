@@ -96,7 +96,7 @@ def _parse(number: int, line: str, target: Any) -> tuple[str, list[Any], dict[st
         args = [ast.literal_eval(one) for one in call.args]
         kwargs = {one.arg or "**": ast.literal_eval(one.value) for one in call.keywords}
     except (ValueError, SyntaxError) as error:
-        raise ConfigError(f'line {number} must be a call with literals, as deposit("ann", 500): {error}') from None
+        raise ConfigError(f'line {number} must be a call with literals, such as deposit("ann", 500): {error}') from None
     if call.func.id not in type(target)._geraft_methods:
         has = ", ".join(type(target)._geraft_methods)
         raise ConfigError(f"line {number}: {call.func.id} is not a command or query; the methods are {has}")

@@ -58,7 +58,10 @@ def free_addresses(count: int) -> list[str]:
     free = filter(_is_free, islice(_claims[0].ports, PORTS_OF_A_PROCESS - 1))
     found = [f"127.0.0.1:{port}" for port in islice(free, count)]
     if len(found) < count:
-        raise OSError(f"of {PORTS_OF_A_PROCESS} ports on loopback only {len(found)} are free, not {count}")
+        raise OSError(
+            f"{count} loopback ports were requested, but only {len(found)} are free"
+            f" among the {PORTS_OF_A_PROCESS} that this process has reserved"
+        )
     return found
 
 

@@ -384,7 +384,8 @@ class PowerLoss:
             if name not in recorded or name not in found or recorded[name] != found[name]:
                 raise NotRecorded(
                     f"{os.path.join(self._root, name)} was changed in a way that was not recorded: the code under test"
-                    " must use the functions of the module os, by that name, and open, write and sync files with them"
+                    " must open, write and sync files with the functions of the module os, called as os.open() and"
+                    " so on"
                 )
 
     def _recorded(self, original: Callable[..., Any], record: Callable[..., None]) -> Callable[..., Any]:

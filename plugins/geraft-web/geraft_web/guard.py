@@ -32,18 +32,18 @@ def refusal_of(environ: dict[str, Any], knows: Callable[[str], bool]) -> Refusal
     if name and not (is_own_name(name) or knows(name)):
         # Another site's host name may resolve to this address (DNS rebinding). The browser would then treat that site's
         # page as ours.
-        todo = "name it in GERAFT_WEB_HOSTS, or pass it to site(hosts=)"
-        return Refusal("421 Misdirected Request", f"this page does not go by the name {name}: {todo}")
+        todo = "add it to GERAFT_WEB_HOSTS, or pass it to site(hosts=)"
+        return Refusal("421 Misdirected Request", f"the host name {name} is not accepted: {todo}")
     origin = environ.get("HTTP_ORIGIN")
     if origin is not None and urlsplit(origin).netloc != host:
-        return Refusal("403 Forbidden", f"a page of {origin} has sent this, and only our own may")
+        return Refusal("403 Forbidden", f"cross-origin requests are not allowed, and this one came from {origin}")
     if environ["REQUEST_METHOD"] in SAFE:
         return None
     if environ.get("HTTP_SEC_FETCH_SITE", "same-origin") not in ("same-origin", "none"):
-        return Refusal("403 Forbidden", "a page of another site has sent this, and only our own may")
+        return Refusal("403 Forbidden", "cross-site requests are not allowed, and this one came from another site")
     kind = environ.get("CONTENT_TYPE", "").partition(";")[0].strip().lower()
     if environ["REQUEST_METHOD"] == "POST" and kind != "application/json":
-        return Refusal("415 Unsupported Media Type", "send it as application/json, which no form can")
+        return Refusal("415 Unsupported Media Type", "a POST request must have the Content-Type application/json")
     return None
 
 

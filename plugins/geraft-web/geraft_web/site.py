@@ -145,7 +145,7 @@ class Site:
             try:
                 body = json.loads(body) if body else {}
             except ValueError:
-                raise ConfigError("the body is no JSON") from None
+                raise ConfigError("the body is not valid JSON") from None
         query = dict(parse_qsl(environ.get("QUERY_STRING", ""), keep_blank_values=True))
         route.check(query, body)
         return route.run(ApiRequest(self._client_for(environ), self._watcher, role, caller, path, query, body))
