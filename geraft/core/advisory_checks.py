@@ -1,8 +1,8 @@
 """Advisory state checks: the leader reports servers whose states differ, but no server is quarantined.
 
-They are for apps that define no state hash of their own. Such an app can only hash its whole state, while writes wait.
-So the interval between checks depends on the clock and on the cost of a hash, not on the number of entries. No entry
-carries the hash of a majority.
+These checks are for apps that define no state hash of their own. Such an app can only hash its whole state, and writes
+wait meanwhile. So the interval between checks depends on the clock and on the cost of a hash, not on the number of
+entries. Unlike in state_checks.py, the majority's hash is never written to the log.
 """
 
 from __future__ import annotations
@@ -19,11 +19,15 @@ if TYPE_CHECKING:
 INTERVAL_TIMEOUTS = 10
 """The shortest time between two checks, in election timeouts."""
 COST_FACTOR = 100
-"""The time between two checks is at least this many times the duration of the leader's hash."""
+"""Minimum time between two checks, as a multiple of the time that the leader needed to compute its last hash."""
 
 
 def due_check(raft: RaftState, leader: Leadership) -> StateCheck | None:
-    """Return a check if the log has grown since the last one, or a member has connected that may have restarted."""
+    """Return the next state check if one is due; otherwise None.
+
+    A check is needed if the log has grown since the last check, or if a member has connected since, because that member
+    may have restarted.
+    """
     tally, connected = leader.tally, raft.connected & leader.progress.keys()
     tally.checked_ids &= connected
     is_outdated = raft.log.last_entry.index > raft.last_check_index or connected != tally.checked_ids
@@ -37,9 +41,9 @@ def due_check(raft: RaftState, leader: Leadership) -> StateCheck | None:
 
 
 def compare(raft: RaftState, leader: Leadership, index: int, *, is_complete: bool) -> None:
-    """Report that the hashes of the last check differ, or withdraw the report.
+    """Report a difference if the hashes of the last check differ, or withdraw an earlier report if they agree.
 
-    is_complete: whether all servers that were heard recently have reported their hashes.
+    is_complete: whether all servers that answered recently have reported their hashes.
     """
     tally, heard = leader.tally, leader.tally.of(index)
     if index != tally.full_check_index:

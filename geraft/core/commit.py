@@ -32,9 +32,11 @@ def handle_append_reply(raft: RaftState, leader: Leadership, reply: AppendEntrie
 
 
 def advance_commit_index(raft: RaftState, leader: Leadership) -> None:
-    """Commit the entries that a quorum of the latest configuration holds, if the last of them is of our term (3.6.2).
+    """Commit the entries that a quorum of the latest configuration holds, if the last of them is of our term
+    (3.6.2).
 
-    The leader counts itself like any other voter, so only for entries that are durable on its disk (10.2.1).
+    The leader counts towards the quorum only for entries that are durable on its own disk, like any other voter
+    (10.2.1).
     """
     if raft.commit_index == raft.log.last_entry.index:
         return  # all is committed already: this is the reply of a slower follower

@@ -1,8 +1,9 @@
-"""Log compaction: recording the app's snapshots, and cutting the log behind them.
+"""Log compaction: recording the app's snapshots, and removing the log entries that they cover.
 
-Source: Raft dissertation 5.1, 5.3. A snapshot is a record beside the log, not an entry of it. The app creates it. This
-module emits the effect that records it durably, and then cuts the log in bounded steps. snapshot_fetching.py handles a
-follower that needs entries which were cut.
+The app creates each snapshot. This module emits the effect that durably stores a record of the snapshot, outside the
+log. It then cuts the log in bounded steps. snapshot_fetching.py handles a follower that needs removed entries.
+
+Source: Raft dissertation 5.1, 5.3.
 """
 
 from __future__ import annotations
@@ -41,7 +42,10 @@ def record_created(raft: RaftState, made: SnapshotCreated) -> None:
 
 
 def describe_created(raft: RaftState, made: SnapshotCreated) -> Snapshot | None:
-    """Return the record for a snapshot of the app, with the term and members of its entry; None if it is outdated."""
+    """Return the record for a snapshot that the app has created; None if the snapshot is outdated.
+
+    The record includes the term and the configuration at the snapshot's last entry.
+    """
     term = raft.log.term_at(made.index)
     outdated = raft.snapshot is not None and made.index < raft.snapshot.index
     if term is None or made.index > raft.handed_to_app or outdated:
@@ -58,9 +62,10 @@ def describe_created(raft: RaftState, made: SnapshotCreated) -> Snapshot | None:
 
 
 def note_recorded(raft: RaftState, recorded: SnapshotRecorded) -> None:
-    """Record a snapshot as durable: the log behind it may be cut, and followers may be offered it.
+    """Note that a snapshot's record is durable. The entries that it covers may now be cut, and followers may be
+    offered the snapshot.
 
-    Before the record is durable, a restart could restore the snapshot's entries only from the log.
+    Neither is allowed earlier, because until then a restart could restore these entries only from the log.
     """
     snapshot = recorded.snapshot
     others = [each for each in raft.snapshots if each.index != snapshot.index]
@@ -109,14 +114,15 @@ def tick(raft: RaftState) -> None:
 def cut_index(raft: RaftState) -> int:
     """Return the index of the last entry that may be cut from the log.
 
-    It is at most the index of the older of our two snapshots, so that the server can restart from either snapshot.
+    The result is at most the index of the older of our two snapshots, so that the server can restart from either
+    snapshot.
 
     These entries stay in the log as well:
-    - trailing entries behind the newest snapshot, for slow followers, as far as they fit into the cache
-    - entries that the app has not applied
-    - entries after a snapshot that a follower is fetching, until it has reached our newest snapshot: otherwise it would
-      be offered one snapshot after another
-    - entries that feeds need, up to a limit
+    - Settings.trailing_entries entries before the newest snapshot, for slow followers, if they fit into the cache.
+    - Entries that the app has not applied.
+    - Entries after a snapshot that a follower is fetching, until that follower has reached our newest snapshot.
+      Otherwise the follower would be offered one snapshot after another.
+    - Entries that feeds need, up to a limit.
     """
     if len(raft.snapshots) < 2:
         return raft.log.base.index

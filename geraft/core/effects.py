@@ -53,7 +53,7 @@ class ChangeOutcome(Enum):
 
 @frozen_dataclass
 class Send:
-    """Send the message now, without waiting for the disk. It may be lost: Raft sends again."""
+    """Send the message now, without waiting for the disk. The message may be lost, because Raft retransmits."""
 
     to: str
     message: PeerMessage
@@ -61,14 +61,16 @@ class Send:
 
 @frozen_dataclass
 class Persist:
-    """Make the ballot and the batches durable in one atomic step, in order of `sequence`.
+    """Make the ballot and the batches durable in one atomic write. Carry out these effects in order of `sequence`.
 
-    The store first drops all entries at or after the first index of each batch. Once the step is durable, send `then`,
-    and report Persisted(sequence). If there is neither a ballot nor a batch, write nothing, and send `then` once all
-    earlier steps are durable.
-    reset: replace the log with this snapshot first, in a step of its own, and report SnapshotRecorded before Persisted.
+    The store first drops all entries at or after the first index of each batch. Once the write is durable, send the
+    messages in `then`, and report Persisted(sequence). If there is neither a ballot nor a batch, write nothing, and
+    send the messages once all earlier writes are durable.
 
-    Each action of a server waits until the following is durable:
+    reset: a snapshot that first replaces the whole log, in a separate write. Report SnapshotRecorded for it before
+    Persisted.
+
+    The actions of a server wait for these data to be durable:
 
     - A granted vote waits for the ballot, and a request for votes waits for the server's own vote.
     - An acknowledgement of entries waits for these entries and all earlier writes.
@@ -94,12 +96,15 @@ class RecordSnapshot:
 
 @frozen_dataclass
 class CreateSnapshot:
-    """Create a snapshot of the app's state, as a follower needs one."""
+    """Create a snapshot of the app's state, because a follower needs one."""
 
 
 @frozen_dataclass
 class CompactLog:
-    """Drop about bytes_max of the oldest entries up to index, after all earlier Persists; then report LogCompacted."""
+    """Remove the oldest log entries, at most up to `index` and about bytes_max in total; then report LogCompacted.
+
+    Carry this out after all earlier Persists.
+    """
 
     index: int
     bytes_max: int
@@ -125,7 +130,8 @@ class CancelFetch:
 class DiscardSnapshot:
     """Delete the bytes of this snapshot, unless the catalogue has a snapshot of that index.
 
-    fetched: the bytes came from a leader. A snapshot of the same index that the app has created itself stays.
+    fetched: whether the bytes came from a leader. If so, and the app has itself created a snapshot of the same index,
+    the app's own snapshot is kept.
     """
 
     index: int
@@ -143,7 +149,7 @@ class InstallSnapshot:
 class Apply:
     """Apply the committed entries [first_index, last_index] to the app; then report Applied(last_index).
 
-    batches: the newest of these entries, as far as they are cached. Load the earlier entries from the store.
+    batches: the cached part of this range, which is its newest entries. Load the earlier entries from the store.
     """
 
     first_index: int
@@ -218,7 +224,10 @@ class RoleChanged:
 
 @frozen_dataclass
 class LeaderChanged:
-    """The leader of `term` has become known or unknown. leader: its id; "" if no leader is known."""
+    """The leader of `term` has become known, or is no longer known.
+
+    leader: the id of the leader; "" if no leader is known.
+    """
 
     leader: str
     term: int
@@ -234,10 +243,12 @@ class ConfigurationChanged:
 
 @frozen_dataclass
 class PeersChanged:
-    """Keep connections to these peers. addresses: by id.
+    """Keep connections to these peers.
 
-    The peers are the other members. A leader also includes removed members for a while, so that they receive the entry
-    that removes them.
+    The peers are the other members. On a leader they also include removed members for a while, so that these receive
+    the entry that removes them.
+
+    addresses: the address of each peer, by its id.
     """
 
     addresses: dict[str, str]
@@ -268,9 +279,9 @@ class RemovedFromCluster:
 class TransferEnded:
     """Result of a leadership transfer.
 
-    token: 0 if the core started it itself. reason: why the transfer failed; None if the target took over, which a
-    higher term shows.
-    target: the voter that was to take over, "" if there was none.
+    token: the token of the TransferRequested event; 0 if the core started the transfer itself.
+    reason: why the transfer failed; None if it succeeded. A higher term shows that the target has taken over.
+    target: the id of the voter that was to take over; "" if there was none.
     """
 
     token: int
@@ -287,11 +298,12 @@ class LeaderConfirmed:
 
 @frozen_dataclass
 class LeaderLost:
-    """Another server may soon lead: work that only the leader may do has to end.
+    """Another server may soon lead, so work that only the leader may do has to end.
 
     This effect precedes any effect that lets another server lead. It is repeated if another server may lead earlier
     than first announced.
-    seconds_left: the time for which no other server can lead yet; 0 if this process stalled in the meantime.
+
+    seconds_left: the remaining time in which no other server can lead; 0 if this process stalled in the meantime.
     """
 
     term: int

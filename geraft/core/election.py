@@ -20,12 +20,12 @@ CATCH_UP_SECONDS = 0.05
 
 
 def tick(raft: RaftState) -> None:
-    """Start a campaign once the leader is suspected, and repeat it until an election is won.
+    """Start a campaign once the leader is suspected, and repeat the campaign until an election is won.
 
     A random pause precedes each campaign, so that two servers rarely split the votes (3.4). The pause is longer if our
-    app lags behind the log: we could answer no call until the app has caught up, and another server may be ready. The
-    pause is longest in quarantine. So a quarantined server leads only if no other server has a log that is complete
-    enough to win (see answer_vote_request).
+    app lags behind the log, because we could answer no call until the app has caught up, while another server may be
+    ready. The pause is longest in quarantine, so a quarantined server wins only if no other server's log is complete
+    enough (see answer_vote_request).
     """
     if not may_campaign(raft):
         return
@@ -44,10 +44,10 @@ def tick(raft: RaftState) -> None:
 
 
 def peer_exited(raft: RaftState, event: PeerExited) -> None:
-    """Allow an election at once if the peer that exited was the leader, as no live leader can be disturbed.
+    """Allow an election at once if the peer that exited was the leader, because no live leader can be disturbed.
 
-    A lease that we have granted stays valid. A follower may wrongly detect an exit because only its own connection to
-    the leader is blocked. It then gets no votes from the followers that still receive the leader's messages.
+    A lease that we have granted stays valid. The exit may be a false alarm, if only our own connection to the leader is
+    blocked. That is harmless: the followers that still receive the leader's messages refuse to vote for us.
     """
     if event.peer != raft.last_leader_id or raft.detector.has_exited:
         return
@@ -62,12 +62,12 @@ def peer_exited(raft: RaftState, event: PeerExited) -> None:
 def may_campaign(raft: RaftState) -> bool:
     """Return whether this server may start an election.
 
-    - A voter may.
-    - A server whose removal or demotion is not committed yet may, as its log may be needed to commit that change
-      (4.2.2). It does not count its own vote.
-    - A server in quarantine may, as the others may need its log (quarantine.py).
-    - A server that has learned of its removal may not, until it is a member again.
-    - A server whose store has lost acknowledged data never may.
+    It may if it is a voter, even in quarantine, because the others may need its log (quarantine.py). It also may while
+    its removal or demotion is not committed yet, because its log may be needed to commit that change (4.2.2). In that
+    case it does not count its own vote.
+
+    It may not after it has learned of its removal, until it is a member again. It never may if its store has lost
+    acknowledged data.
     """
     log = raft.log
     if raft.term >= INDEX_MAX:
@@ -84,12 +84,14 @@ def may_campaign(raft: RaftState) -> bool:
 
 
 def _has_log_of_lost_only_voter(raft: RaftState) -> bool:
-    """Return whether the only voter in this log has our id, but is an earlier server (docs/hazards.md, rule 21).
+    """Return whether this log names our id as the only voter, but means an earlier server that had the same id.
 
-    This happens to a server that joins as a member whose store id was never recorded. It is not marked as a newcomer,
-    but it receives the first entries of the log as a newcomer does. A real only voter starts each new term itself. So
-    if our term is later than our log, and we did not vote for ourselves, the term came from the leader of a later
-    configuration.
+    This can happen to a server that takes the place of a member whose store id was never recorded. The server is not
+    marked as a newcomer, but it receives the log from the first entries on, like a newcomer.
+
+    A real only voter starts each new term itself, and so has voted for itself. If our term is later than our last entry
+    and we did not vote for ourselves, the term must have come from the leader of a later configuration. See
+    docs/hazards.md, rule 21.
     """
     configuration = raft.configuration
     if configuration.voter_ids != {raft.id} or configuration.members[raft.id].store_id == raft.store_id:
@@ -122,12 +124,13 @@ def start_pre_vote(raft: RaftState) -> None:
 
 
 def start_vote(raft: RaftState, *, forced_by: str = "") -> None:
-    """Enter the next term, and request votes once our own vote is durable. From then on that vote counts
-    (count_own_vote).
+    """Enter the next term, and request votes once our own vote is durable.
 
-    forced_by: the id of the leader, if it requested the election (3.10). A removed leader that hands over to us
-    receives a vote request too. Its vote does not count. But the request makes it step down and answer its waiting
-    callers sooner than a heartbeat reply with the new term would.
+    Our own vote also counts only once it is durable (count_own_vote).
+
+    forced_by: the id of the leader, if it requested the election (3.10). That leader receives a vote request even if it
+    was removed from the cluster. Its vote then does not count, but the request makes it step down and answer its
+    waiting callers. Otherwise it would learn the new term only later, from a heartbeat reply.
     """
     roles.become_candidate(raft, forced_by=forced_by)
     _schedule_retry(raft)
@@ -206,7 +209,8 @@ def answer_vote_request(raft: RaftState, request: RequestVote) -> None:
 
 
 def _defer_to(raft: RaftState, request: RequestVote) -> None:
-    """Delay our own campaign by a heartbeat interval, as the sender may win: two campaigns would split the votes.
+    """Delay our own campaign by a heartbeat interval, so that it does not split the votes with the sender's
+    campaign.
 
     If two servers request each other's votes, the server with the longer log continues. With equal logs, the server
     with the lower id continues.
@@ -225,14 +229,14 @@ def refuse_vote(raft: RaftState, request: RequestVote) -> None:
 
 
 def hears_leader(raft: RaftState) -> bool:
-    """Return whether an election would disturb a live leader: we lead, or heard from the leader within an election
-    timeout.
+    """Return whether an election would disturb a live leader.
 
-    After a restart we assume that we have just heard from a leader, as its lease may depend on that. On a leader it is
-    enough to check the role, because a leader that has lost its quorum soon steps down.
+    That is the case if we lead, or have received a message from the leader within an election timeout. After a restart
+    we assume that such a message has just arrived, because we may have granted a lease before the restart. A leader
+    checks only its role, because it steps down soon after losing its quorum.
 
-    The failure detector decides only when we campaign ourselves, not whether we vote. Otherwise a server that receives
-    heartbeats irregularly would refuse votes long after its leader has died.
+    This function does not use the failure detector, which only decides when we campaign ourselves. Otherwise a server
+    that receives heartbeats irregularly would refuse votes long after its leader has died.
     """
     if raft.role is Role.LEADER:
         return True

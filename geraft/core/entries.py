@@ -1,12 +1,13 @@
 """Entries of the log: ids, kinds and batches.
 
-Entries are stored and sent in batches: consecutive entries of one term and one kind. So the cost of objects, rows and
-messages is shared by all writes of a batch.
+Entries are stored and sent in batches: consecutive entries of one term and one kind. All writes that are waiting when
+the node loop runs become one batch.
 
-All writes that are waiting when the node loop runs become one batch. The batch is encoded once: the same bytes are the
-row in SQLite and the payload for each follower, which stores them as received. A large command is written to the row
-and to the messages without a copy. So message, row, sync, checksum and commit cost once per batch. Each single write
-costs only its call, one protobuf field and process_write.
+A batch is encoded once. The same bytes are the row in SQLite and the payload for each follower, which stores them as
+received. A large command is written to the row and to the messages without a copy.
+
+So the costs of objects, message, row, sync, checksum and commit arise once per batch. A single write adds only its
+call, one protobuf field and process_write.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ if TYPE_CHECKING:
     from geraft.core.membership import Configuration
 
 INDEX_MAX = 2**63 - 1
-"""Terms and indexes fit a signed 64-bit integer, as SQLite stores them. The wire format rejects larger ones."""
+"""Largest term or index. SQLite stores both as signed 64-bit integers, and the wire format rejects larger values."""
 TERM_LEAP_MAX = 2**32
 """Largest plausible difference between our term and that of a message. With one election each millisecond, a cluster
 would need 49 days to advance so far."""
@@ -62,18 +63,18 @@ class EntryTime(NamedTuple):
 
 
 NO_TIME = EntryTime()
-"""The time in batches that were written by releases without log time. Such a batch keeps the time of the previous
-one."""
+"""The time of batches that were written by releases without log time. Such a batch inherits the time of the previous
+batch."""
 
 
 HASH_VERSION_BYTES = 4
-"""Length of the prefix of a hash that names the method by which it was computed."""
+"""Length of the prefix of a state hash. The prefix identifies the method by which the hash was computed."""
 
 
 class StateHash(NamedTuple):
     """Hash of a server's state after the entry at index. Equal states have equal hashes.
 
-    full: computed over the whole state; else updated incrementally while the state changed.
+    full: true if the hash was computed from the whole state; false if it was updated incrementally with each change.
     """
 
     index: int  # type: ignore[assignment]  # hides tuple.index, which nobody needs here
@@ -86,13 +87,14 @@ class StateHash(NamedTuple):
 
 
 STATE_HASHES_MAX = 4
-"""A server keeps this many of its last hashes and repeats them to its leader, so that lost messages do not matter."""
+"""Number of its most recent state hashes that a server keeps. It sends them to its leader repeatedly, so that lost
+messages do not matter."""
 
 
 def append_state_hash(hashes: tuple[StateHash, ...], made: StateHash) -> tuple[StateHash, ...]:
-    """Return the recent hashes with the new hash appended.
+    """Return `hashes` with the new hash `made` appended, limited to STATE_HASHES_MAX by dropping the oldest hash.
 
-    The last hash of a whole state is always kept, as a full check may need it.
+    The last hash of a whole state is never dropped, because a check of whole states may need it.
     """
     kept = (*hashes, made)
     if len(kept) <= STATE_HASHES_MAX:
@@ -105,8 +107,8 @@ def append_state_hash(hashes: tuple[StateHash, ...], made: StateHash) -> tuple[S
 class StateCheck(NamedTuple):
     """Marks an entry after which every server computes a hash of its state.
 
-    full: the hash is computed from the whole state. agreed: the hash of a majority at an earlier check; None if
-    unknown.
+    full: whether the hash must be computed from the whole state.
+    agreed: the hash that a majority reported at an earlier check; None if unknown.
     """
 
     full: bool = False
@@ -124,8 +126,8 @@ class EntryKind(IntEnum):
     LEVEL = 5
     """Raises the feature level of the cluster. Releases before 0.2.0 refuse a batch of this kind."""
     VERDICT = 6
-    """Decides whether the members apply or refuse an earlier entry that may exhaust their time or memory. Used from
-    feature level 2 on."""
+    """A leader's decision whether the members apply or refuse an earlier entry that may exhaust their time or
+    memory. Used from feature level 2 on."""
 
 
 COMMAND_KINDS = frozenset({EntryKind.COMMAND, EntryKind.SESSION, EntryKind.LEVEL, EntryKind.VERDICT})
@@ -143,8 +145,9 @@ class Ballot(NamedTuple):
     """The current term, and the server that we voted for in it ("" for none, or VOTING_DISABLED).
 
     The ballot is durable before any reply that depends on it is sent.
-    silent_seconds: the time after a restart in which the server neither votes nor campaigns, whatever its settings are
-    then. No lease that it has granted to a leader lasts longer.
+
+    silent_seconds: how long the server must neither vote nor campaign after a restart, even if its settings have
+    changed. This time is at least as long as any lease that the server has granted to a leader.
     """
 
     term: int
@@ -153,7 +156,7 @@ class Ballot(NamedTuple):
 
 
 class Pieces:
-    """Bytes in several buffers. Encoding and sending large commands in this form copies none of them."""
+    """A byte string that is split over several buffers, so that large commands are encoded and sent without a copy."""
 
     __slots__ = ("buffers", "size_bytes")
 
@@ -172,14 +175,15 @@ class Pieces:
 class EntryBatch:
     """Consecutive entries of one term and one kind.
 
-    commands: one per entry. A NOOP or CONFIGURATION batch has one entry, whose command is empty. The commands of
-    SESSION, LEVEL and VERDICT entries are the messages SessionCommand, LevelCommand and VerdictCommand of
+    commands: one command per entry. A NOOP or CONFIGURATION batch has one entry, whose command is empty. The commands
+    of SESSION, LEVEL and VERDICT entries are the messages SessionCommand, LevelCommand and VerdictCommand of
     proto/geraft.proto. The core does not decode them.
-    configuration: set if and only if kind is CONFIGURATION. time: log time of all its entries. trace: trace context of
-    a write that is being traced, or empty; Raft ignores it. check: set in a NOOP at which all servers compare their
-    states.
-    encoded: the encoding, cached when it is first needed, so that the disk and all peers share it.
-    size_bytes: approximate size on the wire.
+    configuration: the new configuration; set if and only if kind is CONFIGURATION.
+    time: the log time of all entries of the batch.
+    trace: the trace context of a write that is being traced, or empty. Raft ignores it.
+    check: the state check, in a NOOP batch at which all servers compare their states.
+    encoded: the encoded batch. It is cached when first needed, so that the disk and all peers share it.
+    size_bytes: the approximate size of the batch on the wire.
     """
 
     term: int

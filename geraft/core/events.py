@@ -12,13 +12,16 @@ from geraft.core.snapshots import Snapshot
 
 @frozen_dataclass
 class Tick:
-    """Time has passed. now_seconds: a monotonic clock, of which only differences count.
+    """Time has passed.
 
-    Read the clock directly before the step, and pass a Tick before the events that arrived meanwhile. Leases need this:
-    a follower counts a granted lease from the next tick, and a leader must check its lease at a time after the read was
-    requested.
-    wall_us: the wall clock, Unix time in microseconds; 0 if it was not read.
-    was_quiescent: the group was quiescent, so the time since the last tick does not count as a pause of this process.
+    Read the clock directly before the step, and pass a Tick before the events that arrived meanwhile. Leases depend on
+    this order: a follower counts a granted lease from the next tick, and a leader must check its lease against a time
+    that is later than the read request.
+
+    now_seconds: the time of a monotonic clock. Only differences between such times are meaningful.
+    wall_us: the wall clock, as Unix time in microseconds; 0 if it was not read.
+    was_quiescent: whether the group was quiescent. If so, the time since the last tick does not count as a pause of
+    this process.
     """
 
     now_seconds: float
@@ -35,9 +38,11 @@ class Found:
 
 @frozen_dataclass
 class Propose:
-    """Append these commands as one batch. token: identifies the proposal in ProposalAccepted and ProposalRefused.
+    """Append these commands as one batch.
 
-    kind: COMMAND or SESSION. trace: as in EntryBatch.
+    token: a number that identifies the proposal in ProposalAccepted and ProposalRefused.
+    kind: the kind of the entries, COMMAND or SESSION.
+    trace: the trace context of a write that is being traced, or empty.
     """
 
     token: int
@@ -61,7 +66,8 @@ class ReadRequested:
 class Persisted:
     """All Persist effects up to number `sequence` are durable.
 
-    last_entry: the last entry in the batches of that effect, or None. ballot: its ballot, or None.
+    last_entry: the last entry that the effect with this number has written; None if it wrote no entries.
+    ballot: the ballot that this effect has written; None if it wrote no ballot.
     """
 
     sequence: int
@@ -81,7 +87,8 @@ class DeadlineUpdated:
     """The app has reported its next deadline.
 
     time: the last log time that the app has received.
-    due_us: the app needs an entry whose elapsed_us is at least this; 0 if it has no deadline.
+    due_us: the deadline, as elapsed log time; 0 if there is none. At that time the app needs a new entry whose
+    elapsed_us is at least due_us.
     """
 
     time: EntryTime
@@ -92,7 +99,7 @@ class DeadlineUpdated:
 class StateHashed:
     """The app has computed a hash of its state after an entry with a state check.
 
-    seconds: the duration of an advisory hash.
+    seconds: how long the computation took, if the check is advisory.
     """
 
     made: StateHash
@@ -101,7 +108,10 @@ class StateHashed:
 
 @frozen_dataclass
 class AppStateDiverged:
-    """The app's state differs from that of a majority. It has applied all entries up to index, and receives no more."""
+    """The app's state differs from that of a majority.
+
+    The app has applied all entries up to `index`, and receives no further entries.
+    """
 
     index: int
 
@@ -117,9 +127,10 @@ class ReplaceDivergedState:
 
 @frozen_dataclass
 class LogRetentionChanged:
-    """Feeds need the entries that follow the index `after`, but at most the newest entries_max of them.
+    """The part of the log that must be kept for feeds has changed.
 
-    after: INDEX_MAX if no feed needs any.
+    after: feeds need the entries that follow this index; INDEX_MAX if no feed needs any entry.
+    entries_max: the maximum number of entries to keep for feeds, counted from the newest.
     """
 
     after: int
@@ -153,12 +164,12 @@ class PeerDisconnected:
 class PeerExited:
     """The process of a peer has ended: all its connections are closed, and its machine refuses new ones.
 
-    Neither silence nor a broken connection is sufficient evidence.
+    Neither silence nor a broken connection is sufficient evidence. So when the last connection to a peer closes,
+    transport/members/liveness.py tries to connect to the peer's port.
 
-    When the last connection to a peer closes, transport/members/liveness.py connects to the peer's port to find out. If
-    the peer was the leader, the follower then grants pre-votes, and campaigns within a heartbeat interval. But a
-    firewall may refuse connections while the leader runs. So this event changes only which candidates a follower
-    supports: nodes that still receive heartbeats refuse pre-votes, and granted leases stay valid.
+    If the peer was the leader, the follower then grants pre-votes, and campaigns within a heartbeat interval. The event
+    may be wrong, because a firewall can refuse connections while the leader runs. That is safe: nodes that still
+    receive heartbeats refuse pre-votes, and granted leases stay valid.
     """
 
     peer: str
@@ -166,10 +177,11 @@ class PeerExited:
 
 @frozen_dataclass
 class TransferRequested:
-    """Transfer leadership. token: identifies the request in TransferEnded.
+    """Transfer leadership.
 
-    target: a voter's id, or "" for the most up-to-date one. applied_index: without a target, choose only among voters
-    whose app is known to have applied this entry.
+    token: a number that identifies the request in TransferEnded.
+    target: the id of a voter, or "" for the most up-to-date voter.
+    applied_index: if there is no target, only voters whose app is known to have applied this entry are considered.
     """
 
     token: int
@@ -188,10 +200,11 @@ class SettingsChanged:
 class ProcessHealth:
     """State of this process, sent whenever it changes.
 
-    starved: the process stalls again and again, so another server should lead. needs_exclusive_lease: a component of
-    this process works only while no other server can lead, and must be notified before that guarantee ends.
-    unreachable_leader: the id of the leader, if this process can't connect to it to forward calls, but can connect to a
-    quorum of other members.
+    starved: whether the process stalls repeatedly, so that another server should lead.
+    needs_exclusive_lease: whether a component of this process may work only while no other server can lead. Such a
+    component must be notified before that guarantee ends.
+    unreachable_leader: the id of the leader, if this process can connect to a quorum of other members but not to the
+    leader, and so can't forward calls.
     """
 
     starved: bool = False
@@ -215,7 +228,8 @@ class ChangeMembership:
 class SnapshotCreated:
     """The app holds a durable snapshot of its state after entry `index`.
 
-    size_bytes, checksum: of its bytes (CRC-32). sessions: the encoded ClusterState at that index.
+    size_bytes, checksum: the size and the CRC-32 of the snapshot's bytes.
+    sessions: the encoded ClusterState at that index.
     """
 
     index: int
@@ -241,7 +255,8 @@ class CommitReported:
 
 @frozen_dataclass
 class CommitNoticeDue:
-    """A short time has passed since the leader's last commit."""
+    """A short time has passed since the leader's last commit, so followers that lack the commit index are to be sent
+    it."""
 
 
 @frozen_dataclass

@@ -1,12 +1,12 @@
 """The exclusive lease: while a leader holds it, no other server can lead. Callers are notified before it ends.
 
-Work that only the leader may do depends on this lease. It is based on the leases that a quorum has granted (Raft
-dissertation 6.4.1). Once callers on this node rely on it, the leader itself also ensures that no other server leads
-before guaranteed_until_seconds:
+Work that only the leader may do depends on this lease. The lease is based on the leases that a quorum has granted (Raft
+dissertation 6.4.1). Callers on this node may rely on the lease until the time guaranteed_until_seconds. So the leader
+itself must not let another server lead before that time either:
 
 - The target of a transfer is asked to take over only after that time (transfer.py).
 - A deposed leader neither votes nor campaigns until that time (roles.py).
-- No change of the voters lets the others elect a leader before that time (allows_voter_change).
+- A change of the voters waits if it would let the others elect a leader before that time (allows_voter_change).
 """
 
 from __future__ import annotations
@@ -27,13 +27,14 @@ if TYPE_CHECKING:
 
 
 def notice_seconds(raft: RaftState) -> float:
-    """Return the notice period: how long before the lease ends its loss is announced. It is a third of a granted
-    lease."""
+    """Return how long before the end of the exclusive lease LeaderLost is emitted: a third of a granted lease."""
     return raft.lease_seconds * (1 - raft.settings.clock_drift_max) / 3
 
 
 def update_exclusive_lease(raft: RaftState, leader: Leadership, event: Event, effects: list[Effect]) -> None:
-    """Start, extend or end the exclusive lease after a leader's step, before its effects let another server lead.
+    """Start, extend or end the exclusive lease after a step of a leader.
+
+    This runs before the effects of the step are carried out, because they may let another server lead.
 
     leader: the server's Leadership as it was before the step.
     """
@@ -61,8 +62,10 @@ def update_exclusive_lease(raft: RaftState, leader: Leadership, event: Event, ef
 
 
 def _end(raft: RaftState, leader: Leadership, effects: list[Effect]) -> None:
-    """End the lease, as we no longer lead or are about to hand over. An end time that callers may have read stays
-    valid."""
+    """End the exclusive lease, because we no longer lead or are about to hand over.
+
+    If callers may already have read an end time of the lease, the guarantee still holds until that time.
+    """
     was_confirmed = leader.exclusive_configuration_index != 0
     leader.exclusive_configuration_index = 0
     leader.exclusive_until_seconds = -math.inf
@@ -76,16 +79,21 @@ def _announce_loss(raft: RaftState, leader: Leadership, until: float, effects: l
 
 
 def successor_allowed_at_seconds(raft: RaftState, leader: Leadership) -> float:
-    """Return when a transfer target may lead: now, unless callers on this node rely on a later time."""
+    """Return the earliest time at which the target of a transfer may lead.
+
+    That is now, unless callers on this node rely on the exclusive lease until a later time.
+    """
     return max(raft.now, leader.guaranteed_until_seconds)
 
 
 def allows_voter_change(raft: RaftState, leader: Leadership, step: Configuration) -> bool:
     """Return whether the voters may be changed now. If not, a later tick tries again.
 
-    A change is allowed if the new voters can't elect another leader before the end of the lease that callers rely on. A
-    step that removes this server is not allowed until the lease has ended, as a single remaining voter would need no
-    other vote.
+    A change is allowed if the new voters can't elect another leader while callers rely on the exclusive lease. A change
+    that removes this server must wait until the lease has ended, because a single remaining voter could elect itself at
+    once.
+
+    step: the next configuration.
     """
     leader.is_leaving = raft.id not in step.voter_ids
     until = leader.guaranteed_until_seconds

@@ -1,8 +1,10 @@
 """Phi accrual failure detection over heartbeat arrivals (Hayashibara and others, 2004). Callers pass the time.
 
-Additions to the paper: a lower bound of the deviation and an allowed pause, so that regular heartbeats do not make the
-detector too sensitive; clipped samples, so that one long outage does not make it slow; a lower and an upper bound of
-the time to suspicion. The window of samples is reset with each leader.
+The window of samples is reset with each leader. This implementation adds the following to the paper:
+
+- A minimum deviation and an allowed pause, so that very regular heartbeats do not make the detector too sensitive.
+- A cap on each sample, so that one long outage does not make the detector slow.
+- A lower and an upper bound for the silence after which the leader is suspected.
 """
 
 from __future__ import annotations
@@ -13,16 +15,17 @@ from functools import cache
 
 WINDOW_SAMPLES = 100
 FIRST_SAMPLES = 10
-"""Number of regular samples with which a new window starts, so that one late heartbeat does not dominate it."""
+"""Number of artificial samples, at the regular interval, with which a new window starts. They keep one late
+heartbeat from dominating the window."""
 CAP_FACTOR = 5.0
-"""The longest silence before suspicion, as a multiple of the shortest."""
+"""Upper bound of the silence after which a leader is suspected, as a multiple of the lower bound floor_seconds."""
 
 
 class FailureDetector:
-    """Decides from heartbeat arrivals when a silent leader is suspected.
+    """Decides from heartbeat arrivals when a silent leader is suspected. All times come from one monotonic clock.
 
-    expected_seconds: the sender's heartbeat interval. floor_seconds: the shortest silence before suspicion. Leases
-    depend on this bound. All times are of one monotonic clock.
+    expected_seconds: the sender's heartbeat interval.
+    floor_seconds: the shortest silence after which the leader is suspected. Leases depend on this bound.
     """
 
     def __init__(
@@ -85,7 +88,7 @@ class FailureDetector:
         self.heard_at_seconds += seconds
 
     def phi(self, now_seconds: float) -> float:
-        """Return -log10 of the probability that a live leader is silent for this long."""
+        """Return -log10 of the probability that a live leader would have stayed silent until now_seconds."""
         mean, deviation = self._distribution()
         return _phi((now_seconds - self.heard_at_seconds - self.pause_seconds - mean) / deviation)
 
@@ -93,7 +96,11 @@ class FailureDetector:
         return self.has_exited or now_seconds - self.heard_at_seconds >= self.suspect_after_seconds()
 
     def suspect_after_seconds(self) -> float:
-        """Return the silence at which suspicion starts: where phi reaches the threshold, within both bounds."""
+        """Return how long the leader must be silent to be suspected.
+
+        That is the silence at which phi reaches the threshold, clamped to between floor_seconds and CAP_FACTOR times
+        floor_seconds.
+        """
         if self._suspect_after_seconds is None:
             mean, deviation = self._distribution()
             wanted = mean + self.pause_seconds + _deviations_at(self.threshold) * deviation

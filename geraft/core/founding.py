@@ -5,10 +5,14 @@ rounds, and `next_move` derives the next action from each round of answers. An a
 That is safe for three reasons: a cluster that is founded with a secret records the store id of every founder, a store
 enters only one cluster, and the leader checks each membership change.
 
-The id of a cluster is a digest of its first members. With a secret, the first entry and the digest include their store
-ids. Without a secret, the leader writes the store ids into the configuration later. Until then each server keeps the
-first store id that it received from each member. So an emptied server goes undetected if it reaches only servers that
-never received its store id. A member must never be started with an older copy of its data (docs/hazards.md).
+The id of a cluster is a digest of its first members. If the cluster has a shared secret, the first entry and the digest
+also include the store ids of these members.
+
+Without a secret, the leader writes the store ids into the configuration later. Until then, each server remembers the
+first store id that it received from each member. So a server whose data was deleted goes undetected if it reaches only
+servers that never received its old store id.
+
+A member must never be started with an older copy of its data (docs/hazards.md).
 """
 
 from __future__ import annotations
@@ -28,9 +32,10 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Applicant:
-    """A server with an empty log. listed: addresses by id from its settings, its own included.
+    """A server with an empty log that wants to found or join a cluster.
 
-    seen_decided: the listed servers that have belonged to a cluster in any earlier answer.
+    listed: the members in its settings, including the server itself, as addresses by id.
+    seen_decided: the listed servers that reported in any earlier answer that they belong to a cluster.
     """
 
     id: str
@@ -48,7 +53,11 @@ class Applicant:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Standing:
-    """The answer of a listed server. listed: the members in its settings. leader_id: "" if it has no leader."""
+    """The answer of a listed server to a server that wants to found or join a cluster.
+
+    listed: the members in the settings of the answering server.
+    leader_id: the id of its leader; "" if it has no leader.
+    """
 
     cluster_id: str
     store_id: str
@@ -96,11 +105,11 @@ Move = Enter | Request | Wait
 
 
 def next_move(own: Applicant, answers: Mapping[str, Standing], entered_id: str = "") -> Move:
-    """Return the next action of the server.
+    """Return the next action of a server that wants to found or join a cluster.
 
     answers: the answers of the other listed servers, by id. Servers that did not answer are missing.
-    entered_id: the id of the cluster that the server has entered as a newcomer. That cluster may still roll the
-    admission back.
+    entered_id: the id of the cluster that the server has already entered as a newcomer, if any. That cluster may still
+    roll the admission back.
     """
     decided = {id: answer for id, answer in answers.items() if not answer.is_undecided}
     if entered_id:
@@ -150,11 +159,13 @@ def _founded_id(own: Applicant, first: Configuration) -> str:
 
 
 def _join(own: Applicant, cluster_id: str, answers: Mapping[str, Standing], *, is_unused: bool) -> Move:
-    """Enter the cluster if its configuration has our store id. Otherwise request to be added.
+    """Return the action for joining a cluster: enter it if its configuration has our store id, else request to be
+    added.
 
     If the cluster has a lost member with our id, that member must be removed first.
 
-    is_unused: no listed server has seen an election, as after a restore, so no earlier store of this id has voted.
+    is_unused: whether no listed server has seen an election yet, for example after a restore. If so, no earlier server
+    with our id can have voted.
     """
     informed = {id: answer for id, answer in answers.items() if answer.configuration.voters}
     if not informed:

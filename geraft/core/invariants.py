@@ -26,7 +26,8 @@ def _require(holds: bool, message: str) -> None:
 def check_server(raft: RaftState) -> None:
     """Check the invariants of one server.
 
-    Its indexes are in order, its log is cut only behind a durable snapshot, and a leader is in the term that it leads.
+    The server's indexes must be in order, a durable snapshot must cover all entries that were cut from its log, and a
+    leader's current term must be the term in which it was elected.
     """
     log = raft.log
     base_index, last_index = log.base.index, log.last_entry.index
@@ -142,7 +143,7 @@ class ClusterHistory:
                 self._require_complete(raft, index)
 
     def _require_complete(self, leader: RaftState, index: int) -> None:
-        """Require that a leader of a later term holds the entry.
+        """Require that the leader holds the entry at index, which was committed in its term or an earlier one.
 
         A leader of an earlier term, which has not stepped down yet, may lack the entry.
         """

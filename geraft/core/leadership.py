@@ -1,7 +1,9 @@
-"""Leadership: the volatile state of a leader, created when it wins an election and dropped with the role.
+"""Leadership: the volatile state of a leader, created when it wins an election and dropped when it steps down.
 
-Source: Raft dissertation, figure 3.1 ("reinitialized after election"). So no state of an earlier leadership can be
-mistaken for the present one, and a function that takes a Leadership can run on a leader only.
+Because the object is dropped, state from an earlier term can't be mistaken for current state. A function that takes a
+Leadership can only run on a leader.
+
+Source: Raft dissertation, figure 3.1 ("reinitialized after election").
 """
 
 from __future__ import annotations
@@ -27,11 +29,12 @@ from geraft.core.progress import FollowerProgress
 
 @dataclass(slots=True)
 class LeadershipTransfer:
-    """A transfer of leadership to another voter. token: 0 if the core started it itself.
+    """A transfer of leadership to another voter.
 
-    not_before_seconds: the time from which the target may lead. Until then we continue as the leader, and accept
+    token: the token of the request; 0 if the core started the transfer itself.
+    not_before_seconds: the earliest time at which the target may lead. Until then we continue as the leader, and accept
     writes.
-    asked: the target has been asked to start an election.
+    asked: whether the target has been asked to start an election.
     """
 
     token: int
@@ -43,7 +46,10 @@ class LeadershipTransfer:
 
 @dataclass(slots=True)
 class CatchUp:
-    """Progress of one server towards becoming a voter. goal_index: the end of the log when the round began."""
+    """Progress of one server that catches up with the log, in rounds, before it becomes a voter.
+
+    goal_index: the index of the leader's last entry when the current round began.
+    """
 
     goal_index: int
     began_at_seconds: float
@@ -53,12 +59,14 @@ class CatchUp:
 
 @dataclass(slots=True)
 class PendingMembershipChange:
-    """The membership change that is under way. target: None until the change has begun.
+    """The membership change that is under way.
 
-    added_learners: servers that this change has added. appended: at least one step of it is in the log.
-    given_up: the reason why the change is being rolled back, if it is. lagging: the server that did not catch up, if
-    that is the reason.
-    waited: some server had to catch up.
+    target: the configuration after the whole change; None until the change has begun.
+    added_learners: the servers that this change has added.
+    appended: whether at least one step of the change is in the log.
+    given_up: the reason why the change is being rolled back, if it is.
+    lagging: the server that did not catch up, if that caused the rollback.
+    waited: whether the change had to wait for a server to catch up.
     """
 
     token: int
@@ -74,25 +82,28 @@ class PendingMembershipChange:
 
 
 CHECKS_MAX = 16
-"""Number of checks whose reported hashes are kept. Several are needed, as a server that lags reports later."""
+"""Maximum number of state checks whose reported hashes are kept. One is not enough, because a lagging server reports
+its hashes later than the others."""
 
 
 class StateHashTally:
-    """The state hashes that were reported in one leader's term, and the checks that follow from them.
+    """The state hashes that servers have reported to a leader in its term, and the schedule of further checks.
 
     agreed: the newest hash that a majority has reported.
     wanted: the next check, if it is needed earlier than usual.
-    full_check_index: the entry of the last full check, which hashes the whole states.
+    full_check_index: the index of the last full check. In a full check, each server hashes its whole state.
     suspects: the servers whose differing hashes caused that full check.
-    proven_index: the newest full check in which a majority agreed and a server differed.
-    alarmed_index: the newest full check in which states differed and no majority agreed.
-    next_check_at_seconds, next_full_check_at_seconds: the earliest time of the next check, and of the next full check.
+    proven_index: the index of the newest full check in which a majority agreed and a server differed.
+    alarmed_index: the index of the newest full check in which states differed and no majority agreed.
+    next_check_at_seconds: the earliest time of the next check.
+    next_full_check_at_seconds: the earliest time of the next full check.
     settled_at_seconds: the time by which the servers should have answered the last check.
-    difference: the message that reports differing states for which no server is quarantined; "" if there is none.
+    difference: a message for operators if states differ but no server is quarantined; otherwise "".
 
-    For advisory checks only:
+    These fields are for advisory checks only:
+
     checked_at_seconds: the time of the last check, or of the election.
-    checked_ids: the followers that have been connected since that time.
+    checked_ids: the followers that have stayed connected since that time.
     alarmed_ids: the servers that differed when a difference was last logged.
     """
 
@@ -145,9 +156,9 @@ class StateHashTally:
         return news
 
     def _evict_before(self, index: int) -> bool:
-        """Drop the oldest check if it is before index.
+        """Drop the hashes of the oldest check, if that check precedes `index`. Return whether a check was dropped.
 
-        The last full check is kept, as its hashes may take long to compute.
+        The last check of whole states is never dropped, because servers may need a long time to compute its hashes.
         """
         oldest = min(at for at in self._heard if at != self.full_check_index)
         if oldest > index:
@@ -157,8 +168,10 @@ class StateHashTally:
 
 
 class Leadership:
-    """State of a leader in one term. elected_by: the voters that elected it. peers: all other members.
+    """State of a leader in one term.
 
+    elected_by: the voters that elected this leader.
+    peers: all other members.
     next_index: the index of the no-op that the leader appends after its election.
     """
 
@@ -240,7 +253,7 @@ class Leadership:
         return next((at for number, at in reversed(self.rounds_sent) if number <= round), -math.inf)
 
     def appended(self, last_index: int, size_bytes: int) -> None:
-        """Record another batch of ours that is not committed yet."""
+        """Record a batch that this leader has appended and that is not committed yet."""
         self.uncommitted.append((last_index, size_bytes))
         self.uncommitted_bytes += size_bytes
 
@@ -251,8 +264,10 @@ class Leadership:
             self.uncommitted_bytes -= uncommitted.popleft()[1]
 
     def configuration_changed(self, peers: Collection[str], *, next_index: int, now_seconds: float) -> None:
-        """Replicate the log to these peers from now on. Removed members receive it until they can detect their
-        removal."""
+        """Replicate the log to these peers from now on.
+
+        Removed members continue to receive entries until they can detect their removal.
+        """
         self.fastest_quorum = ()  # the remaining ones may not be a quorum
         for id in peers:
             if id not in self.progress or self.departing.pop(id, None) is not None:
@@ -263,7 +278,8 @@ class Leadership:
                 self.departing.setdefault(id, math.inf)
 
     def ended(self, *, by_later_term: bool) -> list[Effect]:
-        """Return the effects that end all calls waiting for this leadership."""
+        """Return the effects that answer all calls which still wait for this leader, because its leadership has
+        ended."""
         effects: list[Effect] = []
         tokens = [token for _, waiting, _ in self.reads_confirming for token in waiting] + self.reads_waiting
         if tokens:

@@ -1,7 +1,8 @@
 """A stopping server accepts no new commands, and waits until the commands in its log are committed and applied.
 
-Otherwise a follower could stop with an entry that the leader has already acknowledged to its caller, and apply that
-entry after its restart with edited code. Ignoring an append is as safe as losing it in the network.
+Otherwise a follower could stop before applying an entry that the leader has already acknowledged to its caller. If the
+app's code is edited before the restart, the follower would then apply that entry with different code than the leader
+did. Ignoring an append is as safe as losing it in the network.
 """
 
 from __future__ import annotations
@@ -16,8 +17,10 @@ if TYPE_CHECKING:
 
 
 def ignores(raft: RaftState, request: AppendEntries) -> bool:
-    """Return whether a stopping follower ignores the append, because it has commands. Its commit index is still
-    used."""
+    """Return whether a stopping follower ignores the append request, which it does if the request contains commands.
+
+    The commit index of an ignored request is still adopted.
+    """
     if not any(batch.kind in COMMAND_KINDS for batch in request.batches):
         return False
     if raft.log.last_entry.term == request.term:  # so our whole log is a part of the leader's
@@ -26,9 +29,9 @@ def ignores(raft: RaftState, request: AppendEntries) -> bool:
 
 
 def is_settled(raft: RaftState) -> bool:
-    """Return whether the server may stop, because waiting would get no further entry applied.
+    """Return whether a stopping server may stop now, because no further entry would be applied if it waited.
 
-    A leader also waits for its connected followers to apply the committed entries that they hold.
+    A leader also waits until its connected followers have applied the committed entries that they hold.
     """
     leader, is_applied = raft.leadership, raft.handed_to_app >= raft.log.last_entry.index
     if leader is None:

@@ -18,10 +18,12 @@ BATCH_OVERHEAD_BYTES = 256
 
 
 class Log:
-    """The entries after `base`, up to and including last_entry. base: the entry directly before the oldest one held.
+    """The entries after `base`, up to and including last_entry.
 
-    terms: (first index, term) wherever the term changes, ascending. configurations: (index, configuration), ascending;
-    the first is the one in force at base.
+    base: the entry directly before the oldest entry that the log holds.
+    terms: a pair (first index, term) for each term in the log, in ascending order.
+    configurations: a pair (index, configuration) for each configuration, in ascending order. The first one is the
+    configuration in force at base.
     """
 
     def __init__(
@@ -50,10 +52,10 @@ class Log:
         return self._firsts[0] if self._firsts else self.last_entry.index + 1
 
     def _update_configuration(self) -> None:
-        """Cache the latest configuration after `configurations` has changed, as every message is checked against it.
+        """Cache the latest configuration and the index of its entry. Call this after `configurations` has changed.
 
-        The latest configuration is in force whether committed or not (Raft dissertation 4.1). configuration_index: the
-        index of its entry.
+        The cache saves time, because every message is checked against the configuration. The latest configuration is in
+        force whether it is committed or not (Raft dissertation 4.1).
         """
         latest = self.configurations[-1] if self.configurations else (0, NO_MEMBERS)
         self.configuration_index, self.configuration = latest
@@ -117,7 +119,7 @@ class Log:
         self.last_entry = EntryId(term, index)
 
     def compact_to(self, index: int) -> None:
-        """Remove all entries up to index, which must be held. It becomes the base."""
+        """Remove all entries up to and including `index`. The log must hold that entry, which becomes the new base."""
         term = self.term_at(index)
         assert term is not None, "only what is held can be cut off"
         self.base = EntryId(term, index)
@@ -163,10 +165,14 @@ class Log:
         return tuple(batches)
 
     def evict(self, last_index: int, bytes_max: int, handed_to_app: int = INDEX_MAX) -> None:
-        """Evict the oldest batches if more than bytes_max are cached, but none that ends after last_index.
+        """Evict the oldest batches from the cache if it holds more than bytes_max.
 
-        A batch that the app has not received yet is kept, however large it is, if the later batches fit into the cache.
-        Eviction stops an eighth below bytes_max, so that a full cache does not move its lists at every write.
+        Eviction continues until the cache is an eighth below bytes_max, so that a full cache need not shift its lists
+        at every write.
+
+        last_index: batches that end after this index are never evicted.
+        handed_to_app: the last entry that was passed to the app. A later batch is kept, however large it is, if the
+        batches after it fit into the cache.
         """
         if self.cached_bytes <= bytes_max:
             return
@@ -184,7 +190,10 @@ class Log:
         del self._batches[:count], self._firsts[:count]
 
     def first_conflict(self, batch: EntryBatch) -> int:
-        """Return the first index of the batch that the log lacks or has with another term; last_index + 1 if none."""
+        """Return the index of the batch's first entry that the log lacks or holds with another term.
+
+        Return batch.last_index + 1 if the log holds all entries of the batch.
+        """
         last_common = min(batch.last_index, self.last_entry.index)
         if batch.first_index > last_common:
             return batch.first_index
@@ -196,10 +205,11 @@ class Log:
         return index
 
     def last_possible_match(self, other: EntryId) -> EntryId:
-        """Return the last entry of this log that another log, which contains the entry `other`, may hold too.
+        """Return the last entry that this log may have in common with another log, which contains the entry `other`.
 
-        Neither the term nor the index of the result is greater than that of `other`. The search skips a whole term at a
-        time, so two logs need one round trip for each differing term to find their last common entry.
+        The result is our last entry whose term and index are both at most the term and index of `other`. The search
+        skips a whole term at a time, so two servers need one round trip per differing term to find their last common
+        entry.
         """
         index = min(other.index, self.last_entry.index)
         term = self.term_at(index)

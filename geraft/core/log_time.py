@@ -1,9 +1,11 @@
-"""Log time: the two clocks with which a leader stamps each batch, checked against the clocks of the other members.
+"""Log time: the two times with which a leader stamps each batch, checked against the clocks of the other members.
 
-Elapsed time counts how long the cluster has had a leader. It does not depend on wall clocks, as these can be reset. It
-follows the leader's monotonic clock, but runs no faster than the clocks of a majority, and never decreases.
+The first, elapsed time, counts how long the cluster has had a leader. It does not depend on wall clocks, because these
+can be reset. It follows the leader's monotonic clock, but runs no faster than the clocks of a majority, and never
+decreases.
 
-The calendar is the date and time according to the wall clocks of a majority. It goes back if these clocks are set back.
+The second, the calendar, is the date and time according to the wall clocks of a majority. It goes back if these clocks
+are set back.
 """
 
 from __future__ import annotations
@@ -19,20 +21,30 @@ if TYPE_CHECKING:
     from geraft.core.settings import Settings
 
 ROUNDS_AHEAD = 3
-"""Number of heartbeat intervals by which elapsed time may be ahead of a majority's measurements, as the last replies of
-the followers may be that old."""
+"""Maximum lead of the leader's elapsed time over the measurements of a majority, in heartbeat intervals.
+
+Some lead is normal, because the followers' last replies may be several intervals old.
+"""
 LEAP_US = 60_000_000
-"""A follower reports an alarm if the leader's elapsed time is ahead of its own clock by more than this. A smaller
-difference may come from a late heartbeat."""
+"""Threshold for a follower's alarm that the leader's elapsed time is ahead of the follower's own measurement.
+
+A smaller difference may come from a late heartbeat.
+"""
 CLOCK_BEHIND_US = 60_000_000
-"""The leader reports an alarm if wall clocks are behind the log by more than this. A smaller difference may come from
-the late reply of a server that stalled."""
+"""Threshold for the leader's alarm that wall clocks are behind the date and time in the log.
+
+A smaller difference may come from the late reply of a server that stalled.
+"""
 STEP_BACK_US = 10_000_000
-"""The calendar steps back if it is ahead of a majority's wall clocks by more than this. With a smaller lead it stands
-still until these clocks reach it."""
+"""Threshold above which the calendar (the date and time in the log) is set back to the wall clocks of a majority.
+
+If the calendar is ahead by less, it stands still until these clocks reach it.
+"""
 STEP_BACK_AFTER_SECONDS = 3.0
-"""How long the calendar must have been ahead before it steps back. After a late reply, a member's clock seems slow
-until its next reply."""
+"""How long the calendar (the date and time in the log) must have been ahead of a majority before it is set back.
+
+The delay is needed because a late reply makes a member's clock seem slow until its next reply.
+"""
 CLOCK_SET_US = 1_000
 """Smallest jump of a wall clock that counts as a reset of the clock. Smaller jumps are measuring noise."""
 
@@ -44,7 +56,7 @@ class LogClock:
     latest: the time of the last entry, or a later time received from a leader.
     due_us: the app's next deadline; 0 for none.
 
-    The argument now_seconds of all methods is a time of the monotonic clock of Tick.
+    In all methods, now_seconds is a time of the same monotonic clock as Tick.now_seconds.
     """
 
     def __init__(self, *, id: str, latest: EntryTime, settings: Settings) -> None:
@@ -52,8 +64,8 @@ class LogClock:
         self.latest = latest
         self.due_us = 0
         self.may_step_back = False
-        """Whether the calendar may go back. True from feature level 2 on, as only then all members handle that the same
-        way."""
+        """Whether the date and time in the log may be set back. True from feature level 2 on, because only then do
+        all members handle a decreasing time in the same way."""
         self.tick_seconds = 0.0
         """The interval between ticks, if it can't be derived from the settings."""
         self._wall_stamped_us = latest.elapsed_us  # elapsed time of the entry that set the calendar last
@@ -97,7 +109,10 @@ class LogClock:
                 self._evaluated_for = None
 
     def advance_to(self, time: EntryTime) -> None:
-        """Adopt the time of an entry. After a restart the app reports the times of earlier entries again."""
+        """Adopt the time of an entry, if it is later than `latest`.
+
+        It may be earlier, because after a restart the app reports the times of old entries again.
+        """
         is_last = time.elapsed_us >= self._wall_stamped_us
         wall_us = time.wall_us if is_last else self.latest.wall_us
         self.latest = EntryTime(max(self.latest.elapsed_us, time.elapsed_us), wall_us)
@@ -113,17 +128,17 @@ class LogClock:
         self._ahead_since_seconds, self._steps_back = None, False
 
     def exclude_pause(self, seconds: float) -> None:
-        """Exclude a pause of this leader's process from elapsed time, if the pause was so long that no lease could be
-        renewed.
+        """Subtract a pause of this leader's process from elapsed time, if the pause was too long to keep a lease
+        alive.
 
-        A shorter pause counts as elapsed time, as the followers tolerate it. Otherwise time would run slow on a busy
-        machine.
+        A shorter pause counts as elapsed time, because the followers tolerate it. If every pause were subtracted, log
+        time would run slow on a busy machine.
         """
         if seconds > self._tolerated_pause_seconds + self.tick_seconds:
             self._began_at_seconds += seconds
 
     def record_wall_clock(self, sender: str, wall_us: int, now_seconds: float) -> None:
-        """Record a member's wall clock; 0 from releases that do not send it."""
+        """Record a member's wall clock. wall_us is 0 if the member's release does not send its clock."""
         if wall_us:
             self._others_wall_us[sender] = wall_us - to_microseconds(now_seconds)
         else:
@@ -160,10 +175,10 @@ class LogClock:
         return EntryTime(min(elapsed_us, INDEX_MAX), min(self._calendar_us(now_seconds), INDEX_MAX))
 
     def _calendar_us(self, now_seconds: float) -> int:
-        """Return the time that the wall clocks of a majority have reached, but no earlier time than the log already
-        has.
+        """Return the date and time for a new entry: the time that the wall clocks of a majority have reached.
 
-        The result goes back only if must_step_back() has decided so.
+        The result is not earlier than the date and time already in the log, unless must_step_back() has decided to set
+        them back.
         """
         wall_us = self.latest.wall_us
         if self._majority_reached_us == -math.inf:
@@ -174,7 +189,8 @@ class LogClock:
         return max(wall_us, to_microseconds(now_seconds) + int(self._majority_reached_us))
 
     def must_step_back(self, now_seconds: float, configuration: Configuration) -> bool:
-        """Return whether the calendar steps back with the next entry, as a majority has stayed behind it."""
+        """Return whether the next entry sets the log's date and time back, because a majority's wall clocks have
+        stayed behind them."""
         if configuration is not self._evaluated_for:
             self._evaluate(configuration)
         ahead_us = self.ahead_us(now_seconds)
@@ -187,7 +203,8 @@ class LogClock:
         return self._steps_back
 
     def ahead_us(self, now_seconds: float) -> float:
-        """Return how far the log's calendar is ahead of the wall clocks of a majority; negative if it is behind."""
+        """Return how far the log's date and time are ahead of the wall clocks of a majority; negative if they are
+        behind."""
         return self.latest.wall_us - to_microseconds(now_seconds) - self._majority_passed_us
 
     def clock_ahead_seconds(self, id: str) -> float:
@@ -201,8 +218,9 @@ class LogClock:
     def _evaluate(self, configuration: Configuration) -> None:
         """Compute the times that a majority of each group of voters has reached, from the latest measurements.
 
-        A member that cannot send its clock counts as agreeing with ours. A member that has not replied yet counts as
-        not having reached any time. The members that elected us have replied already.
+        A member whose release does not send its clock is assumed to agree with our clock. A member that has not replied
+        yet is assumed to have reached no time at all. A new leader still has a majority, because the members that
+        elected it have replied.
         """
         self._evaluated_for = configuration
         groups = configuration.quorum_groups
@@ -216,7 +234,8 @@ class LogClock:
             self._majority_passed_us = -agreed_value(lambda id: -walls.get(id, math.inf), groups)
 
     def is_due(self, now_seconds: float, configuration: Configuration) -> bool:
-        """Return whether the app's deadline has passed, while the log has no entry of that time or later."""
+        """Return whether a new entry is needed, because the app's deadline has passed and all entries have earlier
+        times."""
         return self.stamped_us < self.due_us <= self.elapsed_us(now_seconds, configuration)
 
     def due_in_seconds(self, now_seconds: float) -> float | None:
@@ -241,9 +260,9 @@ class LogClock:
         return self._heard_us + to_microseconds(now_seconds - self._heard_at_seconds)
 
     def has_leapt(self, term: int, elapsed_us: int, now_seconds: float) -> bool:
-        """Return whether the leader's elapsed time has advanced further than our own clock explains.
+        """Return whether the leader's elapsed time has jumped ahead of the time that has passed on our own clock.
 
-        True once for each leap.
+        Each jump is reported only once.
         """
         if term != self._followed_term or not elapsed_us:
             return False
@@ -254,5 +273,5 @@ class LogClock:
         return True
 
     def wall_now_us(self, now_seconds: float) -> int:
-        """Return our wall clock, for the leader; 0 if unknown."""
+        """Return our wall clock time, to be sent to the leader; 0 if unknown."""
         return to_microseconds(now_seconds) + self._wall_us if self._wall_us is not None else 0

@@ -28,9 +28,10 @@ class PeerRefusal(IntEnum):
 class Member(NamedTuple):
     """One server of a cluster.
 
-    id: never changes. address: "host:port" under which others reach it.
-    store_id: identity of the store with its log and vote, "" until it is known. A server that answers under this id
-    from another store has lost its votes and entries, and is refused (Raft dissertation 3.8).
+    id: the server's name, which never changes.
+    address: the "host:port" at which the other servers reach it.
+    store_id: the identity of the store that holds its log and vote; "" until it is known. A server that uses this id
+    with another store has lost its votes and entries, and is refused (Raft dissertation 3.8).
     """
 
     id: str
@@ -40,10 +41,10 @@ class Member(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class Configuration:
-    """The members of a cluster, each tuple sorted by id.
+    """The members of a cluster. Each tuple is sorted by id.
 
-    outgoing: the voters of the old configuration while a joint one is in force, else empty. Both majorities are needed
-    then.
+    outgoing: in a joint configuration, the voters of the old configuration; otherwise empty. A joint configuration
+    needs a majority of both the old and the new voters.
     """
 
     voters: tuple[Member, ...]
@@ -67,7 +68,7 @@ class Configuration:
 
     @cached_property
     def incoming_ids(self) -> frozenset[str]:
-        """The ids of the voters that remain when the joint configuration ends; all voters if it is not a joint one."""
+        """The ids of the new voters of a joint configuration; in any other configuration, the ids of all voters."""
         return frozenset(member.id for member in self.voters)
 
     @cached_property
@@ -95,14 +96,14 @@ NO_MEMBERS = Configuration(voters=())
 def refusal_of(
     configuration: Configuration, store_ids: Mapping[str, str], sender: str, sender_store: str
 ) -> PeerRefusal | None:
-    """Return why messages of this sender are ignored; None if they are not.
+    """Return why messages of this sender are ignored; None if they are accepted.
 
-    store_ids: the store id in the first message of each member. It is used if the configuration has no store id for the
-    member.
-
-    A sender outside our configuration is not refused. It may be in a later configuration that we lack, and an election
-    may need its vote for us, or our vote for it (Raft dissertation 4.1). A removed server still can't disturb the
+    A sender outside our configuration is accepted. It may belong to a later configuration that we lack, and an election
+    may need a vote between that sender and us (Raft dissertation 4.1). A removed server still can't disturb the
     cluster, because of pre-votes, and because votes are refused while a leader is alive (4.2.3).
+
+    store_ids: for each member, the store id in the first message received from it. This id is used if the configuration
+    has no store id for the member.
     """
     member = configuration.members.get(sender)
     known_store = (member.store_id if member is not None else "") or store_ids.get(sender, "")
@@ -117,15 +118,15 @@ def advice_after_data_loss(id: str) -> str:
 
 
 def initial_configuration(voters: Mapping[str, str]) -> Configuration:
-    """Return the first configuration of a cluster. voters: address by id."""
+    """Return the first configuration of a cluster. voters: the address of each voter, by its id."""
     return Configuration(voters=tuple(Member(id, voters[id]) for id in sorted(voters)))
 
 
 def initial_cluster_id(voters: Mapping[str, str], name: str = "") -> str:
-    """Return the id of the cluster that starts from these voters: equal on every server that gets the same list.
+    """Return the id of the cluster that starts with these voters.
 
-    So servers with the same list agree on the id without exchanging messages, and servers with different lists never
-    form one cluster.
+    The id depends only on the arguments. So servers with the same list agree on the id without exchanging messages, and
+    servers with different lists never form one cluster.
     """
     digest = hashlib.sha256(name.encode())
     for id in sorted(voters):
@@ -134,9 +135,11 @@ def initial_cluster_id(voters: Mapping[str, str], name: str = "") -> str:
 
 
 def restored_cluster_id(voters: Mapping[str, str], name: str, source: str) -> str:
-    """Return the id of a cluster of these voters that starts with the state of another cluster.
+    """Return the id of a new cluster of these voters that is restored from the state of an old cluster.
 
-    source: identifies that state. The old cluster has another id even if all else is equal, so its servers cannot join.
+    The id differs from the old cluster's id even if voters and name are the same, so the old servers cannot join.
+
+    source: a text that identifies the restored state.
     """
     return f"{initial_cluster_id(voters, name)}.{hashlib.sha256(source.encode()).hexdigest()[:8]}"
 
@@ -265,7 +268,7 @@ def _require_member(configuration: Configuration, id: str) -> Member:
 
 
 def _same_server(configuration: Configuration, known: Member, change: AddServer) -> Member:
-    """Return the member, with the new address if the server itself has requested that."""
+    """Return the existing member that an AddServer names, with a new address if the server itself has requested one."""
     if change.store_id and known.store_id and change.store_id != known.store_id:
         raise ChangeRefused(
             f"the id {known.id!r} is taken by another store, the server at {known.address}: add this server under"

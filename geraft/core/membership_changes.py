@@ -1,8 +1,9 @@
-"""Membership changes by the leader (Raft dissertation 4): one at a time, each step after the previous one is committed.
+"""Membership changes by the leader (Raft dissertation 4): one at a time, each step after the previous one is
+committed.
 
 A change leads from the configuration in force to a target. membership.next_step returns the next configuration on the
-way, and `advance` appends it. `advance` reads the configuration at the moment of the append, so no two changes start
-from the same configuration.
+way, and `advance` appends it. `advance` reads the configuration in force at the moment of the append, so two changes
+never start from the same configuration.
 """
 
 from __future__ import annotations
@@ -52,10 +53,11 @@ def refuse(raft: RaftState, request: ChangeMembership) -> None:
 
 
 def is_settled(raft: RaftState, leader: Leadership) -> bool:
-    """Return whether another configuration may be appended: the one in force and an entry of our term are committed.
+    """Return whether another configuration may be appended.
 
-    Without the second condition, an earlier leader's change could still be committed by a majority that shares no voter
-    with ours (the single-server bug of 2015, raft-dev).
+    That requires that the configuration in force is committed, and that an entry of our term is committed. Without the
+    second condition, an earlier leader's change could still be committed by a majority that shares no voter with ours
+    (the single-server bug of 2015, raft-dev).
     """
     return raft.commit_index >= max(leader.noop_index, raft.log.configuration_index) and leader.transfer is None
 
@@ -124,9 +126,9 @@ def _target_of(raft: RaftState, leader: Leadership, wanted: MembershipChange) ->
 def _demote_lossy_voter(raft: RaftState, leader: Leadership) -> bool:
     """Demote a voter that has lost acknowledged data to a learner, if the other voters are a quorum.
 
-    Returns whether a voter was demoted. Its earlier votes and acknowledgements do no harm once a majority of the other
-    voters has stored the demotion. That majority holds all entries that were committed before, and votes for no server
-    that lacks one of them (docs/hazards.md).
+    Return whether a voter was demoted. Once a majority of the other voters has stored the demotion, the lost votes and
+    acknowledgements do no harm. That majority holds all entries that were committed earlier, and does not vote for a
+    server that lacks any of them (docs/hazards.md).
     """
     configuration = raft.configuration
     lossy = sorted(raft.members_with_lost_data & configuration.voter_ids)
@@ -150,8 +152,8 @@ def _append(raft: RaftState, leader: Leadership, configuration: Configuration) -
 
 
 def _why_not_committable(raft: RaftState, leader: Leadership, step: Configuration) -> str:
-    """Return the reason why the next configuration, and so all later entries, could not be committed now; "" if
-    none."""
+    """Return why the configuration `step` could not be committed now, which would block all later entries; "" if it
+    could."""
     if step.voter_ids == raft.configuration.voter_ids and not step.outgoing:
         return ""
     heard = replication.recently_heard(raft, leader)
@@ -197,7 +199,8 @@ def _named(raft: RaftState, id: str) -> str:
 
 
 def tick(raft: RaftState, leader: Leadership) -> None:
-    """Roll back a change whose future voter is silent or too slow, and stop sending to members removed a while ago."""
+    """Roll back a change whose future voter is silent or too slow. Also stop sending to members that were removed a
+    while ago."""
     change = leader.change
     if change is not None and not change.given_up:
         silent_since = raft.now - SILENT_TIMEOUTS * raft.settings.election_timeout_seconds
@@ -235,7 +238,7 @@ def tick(raft: RaftState, leader: Leadership) -> None:
 def _roll_back(
     raft: RaftState, leader: Leadership, change: PendingMembershipChange, message: str, server: str = ""
 ) -> None:
-    """Remove the servers that this change has added, then end it with this reason."""
+    """Remove the servers that this change has added, then end the change with `message` as the reason."""
     change.given_up, change.lagging = message, server
     change.catching_up.clear()
     advance(raft, leader)

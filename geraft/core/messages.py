@@ -15,11 +15,12 @@ from geraft.core.frozen import frozen_dataclass
 class RaftMessage:
     """Fields that all messages have.
 
-    sender: member id. sender_store: identity of its store. term: the sender's current term, except in a pre-vote
-    request and the reply that grants it, which carry the term in which the candidate would campaign.
-
-    lost_data: the sender's store has lost a vote or entries that it had acknowledged, so no majority may include it.
-    Only replies carry it, as such a server never campaigns.
+    sender: the sender's member id.
+    sender_store: the identity of the sender's store.
+    term: the sender's current term. A pre-vote request, and a reply that grants a pre-vote, instead carry the term in
+    which the candidate would campaign.
+    lost_data: whether the sender's store has lost a vote or entries that it had acknowledged, so that no majority may
+    include the sender. Only replies set this field, because such a server never campaigns.
     """
 
     sender: str
@@ -32,9 +33,9 @@ class RaftMessage:
 class RequestVote(RaftMessage):
     """Request a vote (Raft dissertation 3.4) or, with pre_vote, ask whether the receiver would grant one (9.6).
 
-    forced: the leader requested this election with TimeoutNow (3.10), so the receiver answers although it hears a
-    leader. Valid only for the term directly after the receiver's own.
-    campaign: with pre_vote, the sender's campaign number.
+    forced: whether the leader requested this election with TimeoutNow (3.10). If so, the receiver may vote even though
+    its leader is alive. The flag is valid only for the term directly after the receiver's own.
+    campaign: in a pre-vote request, the number of the sender's campaign.
     """
 
     last_entry: EntryId
@@ -48,9 +49,9 @@ class RequestVoteReply(RaftMessage):
     """Whether the sender grants its vote, or would grant it.
 
     removed_at: the index of the sender's committed configuration, if the receiver is not a member in it; otherwise 0.
-    Unless the receiver has a later configuration, it has been removed, and stops campaigning.
+    The receiver then concludes that it was removed and stops campaigning, unless it has a later configuration.
     wall_us: the sender's wall clock; 0 if unknown.
-    campaign: the number in the request; 0 from releases that do not repeat it.
+    campaign: the campaign number of the request; 0 if the sender's release does not echo it.
     """
 
     granted: bool
@@ -63,12 +64,12 @@ class RequestVoteReply(RaftMessage):
 class AcknowledgedState(NamedTuple):
     """The state that a follower has acknowledged in the leader's term. The leader sends it back to that follower.
 
-    A follower that holds less has lost data.
+    If the follower holds less than this state, it has lost data.
 
-    store_id: the follower's store.
-    entry: the last entry that the follower acknowledged. Its term is 0 if the leader's log no longer holds it. NO_ENTRY
-    if the follower has only voted or answered heartbeats.
-    counted: a majority may include this follower.
+    store_id: the id of the follower's store.
+    entry: the last entry that the follower acknowledged; NO_ENTRY if the follower has only voted or answered
+    heartbeats. The term of this entry is 0 if the leader's log no longer holds the entry.
+    counted: whether a majority may include this follower.
     """
 
     store_id: str
@@ -80,9 +81,11 @@ class AcknowledgedState(NamedTuple):
 class AppendEntries(RaftMessage):
     """Entries for the receiver's log, directly after `prev` (Raft dissertation 3.5).
 
-    Without batches it is a probe, or a notice of the commit index.
-    attempt: incremented each time the leader gives up the messages in flight to the receiver, and starts over.
-    acknowledged: in a probe, as in a Heartbeat.
+    A message without batches is a probe or a commit notice.
+
+    attempt: a counter that rises each time the leader treats its messages in flight to the receiver as lost, and starts
+    over.
+    acknowledged: in a probe, the state that the receiver has acknowledged in this term; None if there is none.
     """
 
     prev: EntryId
@@ -96,12 +99,13 @@ class AppendEntries(RaftMessage):
 class AppendEntriesReply(RaftMessage):
     """Reports the entry up to which the sender's log equals the leader's.
 
-    match_index: the last entry that the request verified and that is durable at the sender; 0 if rejected.
-
-    rejected: the request's `prev` if the sender lacks it, else None.
-    hint: the last entry of the sender that may match. The leader continues from its own last entry whose term and index
-    are both at most those of the hint, and so skips a whole term at a time. attempt: the attempt number of a rejected
-    request. One lost message causes all later messages of its attempt to be rejected, and the leader reacts only once.
+    match_index: the last entry that the request verified and that is durable at the sender; 0 if the request is
+    rejected.
+    rejected: the request's `prev` if the sender lacks that entry; otherwise None.
+    hint: the sender's last entry that may match the leader's log. The leader continues from its own last entry whose
+    term and index do not exceed the hint's, and so skips a whole term at a time.
+    attempt: the field `attempt` of a rejected request. After one lost message, all later messages with the same number
+    are rejected. The number lets the leader react only to the first rejection.
     """
 
     match_index: int
@@ -112,14 +116,16 @@ class AppendEntriesReply(RaftMessage):
 
 @frozen_dataclass
 class Heartbeat(RaftMessage):
-    """Sign of life of the leader.
+    """The leader's periodic message that shows that it is alive.
 
-    commit_index: at most the receiver's match_index, so both logs agree up to it, unless the receiver has lost entries.
-    round: ascending within a term. The reply repeats it, which confirms leadership for reads (6.4).
-    acknowledged: what the receiver has acknowledged in this term; None if nothing.
-    elapsed_us: log time, how long the cluster has had a leader; 0 from releases without it.
-    lease_seconds: the lease that the leader asks for; 0 if it needs none. None comes from releases that do not send the
-    field, and stands for the longest lease that the receiver grants.
+    commit_index: the leader's commit index, capped at the receiver's match_index. So both logs agree up to this index,
+    unless the receiver has lost entries.
+    round: the number of the heartbeat round, ascending within a term. The reply echoes it, which confirms leadership
+    for reads (6.4).
+    acknowledged: the state that the receiver has acknowledged in this term; None if there is none.
+    elapsed_us: log time, which is how long the cluster has had a leader; 0 if the leader's release has no log time.
+    lease_seconds: the length of the lease that the leader asks for; 0 if it needs no lease. It is None if the leader's
+    release does not send the field. The receiver then grants its longest lease.
     """
 
     commit_index: int
@@ -133,18 +139,20 @@ class Heartbeat(RaftMessage):
 class HeartbeatReply(RaftMessage):
     """A follower's answer to a heartbeat. It shows that the follower had seen no later leader when it answered.
 
-    round: the round of the heartbeat.
+    round: the round number of the heartbeat.
     last_applied: the last entry that the sender's app has applied.
-    silent_seconds: the length of the lease that the sender grants, by its own clock and from the arrival of the
+    silent_seconds: the length of the lease that the sender grants, counted on its own clock from the arrival of the
     heartbeat. During the lease it neither votes for another server nor campaigns, not even after a restart.
     priority: the sender's priority to become the leader.
-    lacks_acknowledged: the sender has lost some of the state in the field `acknowledged` of the heartbeat.
+    lacks_acknowledged: whether the sender has lost some of the state in the heartbeat's field `acknowledged`.
     elapsed_us: log time by the sender's own clock; 0 if unknown.
-    wall_us: as in RequestVoteReply.
-    starved: the sender should not lead, as its process stalls repeatedly or its state is wrong.
-    cannot_call: the sender can't connect to the leader to forward calls, but can connect to a quorum of other members.
+    wall_us: the sender's wall clock; 0 if unknown.
+    starved: whether the sender should not lead, because its process stalls repeatedly or its state is wrong.
+    cannot_call: whether the sender can connect to a quorum of other members but not to the leader, and so can't forward
+    calls.
     state_hashes: the sender's hashes at the last state checks.
-    state_wanted_from: the sender's state is wrong, and it needs a snapshot of this entry or a later one; 0 for none.
+    state_wanted_from: 0, unless the sender's state is wrong. Then the sender needs a snapshot at this index or a later
+    one.
     """
 
     round: int
@@ -162,11 +170,13 @@ class HeartbeatReply(RaftMessage):
 
 @frozen_dataclass
 class OfferSnapshot(RaftMessage):
-    """Offer the snapshot of last_entry, as the leader's log no longer holds the receiver's next entries.
+    """Offer the snapshot of last_entry, because the leader's log no longer holds the receiver's next entries.
 
-    The receiver fetches it, and answers with an AppendEntriesReply: match_index once it is installed, or rejected.
-    acknowledged: as in a Heartbeat. Without this field, the snapshot would replace entries that the receiver has lost,
-    and the loss would go undetected.
+    The receiver fetches the snapshot and answers with an AppendEntriesReply. That reply sets match_index once the
+    snapshot is installed, and `rejected` otherwise.
+
+    acknowledged: the state that the receiver has acknowledged in this term. Without this field, the snapshot could
+    replace entries that the receiver has lost, and the loss would go undetected.
     """
 
     last_entry: EntryId
@@ -179,12 +189,12 @@ class TimeoutNow(RaftMessage):
 
 
 class ReadIndexAnswer(NamedTuple):
-    """A leader's answer to a follower's read index request. The leader needs no step of its core to compute it.
+    """A leader's answer to a follower's read index request. The leader computes it without calling Raft.step.
 
     term: the term in the request.
-    commit_index: the commit index of the answering server; 0 unless it leads that term.
-    read_index: the entry that linearizable reads must wait for, if they began before the request. 0 if the request is
-    not enough to confirm the leader.
+    commit_index: the commit index of the answering server; 0 if that server is not the leader of this term.
+    read_index: the index that the follower's app must reach before it answers linearizable reads that began before the
+    request. It is 0 if the request alone does not prove that the server still leads.
     """
 
     term: int

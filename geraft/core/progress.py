@@ -9,14 +9,15 @@ from enum import Enum
 from geraft.core.snapshots import Snapshot
 
 UNAPPLIED_MAX = 10_000
-"""A server counts as ready to lead if its app lacks at most this many committed entries."""
+"""Maximum number of committed entries that a server's app may have left to apply while the server counts as ready to
+lead."""
 
 
 class ReplicationState(Enum):
     PROBE = "probe"
     """The last common entry is unknown: the leader sends one empty append at a time."""
     PIPELINE = "pipeline"
-    """The leader sends each batch at once, as far as the window allows."""
+    """The leader sends each batch at once, up to the limit of unacknowledged messages."""
     LOAD = "load"
     """The leader waits for its store to read older entries."""
     SNAPSHOT = "snapshot"
@@ -26,12 +27,13 @@ class ReplicationState(Enum):
 class FollowerProgress:
     """Replication progress of one follower.
 
-    next_index: the next entry to send. match_index: the follower is known to hold all entries up to this one.
-
-    attempt: incremented whenever the leader gives up the messages in flight; rejections of earlier attempts are
-    ignored.
-    loading_index: in state LOAD, the first entry that is being read.
-    offered: the snapshot offered to the follower, until the follower has reached the leader's newest snapshot.
+    next_index: the index of the next entry to send.
+    match_index: the index up to which the follower is known to hold all entries.
+    attempt: a counter that rises each time the leader treats its messages in flight as lost, and starts over.
+    Rejections of messages with a lower number are ignored.
+    loading_index: in state LOAD, the first entry that is being read from the store.
+    offered: the snapshot that was offered to the follower. It stays set until the follower has reached the leader's
+    newest snapshot.
     """
 
     __slots__ = (
@@ -72,7 +74,8 @@ class FollowerProgress:
         self.offered: Snapshot | None = None
 
     def is_ready(self, commit_index: int) -> bool:
-        """Return whether the follower's app could serve callers soon after an election. commit_index: the leader's."""
+        """Return whether the follower's app is close enough to the leader's commit_index to serve callers soon after
+        an election."""
         return commit_index - self.applied_index <= UNAPPLIED_MAX
 
     def sent(self, last_index: int, size_bytes: int, now_seconds: float) -> None:

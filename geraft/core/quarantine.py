@@ -1,12 +1,12 @@
 """Quarantine: a server with a wrong app state votes and replicates, but serves nothing from that state.
 
-state_checks.py detects the difference. The server then applies no more entries. It needs a snapshot from another
-server, taken at an entry that its own app has not applied yet.
+state_checks.py detects the difference. The server then applies no more entries. To recover, it needs a snapshot from
+another server, taken at an entry that its own app has not applied yet.
 
-Its log is right, and may hold committed entries that no other live server has. So it may win an election, but lets the
-others campaign first. As the leader it replicates its log and hands over to the first voter that holds all of it. Until
-then it refuses writes, confirms no reads, holds no lease and offers no snapshots. It still accepts membership changes,
-because an only voter must add another voter before it can hand over.
+The server's log is correct, and may hold committed entries that no other live server has. So the server may win an
+election, although it lets the others campaign first. As the leader it replicates its log, and hands over to the first
+voter that holds the whole log. Until then it refuses writes, confirms no reads, holds no lease and offers no snapshots.
+It still accepts membership changes, because a cluster with one voter needs a second voter to hand over to.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
-"""Quiescence: when a group is idle, and which Raft messages the keep-alives between processes replace while it is.
+"""Quiescence: the Raft rules for an idle group whose ticks and heartbeats the runtime has stopped.
 
-The runtime stops the ticks and heartbeats of an idle group. This module has the rules of Raft for it.
+This module decides when a group is idle. It also builds the heartbeats and replies that the keep-alives between
+processes stand for during quiescence.
 """
 
 from __future__ import annotations
@@ -24,8 +25,9 @@ IDLE_HEARTBEATS = 2
 def heartbeat_pause_seconds(raft: RaftState) -> float:
     """Return the time until the leader's next heartbeat.
 
-    The pause is longer while the group is idle, as heartbeats are most of the cost of an idle cluster. Four heartbeats
-    still fit into an election timeout, so one of them may be lost. The pause is not extended while leases are in use.
+    The time is longer while the group is idle, because heartbeats are most of the cost of an idle cluster. Four
+    heartbeats still fit into an election timeout, so losing one is harmless. The time is not extended while leases are
+    in use.
     """
     settings = raft.settings
     interval_seconds = settings.heartbeat_interval_seconds
@@ -70,9 +72,9 @@ def drop_exclusive_lease(raft: RaftState) -> None:
 
 
 def quiescent_followers(raft: RaftState) -> list[str] | None:
-    """Return the followers that an idle leader can leave without heartbeats: all that are connected.
+    """Return the ids of the connected followers, if the idle leader may stop sending heartbeats to them.
 
-    Returns None if any of them lacks an entry, or if they and the leader together are not a quorum.
+    Return None if any of them lacks an entry, or if they and the leader together are not a quorum.
     """
     leader = raft.leadership
     if leader is None:
@@ -88,9 +90,11 @@ def quiescent_followers(raft: RaftState) -> list[str] | None:
 
 
 def implied_heartbeat_reply(raft: RaftState, id: str) -> HeartbeatReply | None:
-    """Return the heartbeat reply that a keep-alive of an idle follower replaces; None if it is not our follower.
+    """Return the heartbeat reply that a keep-alive from the idle follower `id` stands for; None if we do not lead
+    that server.
 
-    The reply reports that the follower is alive and unchanged. It grants no lease, as leases end with the heartbeats.
+    The reply reports that the follower is alive and unchanged. It grants no lease, because leases end with the
+    heartbeats.
     """
     progress = raft.progress_of(id)
     if progress is None:
@@ -108,7 +112,7 @@ def implied_heartbeat_reply(raft: RaftState, id: str) -> HeartbeatReply | None:
 
 
 def implied_heartbeat(raft: RaftState) -> Heartbeat:
-    """Return the heartbeat that a keep-alive of an idle leader replaces. It reports the same leader and no new
+    """Return the heartbeat that a keep-alive from the idle leader stands for. It reports the same leader and no new
     commits."""
     assert raft.role is not Role.LEADER and raft.leader_id, "only a follower receives heartbeats"
     return Heartbeat(

@@ -1,4 +1,5 @@
-"""Majorities of one or two groups of voters: two while a joint configuration is in force (Raft dissertation 4.3)."""
+"""Majorities of voters. A joint configuration has two groups of voters, and needs a majority in each (Raft
+dissertation 4.3)."""
 
 from __future__ import annotations
 

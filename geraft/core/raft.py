@@ -143,15 +143,15 @@ class Raft(RaftState):
         return True
 
     def _accepts_term_of(self, message: PeerMessage, members: Collection[str]) -> bool:
-        """Return whether to accept the term of the message, which is ours or a later one.
+        """Return whether to accept the term of the message, which is our term or a later one.
 
         The terms of members are always accepted. A server outside our configuration may be the leader under a later
-        configuration, so we follow it once we hear from no other leader. A server that was down while all members were
-        replaced thus finds the cluster again, and an unknown server can't disturb a working cluster.
+        configuration, so we follow it, but only if we have no other live leader. In this way a server that was down
+        while all members were replaced finds the cluster again, and an unknown server can't disturb a working cluster.
 
-        The only voter of a cluster never follows such a server, as it would have appended every later configuration
-        itself. That server must lead a second cluster with the same id, or have been removed (docs/hazards.md, rule
-        21).
+        The only voter of a cluster never follows an outside server, because any later configuration would have been
+        appended by that voter itself. The outside server must have been removed, or must lead a second cluster with the
+        same id (docs/hazards.md, rule 21).
         """
         if not members or message.sender in members or message.sender == self.leader_id:
             return True
@@ -261,7 +261,8 @@ REPLIES_TO_STALE_LEADERS: dict[type[Any], Callable[[Raft, Any], PeerMessage]] = 
     OfferSnapshot: lambda raft, offer: raft.append_reply(rejected=offer.last_entry, hint=raft.log.last_entry),
     Heartbeat: lambda raft, heartbeat: raft.message(HeartbeatReply, round=0),
 }
-"""Replies to messages of a leader of an earlier term. Their term makes it step down."""
+"""Functions that build the reply to a leader of an earlier term, by message type. The later term in the reply makes
+that leader step down."""
 
 
 def _for_leader(handler: Callable[[Raft, Leadership, Any], None]) -> Handler:

@@ -1,7 +1,8 @@
 """Linearizable reads without log entries (Raft dissertation 6.4).
 
-A read is confirmed by a shared round of heartbeats (ReadIndex), by a lease, or by the request of a follower that is a
-quorum together with its leader.
+Before a read, the leader must confirm that it still leads. It has three ways to do so: a round of heartbeats that all
+waiting reads share (ReadIndex), a lease, or a follower's read index request if that follower and the leader together
+are a quorum.
 """
 
 from __future__ import annotations
@@ -28,9 +29,10 @@ replace a dead leader."""
 
 
 def queue_read(raft: RaftState, leader: Leadership, request: ReadRequested) -> None:
-    """Confirm the read at once under a lease, else by the next heartbeat round, which all waiting reads share.
+    """Confirm the read at once if the leader's lease allows that. Otherwise queue it for the next heartbeat round.
 
-    The first lease read after a pause finds no lease. Its heartbeat round then asks the followers for leases.
+    All waiting reads share that round. If there has been no lease read for a while, the leader holds no lease. The
+    round for the next lease read then asks the followers for leases.
     """
     if request.lease:
         leader.leases_wanted_until_seconds = raft.now + LEASES_WANTED_SECONDS
@@ -44,9 +46,11 @@ def queue_read(raft: RaftState, leader: Leadership, request: ReadRequested) -> N
 def start_read_round(raft: RaftState, leader: Leadership) -> None:
     """Start a heartbeat round for the waiting reads (6.4, step 1).
 
-    No round starts while one is running, or before an entry of our term is committed. In quarantine no round starts
-    either, and the reads wait for the next leader. The round goes only to as many followers as a quorum needs: those
-    that were the fastest to answer the last round to all followers.
+    No round starts while another one is running, or before an entry of our term is committed. In quarantine no round
+    starts either, and the reads wait for the next leader.
+
+    The round goes only to as many followers as a quorum needs. They are the followers that answered fastest the last
+    time that all followers got a heartbeat.
     """
     if not leader.reads_waiting or leader.reads_confirming or raft.commit_index < leader.noop_index or raft.diverged:
         return
@@ -86,7 +90,10 @@ def handle_heartbeat_reply(raft: RaftState, leader: Leadership, reply: Heartbeat
 
 
 def _update_fastest_quorum(raft: RaftState, leader: Leadership) -> None:
-    """Once a quorum has answered the last round to all followers, send later read rounds only to that quorum."""
+    """Record which followers were the first to form a quorum in the last heartbeat round that went to all followers.
+
+    Later rounds for reads go only to these followers.
+    """
     voter_ids = raft.configuration.voter_ids - raft.members_with_lost_data
     answered = [id for id, each in leader.progress.items() if each.acked_round >= leader.full_round and id in voter_ids]
     if is_quorum({raft.id, *answered}, raft.configuration.quorum_groups):
@@ -94,7 +101,7 @@ def _update_fastest_quorum(raft: RaftState, leader: Leadership) -> None:
 
 
 def tick(raft: RaftState, leader: Leadership) -> None:
-    """Ask the remaining followers too if a read has waited for a fifth of a heartbeat interval."""
+    """Send heartbeats to the slower followers too, if a read has waited for a fifth of a heartbeat interval."""
     if not leader.reads_confirming:
         return
     confirm_reads(raft, leader)  # the missing follower may no longer be a voter
@@ -134,10 +141,11 @@ def _acked_round(raft: RaftState, leader: Leadership, id: str) -> int:
 
 
 def confirming_term(raft: RaftState) -> int:
-    """Return the term in which our read index request can confirm our leader; 0 if it can't. Changes nothing; any
-    thread.
+    """Return this follower's term if its read index request is enough to confirm its leader; otherwise 0.
 
-    Call it after the read has arrived. The result proves that we had voted for no later leader by then.
+    The request is enough if this follower and the leader together are a quorum. Call this after the read has arrived:
+    the result then proves that we had voted for no later leader at that time. The function changes nothing, and any
+    thread may call it.
     """
     term, leader_id = raft.term, raft.leader_id
     if raft.heartbeat_term != term or raft.lost_data:
@@ -146,12 +154,12 @@ def confirming_term(raft: RaftState) -> int:
 
 
 def answer_follower(raft: RaftState, sender: str, sender_store: str, term: int) -> ReadIndexAnswer:
-    """Answer the read index request of a follower that was still in `term` after its reads had arrived. Changes
-    nothing.
+    """Return the answer to a follower's read index request, without changing any state.
 
-    If we still lead that term and the two of us are a quorum, no later leader existed when the reads arrived. So the
-    request replaces the round of heartbeats (6.4, step 3), and the sender must meet the same conditions as a follower
-    that answers a round.
+    The request shows that the follower was still in `term` after its reads had arrived. If we still lead that term, and
+    the follower and we together are a quorum, no later leader existed when the reads arrived. The request then replaces
+    the round of heartbeats (6.4, step 3). So the sender must meet the same conditions as a follower that answers such a
+    round.
     """
     leader = raft.leadership
     if leader is None or term != raft.term:
@@ -171,10 +179,11 @@ def _is_quorum_with(raft: RaftState, other: str) -> bool:
 
 
 def _extend_lease(raft: RaftState, leader: Leadership, progress: FollowerProgress, reply: HeartbeatReply) -> None:
-    """Extend the lease granted by the follower, counted from when we sent the round.
+    """Extend the lease that the follower has granted, counting from the time when we sent the heartbeat.
 
-    The follower counts from when it received the round, which is later. Its clock may run faster by clock_drift_max.
-    Its reply names the length, as its election timeout may differ from ours while the cluster is being tuned.
+    That is safe, because the follower counts from the later time when it received the heartbeat. We allow for its clock
+    running faster by clock_drift_max. The length of the lease comes from the reply, because the follower's election
+    timeout may differ from ours while settings are being changed.
     """
     settings = raft.settings
     silent_seconds = min(reply.silent_seconds, settings.election_timeout_seconds) * (1 - settings.clock_drift_max)
@@ -191,9 +200,11 @@ def holds_lease(raft: RaftState) -> bool:
 def lease_until(raft: RaftState, leader: Leadership) -> float:
     """Return the time until which no other leader can exist, according to the leases of a quorum; -inf if unknown.
 
-    Clocks may differ in speed by clock_drift_max. An election that we requested ourselves ends every lease of our term.
-    A removed leader has no lease: the last remaining voter needs no other vote, and respects no lease when it restarts.
-    Even the lease of an only voter ends, as other voters may be added.
+    The result allows for clocks that differ in speed by clock_drift_max. There are three special cases:
+
+    - Once we have asked another server to start an election, we have no lease for the rest of our term.
+    - A removed leader has no lease, because a single remaining voter could restart and elect itself at once.
+    - Even the lease of a cluster's only voter has an end, because other voters may be added.
     """
     if raft.diverged or leader.lease_broken or raft.id not in raft.configuration.voter_ids:
         return -math.inf

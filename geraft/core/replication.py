@@ -75,9 +75,10 @@ def tick(raft: RaftState, leader: Leadership) -> None:
 
 
 def hears_quorum(raft: RaftState, leader: Leadership) -> bool:
-    """Return whether a quorum has answered recently. The time limit is as long as followers wait before they campaign.
+    """Return whether a quorum has answered recently: within the time that followers wait before they campaign.
 
-    No follower suspects a leader earlier, so stepping down sooner would only leave the cluster without a leader.
+    With a shorter limit the leader would step down before any follower suspects it, and the cluster would have no
+    leader meanwhile.
     """
     # A leader that is no longer a voter continues until its removal is committed (4.2.2), and is not counted.
     heard = recently_heard(raft, leader, raft.settings.acceptable_pause_seconds)
@@ -101,7 +102,7 @@ def progress_for_quorum(raft: RaftState, leader: Leadership, id: str) -> Followe
 
 
 def send_heartbeats(raft: RaftState, leader: Leadership) -> None:
-    """Start the next heartbeat round with all followers. Later reads are confirmed by the followers that answer
+    """Start the next heartbeat round with all followers. Later rounds for reads go to the followers that answer
     first."""
     leader.heartbeat_at_seconds = raft.now + heartbeat_pause_seconds(raft)
     send_round(raft, leader, leader.progress)
@@ -192,7 +193,8 @@ def _append_message(
 
 
 def send_entries(raft: RaftState, leader: Leadership, id: str) -> None:
-    """Send the entries that the follower lacks, as far as its window allows, without waiting for earlier replies."""
+    """Send the entries that the follower lacks without waiting for replies, up to the limit of unacknowledged
+    messages."""
     progress = leader.progress[id]
     settings = raft.settings
     last_index = raft.log.last_entry.index
@@ -220,10 +222,11 @@ def send_entries(raft: RaftState, leader: Leadership, id: str) -> None:
 
 
 def send_commit_notices(raft: RaftState, leader: Leadership, _: CommitNoticeDue) -> None:
-    """Send the commit index in an append without entries, unless later entries are under way and have carried it.
+    """Send the commit index to the followers in an append without entries, unless a later append has already carried
+    it.
 
-    Unlike a heartbeat, such a notice arrives after the entries. So it can also commit entries that the follower has not
-    acknowledged yet.
+    Such a commit notice arrives after the entries that were sent before it, which a heartbeat may not. So it can also
+    commit entries that the follower has not acknowledged yet.
     """
     last_entry = raft.log.last_entry
     if raft.commit_index < last_entry.index:
@@ -300,10 +303,11 @@ def note_append_reply(raft: RaftState, leader: Leadership, reply: AppendEntriesR
 def _find_common(
     raft: RaftState, leader: Leadership, progress: FollowerProgress, reply: AppendEntriesReply, rejected: EntryId
 ) -> None:
-    """Continue from the last entry that both logs may share, as the follower lacks `rejected`. Skips a term at a time.
+    """Go back to the last entry that both logs may share, because the follower lacks the entry `rejected`.
 
-    If the follower holds that entry, it holds all before it (3.5), so all entries after it are sent at once. A lost
-    message therefore costs one round trip. The rejections of later messages of the same attempt are ignored.
+    The search skips a whole term at a time. If the follower holds the entry found, it also holds all earlier entries
+    (3.5), so all later entries are sent at once. A lost message therefore costs one round trip. Rejections of the other
+    messages that were already in flight are ignored.
     """
     if progress.state is ReplicationState.SNAPSHOT:
         note_offer_refused(raft, leader, reply.sender, rejected)
@@ -338,8 +342,8 @@ def agreed_index(raft: RaftState, leader: Leadership, own_index: int) -> int:
 def record_store_ids(raft: RaftState, leader: Leadership) -> None:
     """Append a configuration with the members' store identities, as soon as they are known.
 
-    Once they are replicated, every server can recognise a member that lost its state, also after restarts. The voters
-    stay the same, so every old quorum overlaps every new one.
+    Once that configuration is replicated, every server can recognise a member that lost its state, even after restarts.
+    The voters stay the same, so every old quorum overlaps every new one.
     """
     configuration = raft.configuration
     if not configuration.unidentified_ids & raft.store_ids.keys():
@@ -360,7 +364,7 @@ def peer_connected(raft: RaftState, leader: Leadership, id: str) -> None:
 
 
 def peer_disconnected(leader: Leadership, id: str) -> bool:
-    """Give up all messages in flight. Return whether the peer is one of our followers."""
+    """Treat all messages in flight to the peer as lost. Return whether the peer is one of our followers."""
     progress = leader.progress.get(id)
     if progress is None:
         return False
@@ -369,20 +373,21 @@ def peer_disconnected(leader: Leadership, id: str) -> bool:
 
 
 def _probe_after_loss(progress: FollowerProgress) -> None:
-    """Probe the follower again, as the messages in flight are lost.
+    """Probe the follower again, because the messages in flight are lost.
 
-    A follower that has not replied yet is probed from next_index, as our log may no longer hold the first entries.
+    If the follower has never replied, the probe starts at next_index and not at the start of the log, because our log
+    may no longer hold the first entries.
     """
     progress.probe_from(progress.match_index + 1 if progress.match_index else progress.next_index)
 
 
 def offer_snapshot(raft: RaftState, leader: Leadership, id: str) -> None:
-    """Offer a snapshot, as the follower's next entry is no longer in our log, or must not be sent.
+    """Offer a snapshot, because the follower's next entry is no longer in our log, or must not be sent.
 
     The same snapshot is offered until it is fetched or refused.
 
-    A leader in quarantine offers no snapshot. Any of its snapshots may contain the wrong state, as the state may have
-    been wrong long before that was detected.
+    A leader in quarantine offers no snapshot. Any of its snapshots may contain the wrong state, because the state may
+    have been wrong long before that was detected.
     """
     progress = leader.progress[id]
     if raft.diverged:
@@ -465,9 +470,9 @@ def answer_append(raft: RaftState, request: AppendEntries) -> None:
 
 
 def _contradicts_base(raft: RaftState, request: AppendEntries) -> bool:
-    """Return whether the request has another entry at our log's base.
+    """Return whether the request disagrees with us about our log's base, the last entry that was cut from our log.
 
-    The entry at the base is committed, so a valid leader never sends a different one.
+    That entry is committed, so a valid leader never sends a different one.
     """
     base = raft.log.base
     if request.prev.index >= base.index:
@@ -488,9 +493,10 @@ def _truncate_to(raft: RaftState, index: int) -> None:
 
 
 def answer_heartbeat(raft: RaftState, request: Heartbeat) -> None:
-    """Answer the leader, and adopt its commit index: it covers only entries that we have acknowledged in this term.
+    """Answer the leader's heartbeat, and adopt its commit index.
 
-    The index is ignored if our store has lost any of them, after a restore of an older copy or a disk failure.
+    That is safe, because the index covers only entries that we have acknowledged in this term. The index is ignored if
+    our store has lost any of these entries, after a disk failure or a restore of an older copy.
     """
     roles.hear_leader(raft, request.sender)
     acknowledged = request.acknowledged
@@ -526,8 +532,8 @@ def answer_heartbeat(raft: RaftState, request: Heartbeat) -> None:
 def detect_lost_entries(raft: RaftState, acknowledged: AcknowledgedState | None) -> bool:
     """Return whether our store lacks entries that we have acknowledged to the leader. If so, a voter stops voting.
 
-    Entries acknowledged in a term are never removed in that term, however late the message arrives: if we lack one, it
-    was lost.
+    A follower never removes an entry during the term in which it acknowledged the entry. So a missing entry must have
+    been lost, even if the leader's message was delayed.
     """
     if acknowledged is None or acknowledged.store_id != raft.store_id or holds_acknowledged(raft, acknowledged.entry):
         return False
@@ -537,15 +543,18 @@ def detect_lost_entries(raft: RaftState, acknowledged: AcknowledgedState | None)
 
 
 def holds_acknowledged(raft: RaftState, entry: EntryId) -> bool:
-    """Return whether our log holds the entry. Its term is 0 if the leader's log no longer holds it."""
+    """Return whether our log holds an entry that we have acknowledged.
+
+    entry.term is 0 if the leader's log no longer holds the entry.
+    """
     return raft.agrees(entry) if entry.term else entry.index <= raft.log.last_entry.index
 
 
 def detect_lost_term(raft: RaftState, acknowledged: AcknowledgedState) -> None:
     """Disable voting if our store has lost a term.
 
-    The loss shows when we enter the leader's term only now, although the leader has received our replies in that term.
-    We may have voted in it, too.
+    We detect the loss when we enter the leader's term only now, although the leader has already received replies from
+    us in that term. We may also have voted in that term, and lost the vote.
     """
     if acknowledged.store_id == raft.store_id and acknowledged.counted:
         raft.disable_voting(f"term {raft.term}")

@@ -30,10 +30,11 @@ if TYPE_CHECKING:
 
 
 def answer_offer(raft: RaftState, message: OfferSnapshot) -> None:
-    """Fetch the offered snapshot, or acknowledge its last entry if our log agrees with the leader's up to it.
+    """Fetch the offered snapshot, or acknowledge its last entry if our log agrees with the leader's up to that
+    entry.
 
-    A snapshot at or below commit_index is not fetched, as the leader's log has the same committed entries. Exception:
-    our state is wrong, and the snapshot is of an entry that the app has not applied.
+    A snapshot at or below commit_index is normally not fetched, because we already have the same committed entries. It
+    is fetched, however, if our app's state is wrong and the app has not applied the snapshot's last entry.
     """
     roles.hear_leader(raft, message.sender)
     if replication.detect_lost_entries(raft, message.acknowledged):
@@ -53,7 +54,10 @@ def answer_offer(raft: RaftState, message: OfferSnapshot) -> None:
 
 
 def fetch_failed(raft: RaftState, failed: SnapshotFetchFailed) -> None:
-    """Reject the offer, so that the leader offers another one: it lost the snapshot, or the bytes were damaged."""
+    """Reject the offer, so that the leader offers another snapshot.
+
+    A fetch fails if the leader no longer has the snapshot, or if the bytes were damaged.
+    """
     if raft.fetching != Fetch(failed.leader, failed.last_entry):
         return
     raft.fetching = None
@@ -72,10 +76,10 @@ def take_fetched(raft: RaftState, fetched: SnapshotFetched) -> None:
 
 
 def install_fetched(raft: RaftState) -> None:
-    """Install the fetched snapshot once the app has applied all entries it was given.
+    """Install the fetched snapshot once the app has applied all entries that it was given.
 
-    An outdated snapshot is discarded. A log that agrees with the snapshot is kept; any other is replaced as a whole:
-    none of its entries beyond commit_index was committed (5.1).
+    An outdated snapshot is discarded. If our log agrees with the snapshot, the log is kept. Otherwise the whole log is
+    replaced, which is safe because none of its entries beyond commit_index was committed (5.1).
     """
     snapshot = raft.fetched_snapshot
     if snapshot is None or raft.applying:

@@ -11,10 +11,13 @@ from geraft.core.membership import Configuration
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Snapshot:
-    """The app's state after last_entry, with all else that a server needs to continue from there.
+    """The record of a snapshot of the app's state after last_entry, with all that a server needs to continue from
+    there.
 
-    configuration: the one in force at last_entry; configuration_index: the index of its entry. size_bytes, checksum: of
-    the app's bytes (CRC-32). sessions: the encoded ClusterState at last_entry, which only the applier decodes.
+    configuration: the configuration in force at last_entry.
+    configuration_index: the index of the entry with that configuration.
+    size_bytes, checksum: the size and the CRC-32 of the snapshot's bytes, which the app keeps.
+    sessions: the encoded ClusterState at last_entry. Only the applier decodes it.
     """
 
     last_entry: EntryId

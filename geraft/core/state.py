@@ -1,7 +1,7 @@
-"""RaftState: the state of one server, and the effects of the current step. All topics of the core build on it.
+"""RaftState: the state of one server, and the effects of the current step. The other modules of the core work on it.
 
-Each step ends with at most one Persist. It writes every change of the log, the vote and the term, and carries the
-messages that must not leave before these are durable.
+Each step ends with at most one Persist effect. That effect writes every change of the log, the vote and the term. It
+also carries the messages that must not be sent before these changes are durable.
 """
 
 from __future__ import annotations
@@ -52,24 +52,27 @@ if TYPE_CHECKING:
     import random
 
 EXITS_MAX = 2
-"""Maximum number of reported exits of one server's process that are trusted within ten election timeouts.
+"""Maximum number of PeerExited events for one server that are trusted within ten election timeouts.
 
-More reports mean that the server or the detection is faulty. Then only the silence of the server counts.
+More events mean that the server or the detection is faulty. The server is then suspected only if it stays silent.
 """
 LEASE_HEARTBEATS = 10
-"""The longest lease a follower grants, in heartbeat intervals.
+"""The longest lease that a follower grants, in heartbeat intervals.
 
-Each heartbeat renews the lease. A follower that restarts has to wait this long before it votes.
+Each heartbeat renews the lease. After a restart, a follower has to wait for the length of a lease before it votes.
 """
 
 
 class RaftState:
     """A server's term, vote, log and indexes, and all other state that it keeps between steps.
 
-    id, store_id: of this server. ballot, log: as the store holds them. snapshots: the snapshots in the store's
-    catalogue, ascending. The app's state is that of the last snapshot, or that after applied_index if this is later.
-    now_seconds: by the clock of Tick.
-    log_time: of the last entry.
+    id, store_id: the ids of this server and of its store.
+    ballot, log: the ballot and the log as read from the store.
+    now_seconds: the present time, on the same clock as Tick.now_seconds.
+    snapshots: the snapshots in the store's catalogue, in ascending order.
+    log_time: the log time of the last entry.
+    applied_index: the last entry that the app has applied, if its state is newer than the last snapshot. Otherwise the
+    app has the state of that snapshot.
     """
 
     def __init__(
@@ -218,10 +221,11 @@ class RaftState:
 
     @property
     def sendable_after(self) -> int:
-        """The index after which followers get entries; for earlier ones they are offered a snapshot.
+        """The index after which entries may be sent to followers. A follower that needs earlier entries is offered a
+        snapshot.
 
-        That is the base of the log, unless the app's code was edited. The edited code could compute other results for
-        earlier entries than those that callers have received.
+        This is the base of the log, unless the app's code was edited. Entries from before the edit are not sent,
+        because the edited code could compute results that differ from the results that callers have received.
         """
         is_covered = self.edited_index and not self.diverged and self.snapshots
         if is_covered and self.log.base.index < self.edited_index <= self.snapshots[-1].index:
@@ -284,19 +288,20 @@ class RaftState:
 
     @property
     def was_member(self) -> bool:
-        """Whether a configuration in the log contains us.
+        """Whether a configuration in the log contains this server.
 
-        A new member also receives earlier configurations, in which its id may be that of a lost server.
+        The id alone does not decide that: a new member also receives earlier configurations, in which a lost server may
+        have had the same id.
         """
         stores = (self.store_id,) if self.is_newcomer else (self.store_id, "")
         named = [configuration.members.get(self.id) for _, configuration in self.log.configurations]
         return any(member is not None and member.store_id in stores for member in named)
 
     def refusal_of(self, sender: str, sender_store: str) -> PeerRefusal | None:
-        """Return why messages of this sender are ignored; None if they are not.
+        """Return why messages of this sender are ignored; None if they are accepted.
 
-        No sender is refused while our configuration is from before our own admission, as the leader may have replaced
-        one of its members since.
+        All senders are accepted while our latest configuration is older than our own admission. The members in that
+        configuration may have been replaced since.
         """
         refusal = refusal_of(self.log.configuration, self.store_ids, sender, sender_store)
         if refusal is not None and self.is_newcomer and not self.was_member:
@@ -316,12 +321,13 @@ class RaftState:
         return min(settings.election_timeout_seconds, LEASE_HEARTBEATS * settings.heartbeat_interval_seconds)
 
     def grant_lease(self, seconds_max: float | None) -> float:
-        """Grant the leader a lease, and return its length. It is never longer than the time that we wait after a
-        restart.
+        """Grant the leader a lease, and return its length.
 
-        While it lasts, we neither vote for another server nor campaign. Its end is counted from the next tick, as the
-        last tick was before this moment. seconds_max: the length that the leader asks for; None for the longest lease
-        that we grant.
+        During the lease we neither vote for another server nor campaign. The lease is never longer than the time that
+        we wait after a restart. It is counted from the next tick, because the time of the last tick is already in the
+        past.
+
+        seconds_max: the length that the leader asks for; None for the longest lease that we grant.
         """
         wanted = self.lease_seconds if seconds_max is None else min(seconds_max, self.lease_seconds)
         if self.restart_silences[-1][1] < wanted:
@@ -423,8 +429,8 @@ class RaftState:
         self._unsaved_ballot = True
 
     def disable_voting(self, what_is_lost: str) -> None:
-        """Disable voting for good. Our store lacks data that we have acknowledged to the leader, so it may lack votes
-        too."""
+        """Disable voting permanently, because our store has lost data that we had acknowledged, and may have lost
+        votes too."""
         if not self.lost_data:
             self.vote_for(VOTING_DISABLED)
             self.alarm(
@@ -435,7 +441,7 @@ class RaftState:
             )
 
     def reset_to(self, snapshot: Snapshot) -> None:
-        """Replace the log on disk with the snapshot. Nothing written before counts as durable any more."""
+        """Replace the log on disk with the snapshot. Entries that were written earlier no longer count as durable."""
         assert not self._unsaved_batches, "a log is replaced by an event of its own"
         self._unsaved_reset = snapshot
         self.first_valid_persist = self.next_persist
@@ -458,7 +464,7 @@ class RaftState:
         trace: bytes = b"",
         check: StateCheck | None = None,
     ) -> int:
-        """Append entries in the term that we lead. Return the index of the first."""
+        """Append entries as the leader, in our current term. Return the index of the first entry."""
         first_index = self.log.last_entry.index + 1
         batch = EntryBatch(
             term=self.term,
@@ -538,9 +544,11 @@ class RaftState:
         self.hand_to_app()
 
     def _configuration_committed(self, before: int) -> None:
-        """Handle the commit of the latest configuration, if the commit index has passed it since `before`.
+        """Handle the commit of the latest configuration, if that configuration has just been committed.
 
-        That configuration may remove this server. Other removed members receive heartbeats for a while longer.
+        The configuration may remove this server. Other removed members receive heartbeats for a while longer.
+
+        before: the previous commit index.
         """
         index = self.log.configuration_index
         if not before < index <= self.commit_index:
@@ -585,6 +593,6 @@ class RaftState:
         self.log.evict(self.durable_index, self.settings.cache_bytes_max, self.handed_to_app)
 
     def cancel_fetch(self) -> None:
-        """Cancel the snapshot fetch, as another server leads or the log has passed the snapshot."""
+        """Cancel the snapshot fetch, because the leader has changed or our log has advanced beyond the snapshot."""
         self.fetching = None
         self.emit(CancelFetch())

@@ -1,9 +1,11 @@
 """State checks: all servers hash their state after the same entry, and the leader compares the hashes.
 
-A no-op entry with a StateCheck requests the hashes. Servers report them with their heartbeat replies, and the next such
-entry carries the hash of a majority. If hashes differ, a check of whole states follows, as an incrementally updated
-hash may itself be wrong. Only such a full check proves that a server's state is wrong. That server then enters
-quarantine (quarantine.py).
+A no-op entry with a StateCheck requests the hashes, and the servers report them in their heartbeat replies. The next
+StateCheck entry carries the hash on which a majority agreed.
+
+If hashes differ, a full check follows, in which each server hashes its whole state. This is needed because an
+incrementally updated hash may itself be wrong. Only a full check proves that a server's state is wrong. That server
+then enters quarantine (quarantine.py).
 """
 
 from __future__ import annotations
@@ -35,7 +37,7 @@ def record_own_hash(raft: RaftState, hashed: StateHashed) -> None:
 
 
 def handle_reply(raft: RaftState, leader: Leadership, reply: HeartbeatReply) -> None:
-    """Store the hashes that a follower reports, and offer a snapshot if it needs another state."""
+    """Store the hashes that a follower reports, and offer the follower a snapshot if its state is wrong."""
     if reply.state_hashes:
         leader.tally.note(raft.id, raft.state_hashes)  # including those from before we led
         _record(raft, leader, reply.sender, reply.state_hashes)
@@ -53,9 +55,9 @@ def _record(raft: RaftState, leader: Leadership, id: str, hashes: tuple[StateHas
 
 
 def _compare(raft: RaftState, leader: Leadership, index: int) -> None:
-    """Compare the hashes of the check at index, after another server has reported its own.
+    """Compare the hashes of the check at index. Called each time that a further server has reported its hash.
 
-    The hash of a majority is right, whichever server leads.
+    The hash that a majority reports counts as correct, even if the leader's own hash differs.
     """
     tally, heard = leader.tally, leader.tally.of(index)
     hashes, groups = set(heard.values()), raft.configuration.quorum_groups

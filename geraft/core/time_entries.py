@@ -1,7 +1,7 @@
-"""No-op entries that advance log time while no client writes: for deadlines of the app, and to correct the calendar.
+"""No-op entries that advance log time while no client writes: for the app's deadlines, and to set back a wrong date.
 
-The applier calls the app's time_passed before the commands of a batch, and asks the app for its next deadline. If no
-entry carries that time when it comes, the leader appends an entry without a command.
+The applier calls the app's time_passed before the commands of a batch, and asks the app for its next deadline. If the
+deadline passes and no entry has that time or a later one, the leader appends an entry without a command.
 """
 
 from __future__ import annotations
@@ -26,7 +26,10 @@ def update_deadline(raft: RaftState, updated: DeadlineUpdated) -> None:
 
 
 def tick(raft: RaftState, leader: Leadership) -> None:
-    """Append a no-op entry if a deadline is due or the calendar must step back, at most one per heartbeat."""
+    """Append a no-op entry if the app's deadline is due, or if the log's date and time must be set back.
+
+    At most one such entry is appended per heartbeat.
+    """
     clock = raft.clock
     returns = clock.must_step_back(raft.now, raft.configuration)
     ahead_us = clock.ahead_us(raft.now)

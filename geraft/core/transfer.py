@@ -1,4 +1,7 @@
-"""Leadership transfer (Raft dissertation 3.10): refuse writes, update the target, let it start an election."""
+"""Leadership transfer (Raft dissertation 3.10).
+
+The leader refuses writes, brings the target's log up to date, and asks the target to start an election.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +53,7 @@ def hand_over_after_removal(raft: RaftState, leader: Leadership) -> None:
 
 
 def hand_over_diverged(raft: RaftState, leader: Leadership) -> None:
-    """Transfer to the first voter that holds our whole log, as our state is wrong.
+    """Transfer leadership to the first voter that holds our whole log, because our app's state is wrong.
 
     A voter whose process stalls, or which is in quarantine too, is chosen only after an election timeout.
     """
@@ -68,10 +71,12 @@ def hand_over_diverged(raft: RaftState, leader: Leadership) -> None:
 
 
 def _best_target(raft: RaftState, leader: Leadership, applied_index: int = 0, among: set[str] | None = None) -> str:
-    """Return the voter with the most complete log, among those heard recently whose app has applied applied_index.
+    """Return the id of the best target for a transfer: the voter with the most complete log.
 
-    A voter whose process stalls, or whose app lags far behind, is chosen only if there is no other. among: the
-    followers to choose from, in place of those heard recently.
+    A voter whose process stalls, or whose app lags far behind, is chosen only if there is no other voter.
+
+    applied_index: only voters whose app has applied this entry are considered.
+    among: the followers to choose from; by default the followers that have answered recently.
     """
     heard = among or replication.recently_heard(raft, leader)
     candidates = [
@@ -83,9 +88,9 @@ def _best_target(raft: RaftState, leader: Leadership, applied_index: int = 0, am
 
 
 def request_election_when_ready(raft: RaftState, leader: Leadership) -> None:
-    """Ask the target to start an election once it holds our whole log, and all of that is committed.
+    """Ask the target to start an election once it holds our whole log, and the whole log is committed.
 
-    Entries that are not committed when we step down would end with an unknown outcome for our callers.
+    If we stepped down with uncommitted entries, their callers would get an unknown outcome.
     """
     transfer = leader.transfer
     if transfer is None or transfer.asked or raft.now < transfer.not_before_seconds:
@@ -98,8 +103,10 @@ def request_election_when_ready(raft: RaftState, leader: Leadership) -> None:
 
 
 def peer_connected(raft: RaftState, leader: Leadership, id: str) -> None:
-    """Send TimeoutNow to the target again. The first request may have been lost with the old connection, and writes
-    wait."""
+    """Send TimeoutNow to the target again after it has reconnected.
+
+    The first request may have been lost with the old connection, and writes are blocked until the transfer ends.
+    """
     transfer = leader.transfer
     if transfer is not None and transfer.asked and transfer.target == id:
         raft.send(id, raft.message(TimeoutNow))
@@ -124,11 +131,10 @@ def tick(raft: RaftState, leader: Leadership) -> None:
 
 
 def _start_new_term(raft: RaftState) -> None:
-    """Start an election to lead a new term, as the target of an earlier transfer may still campaign in the present
-    term.
+    """Start an election, so that we lead a new term after a failed transfer.
 
-    Because of that target, the exclusive lease could never be regained in the present term. The election makes no call
-    fail, as all our entries are committed.
+    The target of that transfer may still act on its TimeoutNow at any time in the present term. So we could never
+    regain the exclusive lease in this term. The election makes no call fail, because all our entries are committed.
     """
     roles.become_follower(raft, raft.term, "")
     if election.may_campaign(raft):
@@ -136,10 +142,12 @@ def _start_new_term(raft: RaftState) -> None:
 
 
 def _hand_over_unreachable(raft: RaftState, leader: Leadership) -> bool:
-    """Transfer if a quorum of followers can't forward calls to us. Return whether a transfer has begun.
+    """Transfer leadership if a quorum of followers can't connect to us to forward calls. Return whether a transfer
+    has begun.
 
-    Their vote requests can't reach us either, so they must be a quorum without us. The pause before the next such
-    transfer doubles while the cause persists, in case every leader has this fault.
+    The vote requests of these followers can't reach us either, so the followers must form a quorum without us. While
+    the problem persists, the pause between such transfers doubles each time, because every leader may have the same
+    fault.
     """
     cut_off = {id for id, progress in leader.progress.items() if progress.cannot_call}
     if not cut_off or raft.now < raft.unreachable_again_at_seconds:
@@ -158,10 +166,12 @@ def _hand_over_unreachable(raft: RaftState, leader: Leadership) -> bool:
 
 
 def _hand_over_to_preferred(raft: RaftState, leader: Leadership) -> None:
-    """Transfer to a preferred voter once it holds all our entries, and its app nearly all.
+    """Transfer leadership to a preferred voter, once it holds all our entries and its app has applied nearly all of
+    them.
 
-    A voter of a higher priority is preferred, and any voter while this process stalls again and again. The other voters
-    may stall too, for example on the same machine. So the leader waits an election timeout for them to report that.
+    A voter is preferred if it has a higher priority than ours. While this process stalls repeatedly, every voter is
+    preferred. But the other voters may stall too, for example on the same machine, so the leader first gives them an
+    election timeout to report that.
     """
     settings = raft.settings
     since = raft.starved_since_seconds
