@@ -37,7 +37,7 @@ def check_server(raft: RaftState) -> None:
         and (base_index <= raft.last_applied or (bool(raft.applying) and raft.applying[0][0] == base_index))
     ):
         raise InvariantBroken(
-            f"{raft.id}: base {base_index} <= applied {raft.last_applied} <= handed {raft.handed_to_app}"
+            f"{raft.id}: expected base {base_index} <= applied {raft.last_applied} <= handed {raft.handed_to_app}"
             f" <= committed {raft.commit_index} <= last {last_index}"
         )
     snapshots = raft.snapshots
@@ -52,7 +52,7 @@ def check_server(raft: RaftState) -> None:
     if base_index > 0 and not log.configurations:
         raise InvariantBroken(f"{raft.id}: the configuration in force was cut off with the log")
     if raft.durable_index > last_index:
-        raise InvariantBroken(f"{raft.id}: durable beyond the end of the log")
+        raise InvariantBroken(f"{raft.id}: the durable index is beyond the end of the log")
     if log.configuration_index > last_index:
         raise InvariantBroken(
             f"{raft.id}: the configuration of entry {log.configuration_index} is in force, but the log ends before it"
@@ -60,23 +60,24 @@ def check_server(raft: RaftState) -> None:
     if log.last_entry.term > raft.term:
         raise InvariantBroken(f"{raft.id}: an entry has a later term than the server")
     if (raft.role is Role.LEADER) != (raft.leadership is not None):
-        raise InvariantBroken(f"{raft.id}: a {raft.role.value} with a leader's state, or a leader without")
+        raise InvariantBroken(f"{raft.id}: the role {raft.role.value} does not match the presence of a Leadership")
     if (leader := raft.leadership) is not None:
         if leader.term != raft.term:
-            raise InvariantBroken(f"{raft.id}: leads term {leader.term}, and is in {raft.term}")
+            raise InvariantBroken(f"{raft.id}: leads term {leader.term}, but its current term is {raft.term}")
         if raft.leader_id != raft.id:
             raise InvariantBroken(f"{raft.id}: a leader follows {raft.leader_id!r}")
         members, departing = raft.configuration.members.keys() - {raft.id}, leader.departing.keys()
         if leader.progress.keys() != (members | departing if departing else members) or members & departing:
             raise InvariantBroken(
-                f"{raft.id}: members {sorted(members)}, progress of {sorted(leader.progress)}, departing"
-                f" {sorted(departing)}"
+                f"{raft.id}: the leader tracks {sorted(leader.progress)}, but the other members are {sorted(members)}"
+                f" and the departing members are {sorted(departing)}"
             )
         end_index = last_index + 1
         for id, progress in leader.progress.items():
             if not progress.match_index < progress.next_index <= end_index:
                 raise InvariantBroken(
-                    f"{raft.id}: match {progress.match_index} < next {progress.next_index} <= {end_index} of {id}"
+                    f"{raft.id}: expected match {progress.match_index} < next {progress.next_index} <= {end_index}"
+                    f" for follower {id}"
                 )
 
 

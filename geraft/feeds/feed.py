@@ -28,7 +28,7 @@ SAVE_SECONDS = 1.0
 """Minimum time between two writes of the position."""
 RETRY_SECONDS = 0.05
 RETRY_SECONDS_MAX = 1.0
-"""Shortest and longest pause between two attempts while no node answers; it doubles each time."""
+"""Shortest and longest pause between two attempts while no node answers. The pause doubles with each attempt."""
 
 
 class Feed(Iterator[FeedItem | Compacted]):
@@ -65,7 +65,8 @@ class Feed(Iterator[FeedItem | Compacted]):
         timeout_seconds: float | None = None,
         acts: bool = False,
     ) -> None:
-        """source: the node or client to ask. For the other arguments see RaftNode.feed."""
+        """Create a feed that gets its items from `source`, a node or client. See RaftNode.feed() for the other
+        arguments."""
         self._acts = acts
         self.name = check_id(name, "the name of a feed") if name else ""
         check_index(new_after if after is None else after, "after")
@@ -94,7 +95,7 @@ class Feed(Iterator[FeedItem | Compacted]):
 
     @property
     def position(self) -> int:
-        """All entries up to this index have been processed."""
+        """Index up to which the consumer has processed all entries."""
         return self._done_upto
 
     def __iter__(self) -> Self:

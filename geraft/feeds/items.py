@@ -13,12 +13,14 @@ from geraft.pb import geraft_pb2 as pb
 class FeedItem(NamedTuple):
     """A committed and applied command.
 
-    index, term: those of its entry; indexes ascend, with gaps for geraft's own entries. time: log time, when the leader
-    appended it. command: the bytes that the app got. result: the app's reply. It is a Refused if the app refused the
-    command, which then changed nothing. It is None if the result is unknown: a node keeps only the results of the
-    newest entries, and none from before its start or from before the first feed.
+    index, term: the index and the term of the command's log entry. Indexes ascend, with gaps for geraft's own entries.
+    time: the log time at which the leader appended the entry.
+    command: the bytes that the app got.
+    result: the app's reply. It is a Refused if the app refused the command, which then changed nothing. It is None if
+    the result is unknown. A node keeps only the results of the newest entries, and has no results from before its start
+    or from before the first feed was opened.
 
-    Transactions of geraft.db appear as commands for leases and pages, without their SQL. method_calls returns no call
+    Transactions of geraft.db appear as commands for leases and pages, without their SQL. method_calls() returns no call
     for them.
     """
 
@@ -51,11 +53,11 @@ class AdminAct(FeedItem):
 class Compacted:
     """Item that reports a gap: the next entries have been removed from the log.
 
-    Rebuild your data from the app's state, and then continue with the following items.
+    Rebuild your data from the app's state, and then continue with the following items. Read the state with queries, or
+    get it as bytes from snapshot().
 
-    index: the following items come after this entry. Queries from now on return a state that includes all entries up to
-    it, and perhaps later ones: the first items may then repeat changes that you have seen. `snapshot` returns the state
-    as bytes.
+    index: the index of the last entry in the gap. From now on, queries return a state that includes all entries up to
+    this index, and perhaps later ones. So the next items may repeat changes that your queries have already returned.
     """
 
     def __init__(self, index: int, read: Callable[[], tuple[int, Iterator[bytes]]] | None = None) -> None:
@@ -66,13 +68,13 @@ class Compacted:
         return f"<Compacted up to {self.index}>"
 
     def snapshot(self) -> Iterator[bytes]:
-        """Return the newest snapshot of the app in chunks, as from its open_snapshot. The following items continue
-        right after it.
+        """Return the app's newest snapshot in chunks, in the format of the app's open_snapshot().
 
-        Sets `index` to the index of the snapshot. Raises SnapshotFailed if the node runs in another process. In that
-        case, read the state with queries.
+        This sets `index` to the index of the snapshot, and the feed continues directly after that index.
 
-        In a cluster with databases the snapshot includes their pages, so read the structures with queries instead.
+        Raises SnapshotFailed if the node runs in another process. In that case, read the state with queries. Also use
+        queries to read the structures of a cluster that has databases, because its snapshot includes the databases'
+        pages.
         """
         if self._read is None:
             raise SnapshotFailed("the node runs in another process: read the state by queries, or take a backup")
@@ -81,12 +83,16 @@ class Compacted:
 
 
 class FeedRequest(NamedTuple):
-    """A request to a node.
+    """A feed's request to a node.
 
-    mark: a position to write first. of_node: the feed belongs to this node, which adds its store id to the mark. after,
-    bytes_max: the entries wanted, and about how many bytes of them; 0 bytes only asks how far the node has applied the
-    log. wait_seconds: how long to wait for entries. client: the caller, as in a Caller; commands for keys that it may
-    not read are left out. acts: include administrative operations.
+    mark: the consumer's position, to be saved before entries are read; None to save nothing.
+    of_node: whether the feed belongs to this node. If so, the node adds its store id to the mark.
+    after: the index after which entries are wanted.
+    bytes_max: the approximate maximum size of the entries. With 0, the node only reports how far it has applied the
+    log.
+    wait_seconds: how long the node waits for entries.
+    client: the caller's name in the access rules. Commands for keys that this client may not read are left out.
+    acts: whether to include administrative operations.
     """
 
     mark: pb.FeedMark | None = None
@@ -105,8 +111,10 @@ Ask = FeedRequest
 class FeedPage(NamedTuple):
     """The answer to a FeedRequest.
 
-    mark: the written position, if one was requested. upto: the page is complete up to this entry. compacted: set if the
-    next entries have been removed; there are no items then. generation: the present one, as in LogTime.
+    upto: the index up to which the page is complete.
+    compacted: the report of a gap, if the next entries have been removed from the log. The page then has no items.
+    mark: the position that was saved, if the request contained one.
+    generation: the cluster's current generation, which rises with each recovery or restore.
     """
 
     items: Sequence[FeedItem]
@@ -119,8 +127,9 @@ class FeedPage(NamedTuple):
 class FeedSource(NamedTuple):
     """The node or client from which a feed gets its items.
 
-    ask: blocks for about wait_seconds. Raises FeedTaken, NothingHappened errors, and for marks OutcomeUnknown. is_over:
-    whether there will be no further items, as the node was stopped or the client closed.
+    ask: a function that sends a request and returns the answer. It blocks for up to about the request's wait_seconds.
+    It raises FeedTaken or another NothingHappened error, and may raise OutcomeUnknown if the request saves a position.
+    is_over: a function that returns whether the feed has ended, because the node was stopped or the client was closed.
     """
 
     ask: Callable[[FeedRequest], FeedPage]

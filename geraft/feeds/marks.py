@@ -1,8 +1,9 @@
-"""The positions of feed consumers: a part of the replicated state, stored with the sessions.
+"""The positions ("marks") of feed consumers: a part of the replicated state, stored with the sessions.
 
-Positions are written through the log, so after a change of the leader or the consumer, a feed continues where it was.
-The mark of a feed that belongs to a node contains the id of its store, which never recurs: a node whose data was
-deleted starts its feeds from the beginning.
+Positions are written through the log, so a feed continues where it was after a change of the leader or the consumer.
+
+If a feed belongs to a node, its mark contains the id of that node's store. Store ids are never reused, so a node whose
+data was deleted starts its feeds from the beginning.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ class FeedMarks:
     def __init__(self, records: Iterable[pb.FeedMark] = ()) -> None:
         self._marks = {(one.name, one.store_id): one for one in records}
         self.changes = 0
-        """Increases with each mark that is set or deleted."""
+        """Counter that increases with each mark that is set or deleted."""
 
     def __bool__(self) -> bool:
         return bool(self._marks)
@@ -33,7 +34,7 @@ class FeedMarks:
         return sorted(self._marks.copy().values(), key=lambda one: (one.name, one.store_id))
 
     def clear(self) -> None:
-        """Delete all marks, because a new cluster begins, which uses the same indexes again."""
+        """Delete all marks, because a recovered or restored cluster begins, which reuses indexes."""
         self._marks = {}
         self.changes += 1
 

@@ -11,9 +11,10 @@ class AppWithFiles(Protocol):
     """Implemented by pages.app.DatabasesApp. The node calls the methods on the applier's thread."""
 
     def _geraft_open_files(self, read_entry: Callable[[int], bytes]) -> None:
-        """Prepare the first install_snapshot, which may keep the files that belong to this log.
+        """Open the app's files. Called before the first install_snapshot(), which may reuse files that belong to
+        this log.
 
-        read_entry: returns the command of the log's entry at an index; b"" if the log has no such entry.
+        read_entry: a function that returns the command of the log entry at an index; b"" if the log has no such entry.
         """
 
     def _geraft_close_files(self) -> None:

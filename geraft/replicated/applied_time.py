@@ -18,9 +18,9 @@ class AppliedTime:
         self._begins = False  # whether the next entry with a time starts a new generation
 
     def advance_to(self, time: EntryTime, feature_level: int = 1) -> bool:
-        """Advance to the time of the next batch; return whether it is later.
+        """Advance to the time of the next batch, and return whether the time has changed.
 
-        From feature level 2 on the wall clock may go back. On lower levels each member keeps the later date and time.
+        From feature level 2 on, the date and time may go back. On lower levels an earlier date and time is ignored.
         """
         later = max(self.entry, time) if feature_level > 1 else self.entry.or_later(time)
         if later == self.entry:

@@ -9,10 +9,10 @@ PAUSE_SECONDS = 0.0001
 
 
 class BackgroundWork:
-    """Lets the threads that serve writes run every STEP_SECONDS.
+    """Makes a background thread pause every STEP_SECONDS, so that the threads that serve writes can run.
 
-    A thread that computes keeps Python's interpreter lock for 5 ms when another one wants it, and each write passes
-    through several threads. A pause hands the lock over at once.
+    Without pauses, a computing thread keeps the GIL for 5 ms each time that another thread wants it. These delays add
+    up, because each write passes through several threads. A pause releases the GIL at once.
     """
 
     def __init__(self) -> None:

@@ -33,15 +33,19 @@ from geraft.replicated.sessions import SessionAnswer, SessionTable
 from geraft.rights import AccessRules, changed, decode_rules, encode_rules
 
 REFUSED_MAX = 1000
-"""Number of refused entries that the state keeps. A leader takes about a minute to refuse one."""
+"""Maximum number of refused costly entries whose indexes the state keeps. That covers a long time, because a leader
+takes about a minute to refuse one entry."""
 
 
 def restored_cluster_state(time: pb.AppliedTime, before: bytes = b"") -> bytes:
-    """Encode the ClusterState of a cluster that is restored from a backup.
+    """Return the encoded ClusterState for a cluster that is restored from a backup.
 
-    time: log time of the backup. before: encoded state of the backup. Its access rules stay in force, so that no client
-    gains rights by a restore. Its feature level stays, because the state was made by the rules of that level.
-    Its identity stays, so that clients continue with the restored cluster.
+    Three parts of the backup's state are kept. The access rules stay, so that no client gains rights by a restore. The
+    feature level stays, because the state was made by the rules of that level. The cluster identity stays, so that
+    clients accept the restored cluster.
+
+    time: the log time of the backup.
+    before: the encoded ClusterState of the backup.
     """
     beginning = pb.AppliedTime(
         elapsed_us=time.elapsed_us, wall_us=time.wall_us, generation=time.generation, begins=True
@@ -84,10 +88,10 @@ class ClusterState:
         self.state_hashes: tuple[StateHash, ...] = ()
         """Hashes of the app's state at the last checks. They were computed on this node, or came with a snapshot."""
         self.feature_level = 0
-        """The cluster's feature level (geraft/common/versions.py). Never falls. Any thread.
+        """The cluster's feature level (geraft/common/versions.py). Never decreases. Any thread.
 
-        There is no LEVEL entry for level 1. The first entry that needs level 1 sets it, as that entry shows that all
-        members support the level.
+        Level 1 has no LEVEL entry. It is set by the first entry that needs level 1, because a leader appends such an
+        entry only if the members support the level.
         """
         self.identity = ""
         """The cluster's random identity; "" below feature level 3. Never changes once it is set. Any thread.
@@ -102,11 +106,13 @@ class ClusterState:
     def apply(
         self, index: int, encoded: bytes, write: Callable[[bytes, int], bytes | GeraftError]
     ) -> SessionAnswer | GeraftError:
-        """Apply the session command at index.
+        """Apply the session command at index, and return its answer, or an error if the command is rejected.
 
-        Calls write(command, index) if it is a command for the app that was not applied before. `write` returns the
-        app's reply, or an error in its place. If it raises, the exception propagates and the command does not count
-        as applied. Returns the answer, or an error if the command is rejected; both are the same on every node.
+        The result is the same on every node.
+
+        write: a function that passes a command to the app. It is called as write(command, index), unless the command is
+        geraft's own or was applied before. It returns the app's reply or an error. If it raises, the exception
+        propagates and the command does not count as applied.
         """
         write_parts = decode_session_write(encoded)
         if write_parts is None:
@@ -171,8 +177,9 @@ class ClusterState:
     def changes(self) -> dict[str, bytes | None]:
         """Return the parts of the encoded state that changed since the last call, by name; None for a removed part.
 
-        This is for apps that store the state on their own disk, and update it part by part. Call track_changes before
-        the state is first used. All current parts, joined in any order, can be passed to decode.
+        This is for apps that store the state on their own disk, and update it part by part. Call track_changes() before
+        the state is first used. To restore the state, concatenate all current parts in any order and pass them to
+        decode().
         """
         parts: dict[str, bytes | None] = {"": self._encoded_time()}
         current = self.feeds.changes, (self.sessions.skipped, self.refused), self.access
@@ -229,8 +236,10 @@ class ClusterState:
 
 
 def _needs_level_1(record: pb.SessionCommand) -> bool:
-    """Whether members of level 0 would misread this command, which is not a write. They might end sessions because of
-    it."""
+    """Whether this session command needs feature level 1. The command must not be a write.
+
+    Members of level 0 would misread such a command, and might end sessions because of it.
+    """
     opens_by_name = record.HasField("limits") and record.session != 0
     return opens_by_name or record.expire_all or record.HasField("feed") or record.HasField("act")
 
@@ -251,21 +260,21 @@ def need_higher_level(batches: Iterable[EntryBatch], level: int) -> bool:
 
 
 def _level_shown_by(record: pb.SessionTable) -> int:
-    """Derive the feature level of a state written by release 0.1.0, which did not store it.
+    """Derive the feature level of a state written by release 0.1.0, which did not store the level.
 
-    Session names of level 1 are random 64-bit numbers. Those of level 0 are entry indexes, and no session is used
-    before the entry that opened it.
+    The session names show the level. At level 1 they are random 64-bit numbers. At level 0 a name is the index of the
+    entry that opened the session, so it can't exceed the index at which the session was last used.
     """
     has_names = any(session.id > session.used_index for session in record.sessions)
     return int(bool(has_names or record.feeds or record.access or record.time.generation or record.time.begins))
 
 
 def commands_for_app(state: ClusterState, batches: Iterable[EntryBatch]) -> list[bytes]:
-    """Return the commands in the batches that are passed to the app. Repeated writes and geraft's own commands are
+    """Return the commands in the batches that the app must get. Repeated writes and geraft's own commands are
     omitted.
 
-    The batches must follow the last entry that the state has applied. The state is updated, but without the app's
-    replies. So afterwards it can filter further batches, but must not be used to answer clients.
+    The batches must directly follow the last entry that `state` has applied. `state` is updated, but it does not get
+    the app's replies. So afterwards it can filter further batches, but must not be used to answer clients.
     """
     applied: list[bytes] = []
 

@@ -1,22 +1,22 @@
 """Costly commands: the leader applies them first, and then decides in the log whether the other nodes apply them.
 
-A command may need more time or memory than any node has, which shows only while it is applied. If each node tried, all
-of them would stop at its entry, again after each restart. So an app applies a command up to a small cost and then
-raises CostlyCommand. The applier then follows these steps:
+A command may need more time or memory than any node has, which shows only while it is applied. If each node tried to
+apply it, all nodes would stop at its entry, and do so again after each restart. So an app gives up once a command
+exceeds a small cost limit, and raises CostlyCommand. The applier then follows these steps:
 
-1. Every node waits at the entry for a verdict in the log.
-2. The leader applies the command. Before the effect counts, it appends the verdict that the command is accepted. If it
-   runs out of time or memory, it appends that the command is refused.
+1. Every node waits at the entry until the log has a verdict: an entry that accepts or refuses the command.
+2. The leader applies the command. While it can still undo the effect, it appends a verdict that accepts the command.
+   If it runs out of time or memory, it appends a verdict that refuses the command.
 3. The first verdict in the log counts, for every node and on replay.
 4. A waiting node asks the leader how far it has applied the log. An entry that the leader has applied without a
    verdict is accepted.
 
 The measured cost may differ a little between nodes. A leader therefore refuses only commands that cost more than twice
-the limit, as no node can have applied these without a verdict. It appends a verdict for every command above half of the
-limit, because members of release 0.2.0 do not take step 4.
+the limit, because no node can have applied such a command without a verdict. It appends a verdict for every command
+that costs more than half of the limit, because members of release 0.2.0 do not take step 4.
 
-geraft.sql uses this protocol. It measures the cost by steps, and by a lowered limit for the length of values, which
-never decides a result (sql/light_calls.py).
+geraft.sql uses this protocol. It detects a costly command by counting SQLite's steps, and by lowering SQLite's limit
+for the length of values. The lowered limit never changes the result of a command (sql/light_calls.py).
 """
 
 from __future__ import annotations
@@ -28,7 +28,8 @@ from typing import Any, Protocol
 class LeaderFirst(Protocol):
     """The methods of the applier that an app calls for a costly command.
 
-    If the app has an attribute `leader_first`, the applier sets it to this interface. Without a node it stays None.
+    If the app has an attribute `leader_first`, the applier sets that attribute to an object with these methods. If the
+    app runs without a node, the attribute stays None.
     """
 
     @property
@@ -36,28 +37,32 @@ class LeaderFirst(Protocol):
         """Whether this node is the leader."""
 
     def accept(self, index: int) -> bool:
-        """Append the verdict that the entry is accepted. Return the first verdict in the log, which is the one that
-        counts.
+        """Append a verdict that accepts the entry. Return whether the entry is accepted, which the first verdict in
+        the log decides.
 
-        Called by the app of a leader that has applied the command but can still undo it. Blocks until the log has a
-        verdict; raises if the node stops.
+        The leader's app calls this after it has applied the command, while it can still undo it. Blocks until the log
+        has a verdict, and raises if the node stops.
         """
 
     def propose_refusal(self, index: int) -> None:
-        """Append the verdict that the entry is refused, if this node leads. Any thread; never blocks.
+        """Append a verdict that refuses the entry, if this node leads. Any thread; never blocks.
 
-        For an attempt that is overdue and can't be interrupted, so that the other nodes continue without this one.
+        Use this if the command has exceeded its time limit and can't be interrupted. The other nodes can then continue
+        without this node.
         """
 
 
 class CostlyCommand(Exception):
-    """Raised by process_write instead of applying a command that may exhaust the nodes. It has had no effect.
+    """Raised by process_write instead of applying a command that may exhaust the nodes. The command has had no
+    effect.
 
-    is_certain: whether it costs more than twice the limit, so that every node raises this for it.
+    is_certain: whether the command costs more than twice the limit, so that every node raises this exception for it.
 
-    The following functions return the answer that process_write would return. attempt: for the leader; applies the
-    command, calls LeaderFirst.accept, and raises Exhausted if time or memory do not suffice.
-    apply: applies the command without this node's limits.
+    The other three arguments are functions. Each returns the answer that process_write would return.
+
+    attempt: applies the command on the leader and calls LeaderFirst.accept(). It raises Exhausted if the leader runs
+    out of time or memory.
+    apply: applies an accepted command, without this node's limits.
     refuse: returns the answer to a refused command.
     """
 
@@ -72,4 +77,4 @@ class CostlyCommand(Exception):
 
 
 class Exhausted(Exception):
-    """The leader has too little time or memory for a costly command. It has had no effect."""
+    """Raised if the leader runs out of time or memory for a costly command. The command has had no effect."""

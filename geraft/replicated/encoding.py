@@ -30,11 +30,11 @@ from geraft.names import check_id, split_address
 from geraft.pb import geraft_pb2 as pb
 
 LARGE_BYTES = 128 * 1024
-"""From this message size on, this module encodes and decodes large fields itself. protobuf would copy them several
-times."""
+"""Message size from which this module encodes and decodes large fields itself, because protobuf would copy them
+several times."""
 BUFFER_BYTES = 16 * 1024
-"""Buffers stay separate if their mean size is at least this. For smaller buffers, joining costs less than handling
-each."""
+"""Minimum mean size at which buffers are kept separate. Smaller buffers are joined, which costs less than handling
+each one."""
 OTHER_FIELDS_MAX = 32
 """Maximum number of small fields in a message that split_bytes_field decodes itself."""
 
@@ -46,7 +46,7 @@ _check_address = lru_cache(1024)(split_address)
 
 
 class BadRecord(ValueError):
-    """Bytes that geraft can't have written."""
+    """Raised for bytes that are not a valid record written by geraft."""
 
 
 def encode_bytes_field(number: int, values: Iterable[bytes | Pieces]) -> list[bytes]:
@@ -86,10 +86,12 @@ def crc32_of(encoded: bytes | Pieces) -> int:
 
 
 def split_bytes_field(number: int, encoded: bytes | memoryview) -> tuple[bytes, list[memoryview], bytes] | None:
-    """Find the values of a repeated bytes field without copying them.
+    """Find the values of the repeated bytes field `number` in an encoded message, without copying them.
 
-    Returns the fields before them, the values, and the fields after them. None if protobuf must decode the message: it
-    is small or invalid, or has many small fields, or other fields between the values.
+    Return a tuple: the encoded fields before the values, the values, and the encoded fields after the values.
+
+    Return None if the caller must decode the message with protobuf instead. That is the case if the message is small or
+    invalid, has many small fields, or has other fields between the values.
     """
     size = len(encoded)
     if size < LARGE_BYTES:
@@ -283,7 +285,7 @@ def decode_verdict(command: bytes) -> EntryVerdict:
     except DecodeError as error:
         raise BadRecord(f"not a verdict: {error}") from None
     if not 1 <= record.index <= INDEX_MAX:
-        raise BadRecord(f"a verdict about entry {record.index}")
+        raise BadRecord(f"a verdict has the invalid entry index {record.index}")
     return EntryVerdict(record.index, record.accepted)
 
 
@@ -294,7 +296,7 @@ def encode_state_hash(made: StateHash) -> pb.StateHash:
 def decode_state_hash(record: pb.StateHash) -> StateHash:
     """Decode a state hash. Raises BadRecord for values that no server produces."""
     if not 1 <= record.index <= INDEX_MAX or not HASH_VERSION_BYTES < len(record.hash) <= STATE_HASH_BYTES_MAX:
-        raise BadRecord(f"a hash of {len(record.hash)} bytes, of the state at {record.index}")
+        raise BadRecord(f"a state hash has an invalid length ({len(record.hash)} bytes) or index ({record.index})")
     return StateHash(record.index, record.hash, record.anew)
 
 
@@ -307,7 +309,7 @@ def _check_session_commands(commands: Iterable[bytes]) -> None:
             except DecodeError as error:
                 raise BadRecord(f"not a command of a session: {error}") from None
             if record.number:
-                raise BadRecord("a write of a session whose fields are not in order")
+                raise BadRecord("the fields of a session write are not in order")
 
 
 # The session write below has the encoding that protobuf would produce, in a tenth of the time: numbers have a fixed
@@ -343,8 +345,8 @@ def decode_session_write(encoded: bytes) -> tuple[int, int, int, bytes] | None:
 
 
 def _command_start(encoded: bytes) -> int:
-    """Return the offset of the app's command, which fills the rest of the bytes. 0 if encode_session_write did not make
-    them."""
+    """Return the offset of the app's command, which fills the rest of `encoded`; 0 if encode_session_write() did not
+    produce these bytes."""
     size = len(encoded)
     place = _LONG_WRITE.size
     if size <= place or (encoded[0], encoded[9], encoded[18], encoded[27]) != _TAGS:
@@ -411,9 +413,9 @@ def decode_snapshot(record: pb.Snapshot) -> Snapshot:
     """Decode a snapshot record without its ClusterState, which is sent separately. Raises BadRecord."""
     term, index = record.last_entry.term, record.last_entry.index
     if not (1 <= term <= INDEX_MAX and 1 <= index <= INDEX_MAX and record.size_bytes <= INDEX_MAX):
-        raise BadRecord(f"a snapshot of term {term}, index {index} and {record.size_bytes} bytes")
+        raise BadRecord(f"a snapshot has an invalid term ({term}), index ({index}) or size ({record.size_bytes} bytes)")
     if not 1 <= record.configuration_index <= index:
-        raise BadRecord(f"the snapshot of {index} names a configuration of {record.configuration_index}")
+        raise BadRecord(f"snapshot {index} has the invalid configuration index {record.configuration_index}")
     return Snapshot(
         last_entry=EntryId(term, index),
         configuration=decode_configuration(record.configuration),

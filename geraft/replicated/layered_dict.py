@@ -28,11 +28,14 @@ _seeded: Any = SeededDict
 
 
 class LayeredDict(MutableMapping[K, V]):
-    """Behaves like a dict, including the order of its keys. This matters, as nodes make their snapshots at different
-    times.
+    """A dict that records its changes in a layer above an unchanged base dict, so that a snapshot can read the base.
 
-    frozen: its initial content, a dict or SeededDict. Nothing else may change it, and `merge` may only be called when
-    nothing reads it any more. For one thread at a time; `get` and `in` may also run on other threads.
+    It behaves exactly like a dict, including the order of its keys. That matters because nodes make snapshots at
+    different times, so one node may use a LayeredDict while another uses a plain dict. Use it in one thread at a time,
+    except that `get` and `in` may also run on other threads.
+
+    frozen: the base, a dict or SeededDict. Nothing else may change it. Call merge() only when nothing reads it any
+    more.
     """
 
     __slots__ = ("_added", "_backwards", "_changed", "_first", "_forwards", "_gone", "frozen")
@@ -43,9 +46,9 @@ class LayeredDict(MutableMapping[K, V]):
         self._gone: dict[K, None] = kind()
         """Deleted keys of `frozen`. A key that was added again after that is in `_added` too."""
         self._changed: dict[K, V] = kind()
-        """New values of keys that have kept their place in `frozen`."""
+        """New values for keys of `frozen` that were not deleted, and so keep their position in the order."""
         self._added: dict[K, V] = kind()
-        """Keys that follow those of `frozen`."""
+        """Newly added keys and their values. In iteration order they come after the keys of `frozen`."""
         self._forget_ends()
 
     def _forget_ends(self) -> None:
@@ -115,7 +118,7 @@ class LayeredDict(MutableMapping[K, V]):
         raise KeyError("popitem(): dictionary is empty")
 
     def first(self, count: int) -> list[K]:
-        """Return the keys that were added first."""
+        """Return the first `count` keys, in insertion order."""
         if self._forwards is None:
             self._forwards = iter(self.frozen)
         gone, passed = self._gone, self._first
@@ -128,7 +131,7 @@ class LayeredDict(MutableMapping[K, V]):
         return found + list(islice(self._added, count - len(found)))
 
     def count_equal_hashes(self, key: object) -> int:
-        """Return how many keys have the hash of this one."""
+        """Return how many keys have the same hash as `key`."""
         frozen, gone, added = (count_equal_hashes(layer, key) for layer in (self.frozen, self._gone, self._added))
         return frozen - gone + added
 
@@ -136,13 +139,14 @@ class LayeredDict(MutableMapping[K, V]):
         return type(self._added)(self.items())
 
     def seed(self) -> None:
-        """Keep the changes in SeededDicts from now on, as keys follow that could make a plain dict slow."""
+        """Keep the changes in SeededDicts from now on. Call this before adding keys that could make a plain dict
+        slow."""
         if type(self._added) is dict:
             self._gone, self._changed, self._added = _seeded(self._gone), _seeded(self._changed), _seeded(self._added)
 
     def merge(self, changes_max: int) -> bool:
-        """Move a limited number of changes into `frozen`. Return whether none are left, so that `frozen` has the whole
-        content.
+        """Move up to changes_max changes into `frozen`. Return True once no changes are left, so that `frozen` has
+        the whole content.
 
         A key is added to its new place before it is removed from its old place, so `get` on other threads always finds
         it.
@@ -189,8 +193,8 @@ class _EqualHash:
     def __init__(self, key: object) -> None:
         self._hash = hash(key)
         self.compared: set[int] = set()
-        """The ids of the keys that it was compared with. A look-up may compare a key twice, depending on the dict's
-        size and history."""
+        """The ids of the keys that this probe was compared with. It is a set because a look-up may compare one key
+        twice."""
 
     def __hash__(self) -> int:
         return self._hash
@@ -201,7 +205,7 @@ class _EqualHash:
 
 
 def count_equal_hashes(items: Collection[Any], key: object) -> int:
-    """Return how many keys of a dict, SeededDict or LayeredDict have the hash of this one."""
+    """Return how many keys of a dict, SeededDict or LayeredDict have the same hash as `key`."""
     if isinstance(items, LayeredDict):
         return items.count_equal_hashes(key)
     probe = _EqualHash(key)
@@ -210,8 +214,12 @@ def count_equal_hashes(items: Collection[Any], key: object) -> int:
 
 
 def seeded(items: Any, key: object) -> Any:
-    """Return the dict to use before this key is added to a large dict: a SeededDict, or the same dict if the key is
-    text."""
+    """Return the dict to use in place of `items` before `key` is added, so that chosen keys can't make look-ups
+    slow.
+
+    A large plain dict is converted to a SeededDict, and a large LayeredDict is seeded in place. Nothing changes if the
+    dict is small, or if Python already randomises the hash of the key, as it does for text.
+    """
     if type(key) in RANDOMISED or len(items) < UNSEEDED_MAX:
         return items
     if type(items) is dict:
@@ -222,5 +230,5 @@ def seeded(items: Any, key: object) -> Any:
 
 
 def first_keys(items: dict[K, Any], count: int) -> list[K]:
-    """Return the keys of a dict or LayeredDict that were added first."""
+    """Return the first `count` keys of a dict or LayeredDict, in insertion order."""
     return items.first(count) if isinstance(items, LayeredDict) else list(islice(items, count))

@@ -19,7 +19,7 @@ V = TypeVar("V")
 RANDOMISED = frozenset({str, bytes, date, datetime, time})
 """Types whose hashes Python randomises itself."""
 UNSEEDED_MAX = 1000
-"""A plain dict up to this size is fast with any keys, as a look-up probes at most this many other keys."""
+"""Size up to which a plain dict is fast with any keys, because a look-up can't probe more keys than the dict has."""
 
 _SEED = secrets.randbits(60)
 

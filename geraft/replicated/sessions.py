@@ -18,9 +18,11 @@ from geraft.pb import geraft_pb2 as pb
 
 ANSWER_BYTES = 64
 SESSION_BYTES = 128
-"""Bytes that are counted towards the table's size for each answer and each session, in addition to the replies."""
+"""Overhead in bytes that each answer and each session adds to the size of the session table, not counting the
+replies."""
 NOT_APPLIED_MAX = 10_000
-"""Number of skipped writes that the table remembers, for readers of the log."""
+"""Maximum number of skipped writes, such as repetitions, whose indexes the table remembers. Readers of the log, such
+as feeds, use them to omit these writes."""
 
 
 class SessionLimits(NamedTuple):
@@ -33,11 +35,12 @@ class SessionLimits(NamedTuple):
 
 
 class SessionAnswer(NamedTuple):
-    """The result of a session command. index: of the entry that was applied.
+    """The result of a session command.
 
-    reply: the app's reply, or None if there was none or it is no longer kept; an OpenSessionRep if the command opened a
-    session.
-    refusal: the message with which the app refused.
+    index: the index of the entry that was applied.
+    reply: the app's reply; None if there was no reply or it is no longer kept. If the command opened a session, the
+    reply is an OpenSessionRep.
+    refusal: the app's message, if the app refused the command.
     """
 
     index: int  # type: ignore[assignment]  # hides tuple.index, which is not used
@@ -52,10 +55,11 @@ class SessionAnswer(NamedTuple):
 def open_session_command(limits: SessionLimits, name: int = 0) -> bytes:
     """Encode the command that opens a session.
 
-    name: the session's name, a random number that the leader draws for this entry. With 0 the index of the entry
-    becomes the name, which is safe only in logs that are never recovered, as a recovered cluster uses indexes again.
-    The client can't choose the name either: a delayed request could then reopen an expired session, whose writes would
-    be applied again.
+    name: the session's name, a random number that the leader draws for this entry. If it is 0, the entry's index
+    becomes the name. That is safe only if the cluster is never recovered, because a recovered cluster reuses indexes.
+
+    The client must not choose the name. A delayed request could then reopen an expired session, and the session's
+    writes would be applied again.
     """
     return pb.SessionCommand(session=name, limits=pb.SessionLimits(**limits._asdict())).SerializeToString()
 
@@ -66,9 +70,10 @@ def close_session_command(session: int) -> bytes:
 
 
 def expire_sessions_command(generation: int = 0) -> bytes:
-    """Encode the command that ends all sessions, because a new cluster begins here.
+    """Encode the command that ends all sessions, because a recovered or restored cluster begins at this entry.
 
-    generation: as in AppliedTime.begin_generation; 0 leaves it as it is.
+    generation: the number of the new generation, which is the present Unix time in seconds; 0 keeps the current
+    generation.
     """
     return pb.SessionCommand(expire_all=True, generation=generation).SerializeToString()
 
@@ -76,7 +81,8 @@ def expire_sessions_command(generation: int = 0) -> bytes:
 class _Session:
     """One client session.
 
-    answers: the answers to its applied writes from number answered_below on, by write number and in log order.
+    answers: the answers to the session's applied writes, by write number and in log order. Only writes numbered
+    answered_below or higher are kept, because the client has acknowledged the earlier answers.
     """
 
     __slots__ = ("answer_bytes", "answer_bytes_max", "answered_below", "answers", "used_index", "writes_max")
@@ -91,8 +97,8 @@ class _Session:
 
     @property
     def writes(self) -> int:
-        """Number of the session's applied writes: those whose answers the client has acknowledged, and those with a
-        stored answer."""
+        """Number of the session's applied writes. It includes both acknowledged writes and writes whose answers are
+        still stored."""
         return self.answered_below - 1 + len(self.answers)
 
     def drop_answers_below(self, number: int) -> None:
@@ -116,7 +122,8 @@ class _Session:
         self.answers[number] = answer
 
     def drop_replies(self, bytes_max: int) -> None:
-        """Drop the oldest replies until the others take at most bytes_max. The numbers of the writes stay."""
+        """Drop the oldest replies until the remaining replies take at most bytes_max. The writes stay recorded as
+        applied."""
         for number, answer in self.answers.items():
             if self.answer_bytes <= bytes_max:
                 return
@@ -129,8 +136,8 @@ class SessionTable:
     """The session table after an entry of the log. For one thread at a time.
 
     A session expires when another one is opened while sessions_max are open, or when all sessions together have too
-    many unacknowledged writes. Which sessions expire depends on the log alone and never on the app's replies, because
-    snapshots are also made by replaying the log without them.
+    many unacknowledged writes. Which sessions expire depends only on the log, and never on the app's replies. The
+    reason is that a snapshot made by a fold replays the log without these replies, and must get the same table.
     """
 
     def __init__(self) -> None:
@@ -141,8 +148,10 @@ class SessionTable:
         # Sessions changed since the last call of changed_sessions(); None if changes are not tracked.
         self._changed: set[int] | None = None
         self.not_applied: dict[int, None] = {}
-        """Indexes of the latest writes that were not applied, ascending. A few of them cover a long log, because
-        repeated writes are rare."""
+        """Indexes of the latest writes that were skipped instead of applied, in ascending order.
+
+        Skipped writes are rare, so a short list reaches far back in the log.
+        """
         self.skipped = 0
         """Number of writes that this object has skipped so far."""
 
@@ -156,9 +165,10 @@ class SessionTable:
         write: Callable[[bytes, int], bytes | GeraftError],
         feature_level: int,
     ) -> SessionAnswer | GeraftError:
-        """Apply a numbered write at most once, as ClusterState.apply describes.
+        """Apply a numbered write at most once. See ClusterState.apply() for `write` and for the result.
 
-        write_parts: the result of decode_session_write. feature_level: the cluster's level before this entry.
+        write_parts: the result of decode_session_write().
+        feature_level: the cluster's feature level before this entry.
         """
         id, number, answered_below, command = write_parts
         session = self._sessions.get(id)
@@ -199,7 +209,10 @@ class SessionTable:
         return answer
 
     def open(self, index: int, name: int, limits: pb.SessionLimits, feature_level: int) -> SessionAnswer | GeraftError:
-        """Apply the entry at index, which opens a session. name: as in open_session_command."""
+        """Apply the entry at index, which opens a session.
+
+        name: the session's name, a random number; 0 to use the entry's index as the name.
+        """
         sessions = self._sessions
         name = name or index
         if name in sessions:
@@ -248,9 +261,11 @@ class SessionTable:
                 self._changed.add(name)
 
     def _make_room(self, feature_level: int) -> None:
-        """Enforce the size limit: expire sessions with many unacknowledged writes, then drop the largest replies.
+        """Enforce the table's size limit: expire sessions with many unacknowledged writes, then drop the largest
+        replies.
 
-        At feature level 0 no session expires for its size, because members of that level do not do so.
+        At feature level 0 no session expires because of its size, so that the table stays equal to the table of members
+        that run older releases.
         """
         sessions = self._sessions
         while feature_level and self._records_bytes > self.bytes_max // 2 and sessions:
@@ -266,8 +281,9 @@ class SessionTable:
     def _expire_oldest(self, feature_level: int) -> None:
         """Expire the least recently used session, but prefer sessions that have written little or nothing.
 
-        Sessions with no write, one write and more writes form three groups. The session is taken from the first group
-        that has more than a quarter of all sessions. At feature level 0 there are no groups.
+        The sessions form three groups, in this order: sessions with no write, with one write, and with more writes. The
+        session is taken from the first group that has more than a quarter of all sessions. At feature level 0 the
+        groups are ignored.
         """
         if not feature_level:
             self.expire(min(self._sessions, key=lambda name: self._sessions[name].used_index))

@@ -9,19 +9,22 @@ from typing import Any
 from geraft.replicated.layered_dict import seeded
 
 CHANGED_MAX = 100_000
-"""If more parts than this have changed, the next hash is computed from all parts."""
+"""Maximum number of changed parts that are tracked. If more parts change, the next hash is computed from all parts."""
 HASHED_AT_ONCE = 500
 """Number of parts that are hashed in one step, which takes less than a millisecond."""
 HASHED_WITHOUT_STEPS_MAX = 5000
-"""Maximum number of parts of a state that is hashed while writes wait."""
+"""Maximum number of parts for which a state is hashed in one go, while writes wait. A larger state is hashed in
+steps."""
 
 
 class IncrementalStateHash:
-    """The sum of the hashes of all parts of a state. A change costs only the changed parts, however large the state is,
-    and the order of the parts does not matter.
+    """A hash of a state, computed as the sum of the hashes of its parts. For one thread at a time.
 
-    hash_of: takes the name of a part and returns its present hash, 0 if there is no such part. names: returns the names
-    of all parts. For one thread at a time.
+    After a change, only the changed parts are hashed again, however large the state is. The order of the parts does not
+    matter.
+
+    hash_of: a function that takes the name of a part and returns the part's present hash; 0 if there is no such part.
+    names: a function that returns the names of all parts.
     """
 
     __slots__ = ("_before", "_gradual", "_hash_of", "_names", "_sum")
@@ -46,9 +49,11 @@ class IncrementalStateHash:
                 self._before = None
 
     def later(self) -> Callable[[Callable[[Hashable], int]], int] | None:
-        """Return a function that computes the hash of the present state later; None if that needs hashing all parts.
+        """Return a function with which the hash of the present state can be computed later, after the state has
+        changed.
 
-        The returned function takes a function that hashes the parts as they are now, for example from a frozen copy.
+        The returned function takes one argument: a replacement for hash_of that hashes the parts as they were when
+        later() was called, for example from a frozen copy. Return None if all parts would have to be hashed.
         """
         if self._before is None or self._gradual is not None:
             return None
@@ -66,13 +71,14 @@ class IncrementalStateHash:
 
     @property
     def is_gradual(self) -> bool:
-        """Whether the hash is being computed in steps. Until that has finished, `value` has to hash the remaining parts
-        itself."""
+        """Whether the hash is being computed in steps. If so, a call of value() first completes all remaining steps."""
         return self._gradual is not None
 
     def begin(self, parts_count: int, *, full: bool) -> GradualHash | None:
-        """Begin to compute the present hash in steps. Return None if `value` would be fast anyway. full: as for
-        `value`."""
+        """Begin to compute the hash of the present state in steps. Return None if value() would be fast anyway.
+
+        full: whether to compute the hash from all parts, not only from the changed parts.
+        """
         if parts_count <= HASHED_WITHOUT_STEPS_MAX or (self._before is not None and not full):
             return None
         self._complete()
@@ -101,9 +107,9 @@ class IncrementalStateHash:
 
 
 class GradualHash:
-    """Computes the hash of a state at one moment, while later commands change it.
+    """Computes, in steps, the hash that a state had at one moment, while later commands keep changing the state.
 
-    The hash of a part that has changed since then was recorded before the change.
+    For a part that has changed since that moment, it uses the hash that was recorded just before the change.
     """
 
     def __init__(self, owner: IncrementalStateHash, names: list[Hashable]) -> None:
@@ -139,5 +145,8 @@ def encode_hash(hash: int) -> bytes:
 
 
 def mix_checksum(checksum: int) -> int:
-    """Return the hash of a part from its checksum. Sums of plain CRCs could be equal after parts exchange values."""
+    """Return the hash of a part, computed by mixing the bits of its checksum.
+
+    Plain CRCs are not enough, because their sum could stay the same when two parts swap their values.
+    """
     return checksum * checksum + 1

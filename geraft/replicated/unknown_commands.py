@@ -9,9 +9,10 @@ from geraft.errors import StorageForeign
 class UnknownCommandGuard:
     """Logs the first unknown command, and blocks snapshots until the app has applied a known one.
 
-    If an app knows no command at all, the data directory most likely belongs to another app. A snapshot would contain
-    nothing of the log, and compaction would then delete the log. knows_any: whether any command of the log has changed
-    the state.
+    If an app knows no command at all, the data directory most likely belongs to another app. A snapshot would then hold
+    none of the log's data, and compaction would delete the log, so the data would be lost.
+
+    The argument knows_any of the methods is whether any command of the log has changed the state.
     """
 
     def __init__(self, log: Logger) -> None:
@@ -29,6 +30,9 @@ class UnknownCommandGuard:
         self._log.error("the log contains a command that is left out, as %s. %s%s", reason, advice, kept)
 
     def check_snapshot(self, *, knows_any: bool) -> None:
-        """Raise StorageForeign if the log must not be compacted behind a snapshot. Call before making one."""
+        """Raise StorageForeign if no snapshot may be made, because the log seems to belong to another app.
+
+        Call this before making a snapshot.
+        """
         if self.reason and not knows_any:
             raise StorageForeign(f"the log seems to be that of another app, so it is not compacted: {self.reason}")

@@ -14,13 +14,15 @@ class UserClassApp(Protocol):
     """Whether the user's class defines commands or time_passed."""
 
     _geraft_default_hash: Callable[[], bytes | None] | None
-    """Returns version and hash of the whole state, for a class that has no state_hash; None for other classes."""
+    """Function that returns a hash of the whole state, prefixed with the hash's version. It is None if the user's
+    class defines its own state_hash."""
 
     def _geraft_check_code(self, directory: str, store_id: str, snapshot_index: int) -> int:
-        """Raise ClassEdited if other code has applied entries after the snapshot. Called once, at the start.
+        """Raise ClassEdited if entries after the snapshot were applied by an earlier version of the user's code.
 
-        directory: where the app stores the record of its code. Returns an index up to which other code may have applied
-        entries.
+        Called once, at the start. Return the index up to which an earlier version of the code may have applied entries.
+
+        directory: the directory in which the app records which code it runs.
         """
 
     def _geraft_expect_snapshot(self, index: int) -> None:
@@ -34,6 +36,7 @@ class UserClassApp(Protocol):
 
 
 def user_class_app(app: object) -> UserClassApp | None:
-    """Return the app that a result of to_raft_app wraps, if it runs a replicated object; otherwise None."""
+    """Return the UserClassApp inside a result of to_raft_app(), if that app runs a replicated object; otherwise
+    None."""
     inner = getattr(app, "app", None)
     return inner if isinstance(inner, UserClassApp) else None

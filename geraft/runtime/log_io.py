@@ -22,7 +22,7 @@ log = Logger(__name__)
 
 
 GROUP_BYTES_MAX = 8 * 1024 * 1024
-"""Size of the entries that are written with one sync. A single effect may exceed it."""
+"""Maximum size of the entries that are written with one sync. A single Persist effect may exceed it."""
 
 
 class ForgetSnapshot(NamedTuple):
@@ -35,12 +35,13 @@ class ForgetSnapshot(NamedTuple):
 class LogWriter(WorkerThread):
     """The only thread that opens, writes and closes the log store. A failed write or sync stops the node.
 
-    It takes all Persist effects that wait and makes them durable with one sync. Then it sends the messages that depend
-    on them directly, which saves a turn of the hub. That is safe, as their content stays true whatever has happened
-    since.
+    The thread takes all waiting Persist effects and makes them durable with one sync. It then sends the messages that
+    were waiting for this sync itself, which is faster than passing them to the hub. That is safe, because these
+    messages stay true whatever the core has done in the meantime.
 
-    persisted: called after a Persist is durable. changed: called after any other write. Both may be called on any
-    thread. on_crash: gets the error of a failed write.
+    persisted: a callback that is called after a Persist is durable, on any thread.
+    changed: a callback that is called after any other write, on any thread.
+    on_crash: a callback that receives the error of a failed write.
     """
 
     _transport: PeerTransport
@@ -65,7 +66,10 @@ class LogWriter(WorkerThread):
         """Latency of writes; None until measurements are requested."""
 
     def connect(self, transport: PeerTransport) -> None:
-        """Set the transport, before the first Persist. The thread starts earlier, as it opens the store."""
+        """Set the transport. Call this before the first Persist.
+
+        The transport does not exist yet when this thread starts, because the thread must first open the store.
+        """
         self._transport = transport
 
     @property
@@ -152,7 +156,9 @@ class LogWriter(WorkerThread):
 class LogReader(WorkerThread):
     """Reads entries for peers that lag: answers each LoadEntries with EntriesLoaded.
 
-    Has its own thread, which no user code can block. loaded: gets the events on that thread; must not block.
+    The reader has its own thread, which no user code can block.
+
+    loaded: a callback that receives the EntriesLoaded events on that thread. It must not block.
     """
 
     def __init__(
@@ -178,7 +184,8 @@ class LogReader(WorkerThread):
 
 
 def read_log(storage: RaftStorage, first_index: int, last_index: int, bytes_max: int) -> list[EntryBatch]:
-    """Call storage.read so that a slow disk does not block other greenlets. For threads that also run user code."""
+    """Return storage.read() without letting a slow disk block other greenlets. Use it in threads that also run user
+    code."""
     if not storage.native:
         return storage.read(first_index, last_index, bytes_max)
     batches: list[EntryBatch] = run_off_hub(storage.read, first_index, last_index, bytes_max)

@@ -58,8 +58,10 @@ RESOLVE_SECONDS = 10.0
 class NodeRuntime:
     """The threads, greenlets and transport of one RaftNode.
 
-    sender: the sender of the node's signals. pages: WSGI application on the node's port. hosted_handler: registers the
-    node with a gRPC server of the user. shared: the runtime that the nodes of a RaftHost share.
+    sender: the object that receivers of the node's signals get as the sender.
+    pages: a WSGI application that is served on the node's port.
+    hosted_handler: the handler that registers the node with the user's own gRPC server.
+    shared: the runtime that the nodes of a RaftHost share.
     """
 
     hub: HubThread
@@ -117,9 +119,9 @@ class NodeRuntime:
         return SeedClient(self.hub, self.tuner.config, self.spec.dial, self.spec.group, self.spec.tls)
 
     def failed(self, cause: BaseException) -> None:
-        """Stop the node after the failure of a component: every waiting call gets an error. Any thread.
+        """Stop the node after the failure of a component, and fail every waiting call. Any thread.
 
-        The components get this method, as they are created before their Lifecycle.
+        This method only delegates to the Lifecycle, which does not exist yet when the components get their callback.
         """
         self.life.failed(cause)
 
@@ -208,8 +210,10 @@ class NodeRuntime:
     def _check_listen(self, listed: str) -> None:
         """Check that the node can listen on its address, before any state is written to the store.
 
-        Raises AddressInUse, or ConfigError if the address is not one of this machine. listed: this node's address in
-        the list of members, "" if the store has state: then the address in the log takes precedence.
+        Raises AddressInUse, or ConfigError if the address does not belong to this machine.
+
+        listed: this node's address in the list of members. Pass "" if the store has state, because the address in the
+        log then takes precedence.
         """
         spec = self.spec
         listen = spec.listen or spec.advertise or listed
@@ -283,7 +287,8 @@ class NodeRuntime:
     def _find(self, peers: Mapping[str, str]) -> dict[str, str]:
         """Return the address to use for each peer.
 
-        peers: the addresses in the log, which may end before the entry that added this node.
+        peers: the addresses according to the log. While the log does not yet have the entry that added this node, the
+        addresses that the node received when it joined take precedence.
         """
         return self._moved.find(peers if self.parts.raft.was_member else {**peers, **self._admission.addresses})
 

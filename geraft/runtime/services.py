@@ -49,7 +49,7 @@ from geraft.transport.services import Services
 log = Logger(__name__)
 
 RECORD_SECONDS = 60.0
-"""How long an admin's action waits for a leader that appends it to the log."""
+"""How long the record of an administrative operation waits for a leader that can append it to the log."""
 REPLIES = (AppendEntriesReply, HeartbeatReply, RequestVoteReply)
 
 
@@ -199,8 +199,10 @@ class NodeServices(Services):
         return self._local_reads.read_soon(request, consistency, min_index)
 
     def resubmit(self, calls: list[Call]) -> None:
-        """Park forwarded calls that had no effect until the next leader is known, if their callers chose to wait for a
-        leader."""
+        """Queue forwarded calls that had no effect, to retry them once the next leader is known.
+
+        This applies only to calls whose callers chose to wait for a leader.
+        """
         now = monotonic()
         waiting = [call for call in calls if call.wait_for_leader and call.deadline > now]
         rest = [call for call in calls if not (call.wait_for_leader and call.deadline > now)]

@@ -232,7 +232,7 @@ def test_store_without_recover_is_refused_at_the_start_with_a_secret() -> None:
         recover = RaftStorage.recover
 
     listed = dict(zip(("n1", "n2"), free_addresses(2), strict=True))
-    with pytest.raises(ConfigError, match="Plain needs the method recover"):
+    with pytest.raises(ConfigError, match=r"Plain does not implement recover\(\)"):
         RaftNode(to_raft_app(kv.KeyValueApp()), Plain(), id="n1", bootstrap=listed, secret=SECRET).start()
 
 

@@ -21,22 +21,30 @@ log = Logger(__name__)
 
 POSITION = "position"
 SESSIONS = "sessions/"
-"""Names of the records that the app stores for the node: the last applied entry, and the parts of the ClusterState."""
+"""Prefix of the names of the records that the app stores on its disk for the node.
+
+These records hold the last applied entry and the parts of the ClusterState.
+"""
 
 
 class AppDiskState(NamedTuple):
-    """State of the app as found on its disk, after last_entry. sessions: the encoded ClusterState."""
+    """The state that was found on the app's own disk.
+
+    last_entry: the last entry that the state includes.
+    sessions: the encoded ClusterState after that entry.
+    """
 
     last_entry: EntryId
     sessions: bytes
 
 
 class AppDisk:
-    """Stores the node's records together with the state of a DiskRaftApp. For the applier's thread.
+    """Stores the node's records together with the state of a DiskRaftApp. Use it only on the applier's thread.
 
     The log and its snapshots can always rebuild the state. So the state on disk is used only if it certainly belongs to
-    this log: it was written with the same store, and the log has its last entry. label: the node's name in log
-    messages.
+    this log: the state was written by a node with the same log store, and the log has the state's last entry.
+
+    label: the node's name in log messages.
     """
 
     def __init__(self, app: DiskRaftApp, label: str) -> None:
@@ -46,11 +54,12 @@ class AppDisk:
         self._opened = False
 
     def open(self, state: StoredState) -> AppDiskState | None:
-        """Return the state on the app's disk if the log continues it; None if the app needs a snapshot or the whole
-        log.
+        """Return the state on the app's disk if the node can resume from it; None if the app needs a snapshot or the
+        whole log.
 
-        Raises StorageForeign for the state of another log. Raises StorageCorrupt if the state has entries that the log
-        has lost and no other voter holds: to go on without them would silently lose acknowledged writes.
+        Raises StorageForeign if the state belongs to another log. Raises StorageCorrupt if the state includes entries
+        that the log has lost and that no other voter holds. Continuing without these entries would silently lose
+        acknowledged writes.
         """
         assert state.identity is not None
         self._store_id = state.identity.store_id
@@ -62,14 +71,15 @@ class AppDisk:
         reached = EntryId(position.last_entry.term, position.last_entry.index)
         if position.store_id != self._store_id:
             raise StorageForeign(
-                f"the app's own state, up to entry {reached.index}, comes from another log than this one: put that log"
-                " back, or remove the state, which is then rebuilt from this log and its snapshots"
+                f"the app's own state, up to entry {reached.index}, comes from another log than this node's: restore"
+                " the log that belongs to the state, or remove the state so that it is rebuilt from this node's log and"
+                " snapshots"
             )
         held = Log(base=state.base, last_entry=state.last_entry, terms=state.terms, configurations=state.configurations)
         if reached.index > held.last_entry.index and held.configuration.voter_ids == {state.identity.node_id}:
             raise StorageCorrupt(
                 f"the app's own state reaches entry {reached.index}, but the log ends at {held.last_entry.index}, and"
-                " no other voter has the rest: put the log back as it was, or remove the app's state to continue"
+                " no other voter has the rest: restore the complete log, or remove the app's state to continue"
                 " without the lost entries"
             )
         why_not = _why_log_does_not_continue(reached, held, state)
@@ -80,8 +90,10 @@ class AppDisk:
         return AppDiskState(reached, b"".join(parts))
 
     def prepare_commit(self, last_entry: EntryId, cluster_state: ClusterState) -> Callable[[], None]:
-        """Return a function that calls the app's commit for the state after last_entry. If it raises, it may be called
-        again."""
+        """Return a function that calls the app's commit() for the state after last_entry.
+
+        If the returned function raises, it may be called again.
+        """
         position = pb.AppPosition(
             last_entry=pb.EntryId(term=last_entry.term, index=last_entry.index), store_id=self._store_id
         )
@@ -115,7 +127,7 @@ def _decoded(records: Mapping[str, bytes]) -> pb.AppPosition:
 
 
 def _why_log_does_not_continue(reached: EntryId, held: Log, state: StoredState) -> str:
-    """Return the reason why the log does not continue the state after `reached`; "" if it does."""
+    """Return why the log can't be applied on top of a state whose last entry is `reached`; "" if it can."""
     if reached.index > held.last_entry.index:
         return (
             f"but the log ends at {held.last_entry.index}: the app returns to the state of the log, and gets the rest"

@@ -42,9 +42,10 @@ log = Logger(__name__)
 
 
 class ApplyWork(NamedTuple):
-    """Apply entries [first_index, last_index]. batches: the newest of these entries; the rest are in the store.
+    """Work item: apply the entries [first_index, last_index].
 
-    proposals: the callers' writes among these entries.
+    batches: the newest entries of this range. The earlier entries must be read from the store.
+    proposals: the writes in this range whose callers wait for an answer.
     """
 
     first_index: int
@@ -54,7 +55,10 @@ class ApplyWork(NamedTuple):
 
 
 class InstallWork(NamedTuple):
-    """Install the snapshot in the app. proposals: the callers' writes that the snapshot covers."""
+    """Work item: install the snapshot in the app.
+
+    proposals: the writes that the snapshot includes and whose callers wait for an answer.
+    """
 
     snapshot: Snapshot
     proposals: list[Proposal]
@@ -107,7 +111,7 @@ class ApplierEvents:
         """The state after index differs from the majority's. sound_index: the index of the last check that matched."""
 
     def fetched(self, fetch: SnapshotFetch, snapshot: Snapshot | None) -> None:
-        """The app has stored the snapshot; None: the fetch failed."""
+        """The fetch has ended. snapshot: the snapshot that the app has stored; None if the fetch failed."""
 
     def installed(self, snapshot: Snapshot) -> None:
         """The snapshot is the app's state now."""
@@ -133,7 +137,7 @@ class SnapshotMaker:
         """The app could not copy its state."""
 
     def fold(self) -> None:
-        """The app asks for a folded snapshot."""
+        """The app asks for a snapshot that is made from an older snapshot and the commands since (a fold)."""
 
     def on_fetch_started(self, index: int) -> None:
         """The app is about to store a snapshot of the leader."""
@@ -150,23 +154,26 @@ LOAD_BYTES = 4 * 1024 * 1024
 """Bytes read from the store at a time, while the app catches up."""
 
 REST_SECONDS = 0.025
-"""Pause after the last queued entry, while nothing waits for the app. Entries that are committed meanwhile do not wake
-the thread, and are applied together: waking it for one entry costs several times as much as the entry itself.
+"""Length of the applier's pause after the last queued entry, if nothing waits for the app.
 
-So under a stream of writes, a follower's stale reads, its watches with stale reads and its signal `applied` are delayed
-by up to this time. The applier does not pause while a read needs an entry, a call waits for an index, a feed is read,
-the node campaigns, or more than RESTING_ENTRIES_MAX entries wait.
+Entries that are committed during the pause do not wake the thread, and are applied together afterwards. This saves
+time, because waking the thread costs several times as much as applying one entry.
+
+Under a stream of writes, the pause delays a follower's stale reads, its watches with stale reads, and its signal
+`applied`. The applier does not pause while a read needs an entry, a call waits for an index, a feed is read, the node
+campaigns, or more than RESTING_ENTRIES_MAX entries wait.
 """
 
 APP_ERRORS = (Exception, gevent.Timeout, gevent.GreenletExit)
 """Errors after which the same entry is retried. gevent.Timeout and GreenletExit are not subclasses of Exception."""
 
 INITIAL_LEVEL = 1
-"""The feature level whose rules an app follows at first. feature_level_raised announces higher levels. Level 0 has the
-same rules as this one."""
+"""The feature level whose rules an app follows until its feature_level_raised() is called. Level 0 has the same
+rules."""
 
 REFUSAL_CHARACTERS_MAX = 2000
-"""Maximum length of an app's refusal: sessions store it, and it is sent over the network."""
+"""Maximum length of the message with which an app refuses a command. Sessions store the message, and it is sent over
+the network."""
 
 
 def _refusal(raised: Refused) -> tuple[Refused, MakeSnapshot]:
@@ -176,13 +183,13 @@ def _refusal(raised: Refused) -> tuple[Refused, MakeSnapshot]:
 
 
 class _Stopped(Exception):
-    """The node stops while the app is being retried."""
+    """Raised to end the retries of a failing call to the app, because the node stops."""
 
 
 class _LogReplaced(Exception):
-    """Raised if a snapshot, fetched while the applier waited at a costly entry, has replaced the entries from index on.
+    """Raised if a fetched snapshot has replaced the log entries from `index` on. That snapshot is installed next.
 
-    That snapshot is installed next.
+    This can happen while the applier waits for the verdict about a costly command.
     """
 
     def __init__(self, index: int) -> None:
@@ -191,7 +198,10 @@ class _LogReplaced(Exception):
 
 
 class _Diverged(Exception):
-    """The app's state differs from the majority's, so no further entry may be applied. index: the last applied one."""
+    """Raised if the app's state differs from the majority's, so that no further entry may be applied.
+
+    index: the index of the last applied entry.
+    """
 
     def __init__(self, index: int) -> None:
         super().__init__()
@@ -199,8 +209,11 @@ class _Diverged(Exception):
 
 
 class StateHashReady(NamedTuple):
-    """A state hash that was computed in the background. state: value of StateHashChecker.states when the computation
-    began."""
+    """A state hash that was computed in the background.
+
+    state: the value of the counter StateHashChecker.states when the computation began. If the counter has changed
+    since, the app's state was replaced and the hash is outdated.
+    """
 
     made: StateHash
     state: int
@@ -209,10 +222,12 @@ class StateHashReady(NamedTuple):
 class Applier(WorkerThread):
     """The only thread that changes the replicated state: the app's state and the ClusterState.
 
-    Retries a process_write that raises, with growing pauses, while the rest of the node goes on. apply_error: the last
-    such error, "" if there is none. state_error: why the state is in quarantine, "" if it is not.
+    If process_write raises, the applier retries it with growing pauses, while the rest of the node keeps running. Until
+    connect() is called, the applier reports nothing and makes no snapshots, which is what a replay without a node
+    needs.
 
-    Until `connect` is called, it reports nothing and makes no snapshots, as in a replay.
+    apply_error: the last error of a call that is being retried; "" if there is none.
+    state_error: why the state is in quarantine; "" if it is not.
     label: the node's name in log messages.
     """
 
@@ -273,10 +288,10 @@ class Applier(WorkerThread):
             app.leader_first = self._costly
 
     def connect(self, events: ApplierEvents, snapshots: SnapshotMaker, cluster: ClusterView | None = None) -> None:
-        """Connect the components that could only be created after this applier. Call it before the first entry is
+        """Set the components that could only be created after this applier. Call this before the first entry is
         applied.
 
-        cluster: for verdicts about costly commands; None for a replay.
+        cluster: the access to the cluster that is needed for verdicts about costly commands; None for a replay.
         """
         self._events = events
         self._snapshots = snapshots
@@ -284,9 +299,9 @@ class Applier(WorkerThread):
 
     @property
     def position(self) -> int:
-        """Index of the entry that the app is applying or has applied last; 0 before the first. Any thread.
+        """Index of the entry that the app is applying or has applied last; 0 before the first entry. Any thread.
 
-        Derived from how many commands of the batch are left, which costs nothing per entry.
+        The index is computed from the number of commands left in the batch, so that no counter is updated per entry.
         """
         last_index, commands = self._under_way
         return last_index - length_hint(commands)
@@ -299,20 +314,26 @@ class Applier(WorkerThread):
 
     @property
     def done_index(self) -> int:
-        """Index of the last entry that the app has applied, even if its work item is not complete yet. Any thread."""
+        """Index of the last entry that the app has applied. Any thread.
+
+        Unlike applied_index, it also advances in the middle of a work item.
+        """
         return self.position - self._at_work
 
     @property
     def applied_index(self) -> int:
-        """Index of the last entry whose work is complete, set before its callers are answered. Any thread."""
+        """Index of the last entry of the last completed work item. Any thread.
+
+        It is updated before the callers of these entries are answered.
+        """
         return self._applied_index
 
     @property
     def last_whole_index(self) -> int:
-        """Index of the entry to which both the app's state and the ClusterState belong; 0 if unknown, or if the state
-        is wrong.
+        """Index of the last entry that both the app's state and the ClusterState include.
 
-        On the applier's thread, between two items of work.
+        It is 0 if that entry is unknown, or if the state is wrong. Read it on the applier's thread, between two work
+        items.
         """
         if self.state_error or self._awaits_snapshot:
             return 0
@@ -330,8 +351,10 @@ class Applier(WorkerThread):
         super().start(threads, queue)
 
     def allow_rest(self, is_allowed: bool) -> None:
-        """Set whether committed entries may wait for up to REST_SECONDS. If not, a running pause ends at once. Any
-        thread."""
+        """Set whether the applier may pause for up to REST_SECONDS before it applies committed entries. Any thread.
+
+        Passing False also ends a running pause at once.
+        """
         self._may_rest = is_allowed
         if not is_allowed and self._is_resting:
             self._is_resting = False
@@ -356,7 +379,7 @@ class Applier(WorkerThread):
         super().end_soon(last)
 
     def drop_queue(self) -> None:
-        """Fail all waiting calls: no further entry is applied here. Any thread."""
+        """Fail all waiting calls, because this node applies no further entries. Any thread."""
         self._dropping = True
         with contextlib.suppress(IndexError):  # the deque is empty
             while True:
@@ -378,9 +401,11 @@ class Applier(WorkerThread):
             self._app._geraft_close_files()
 
     def resume_from_app_disk(self, state: StoredState) -> bool:
-        """Resume from the state on the app's own disk; False if there is none that this log continues.
+        """Resume from the state on the app's own disk. Return False if there is no state that fits this log.
 
-        state: the state of the log store. Call on the applier's thread before any work. Raises as AppDisk.open.
+        Call this on the applier's thread before any work. Raises the same errors as AppDisk.open().
+
+        state: the state of the log store.
         """
         found = self._disk.open(state) if self._disk is not None else None
         if found is None:
@@ -535,9 +560,9 @@ class Applier(WorkerThread):
         self.recent.wake()
 
     def _save_fetched(self, fetch: SnapshotFetch) -> Snapshot | None:
-        """Store a snapshot while it arrives; return it, or None if the fetch failed.
+        """Store a snapshot while it arrives. Return the snapshot, or None if the fetch failed.
 
-        Blocks: until the snapshot is complete there is nothing to apply.
+        This blocks the applier, which has nothing to apply until the snapshot is complete.
         """
         self._snapshots.on_fetch_started(fetch.last_entry.index)
         try:
@@ -611,7 +636,7 @@ class Applier(WorkerThread):
             index += 1
 
     def _raise_level(self, batch: EntryBatch, replies: list[Any] | None) -> None:
-        """Apply the following entries by the rules of a higher feature level."""
+        """Apply a LEVEL entry, so that the following entries are applied by the rules of a higher feature level."""
         for index, command in enumerate(batch.commands, batch.first_index):
             self._commit_preceding(index)  # an app with its own disk may have to open it again for the new rules
             if self._cluster_state.raise_level(command):
@@ -703,7 +728,8 @@ class Applier(WorkerThread):
     def _process_again(self, command: bytes, index: int, error: BaseException) -> Any:
         """Handle a command for which process_write has raised an exception.
 
-        A costly command follows its verdict in the log. Any other command is retried.
+        If the exception is CostlyCommand, the command is applied or refused according to the leader's verdict in the
+        log. After any other exception, the command is retried.
         """
         self._commit_preceding(index)
 
@@ -735,8 +761,10 @@ class Applier(WorkerThread):
         return answer
 
     def _pause_for_verdict(self, seconds: float) -> Snapshot | None:
-        """Pause at a costly entry. Meanwhile a queued fetch of a snapshot is carried out; all other queued items
-        wait."""
+        """Sleep while the verdict about a costly command is pending. Return a snapshot if one was fetched meanwhile.
+
+        A queued fetch of a snapshot is carried out during the pause. All other queued work items wait.
+        """
         self._pause(seconds)
         while (item := self.take_more()) is not None:
             if isinstance(item, FetchWork):
@@ -745,7 +773,10 @@ class Applier(WorkerThread):
         return None
 
     def _commit_preceding(self, index: int) -> None:
-        """Commit all entries before index to the app's own disk, which frees the memory that the failed entry needs."""
+        """Commit all entries before index to the app's own disk, before the failed entry at index is retried.
+
+        The commit frees memory that the failed entry may need.
+        """
         batch, before = self._batches
         if self._disk is None or batch is None:
             return
@@ -759,8 +790,8 @@ class Applier(WorkerThread):
         self._cluster_state.track_changes()  # the retried entry will change the table again
 
     def _notify_time_passed(self, index: int) -> None:
-        """Call the app's time_passed before the batch that begins at index, so that the app expires the items that are
-        due."""
+        """Call the app's time_passed() before the batch that begins at index, so that the app can handle its due
+        deadlines."""
         time = self._cluster_state.time.log_time
         try:
             self._retry_until_done("time_passed", lambda: self._app.time_passed(time, index), index)

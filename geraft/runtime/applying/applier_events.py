@@ -24,7 +24,10 @@ from geraft.watches.topics import NotifiedBatch
 
 
 class NodeApplierEvents(ApplierEvents):
-    """The ApplierEvents of a running node, called on the applier's thread. applying: the spans of traced writes."""
+    """The ApplierEvents of a running node. The methods are called on the applier's thread.
+
+    applying: the trace spans that measure how long traced writes take to be applied.
+    """
 
     quarantines = True
 
@@ -71,7 +74,7 @@ class NodeApplierEvents(ApplierEvents):
         return self._topic_waits.is_recording
 
     def topics_notified(self, batch: NotifiedBatch) -> None:
-        """Wakes the node loop only if a call waits for one of the topics."""
+        """Pass the notified topics to the node loop, but wake the loop only if a call waits for one of them."""
         inbox = self._events.inbox
         inbox.put_without_waking(batch)  # first: if a call begins to wait meanwhile, the loop finds the batch
         if self._topic_waits.is_awaited(batch):
@@ -81,7 +84,10 @@ class NodeApplierEvents(ApplierEvents):
         self._events.put_without_waking(StateHashed(made=made, seconds=self._hash_checker.seconds))
 
     def state_diverged(self, index: int, sound_index: int, error: str) -> None:
-        """Quarantine the state, and the snapshots made since the last check at which it matched the majority's."""
+        """Quarantine the app's state, and mark the snapshots that were made after sound_index as damaged.
+
+        sound_index: the index of the last state check at which the state matched the majority's.
+        """
         self._events.put(AppStateDiverged(index=index))
         self._catalogue.distrust(sound_index, index)
         self._dispatcher.send(signals.state_diverged, index=index, error=error)

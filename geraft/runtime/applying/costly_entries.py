@@ -26,18 +26,20 @@ POLL_SECONDS = 0.001
 """First interval between two searches of the log. It doubles up to POLL_SECONDS_MAX."""
 POLL_SECONDS_MAX = 0.02
 REPEAT_SECONDS = 1.0
-"""Interval at which a leader proposes its verdict again. Raft refuses proposals during a transfer of leadership."""
+"""Interval at which a leader repeats the proposal of its verdict. A proposal may have been refused, for example
+during a transfer of leadership."""
 ASK_SECONDS = 0.1
 """Interval at which a node that waits for a verdict asks the leader whether it has applied the entry."""
 
 
 class ClusterView(NamedTuple):
-    """The functions of its node that CostlyEntries calls. Any thread.
+    """The functions through which CostlyEntries accesses its node. Any thread may call them.
 
-    committed_index: returns the last committed entry that the log store holds. is_leader: whether this node leads.
+    committed_index: returns the index of the last committed entry that the log store holds.
+    is_leader: returns whether this node leads.
     propose: appends a verdict if this node leads.
-    ask_leader: takes a callback. If the leader answers, the callback receives the index of the leader's last applied
-    entry and the index of its last log entry.
+    ask_leader: asks the leader for its progress, and takes a callback. If the leader answers, the callback receives the
+    index of the leader's last applied entry and the index of its last log entry.
     """
 
     committed_index: Callable[[], int]
@@ -47,10 +49,12 @@ class ClusterView(NamedTuple):
 
 
 class CostlyEntries(LeaderFirst):
-    """Applies or refuses costly commands according to their verdicts in the log. For the applier's thread.
+    """Applies or refuses costly commands according to their verdicts in the log. Use it only on the applier's
+    thread.
 
-    cluster: None for a replay, which accepts commands without a verdict. pause: waits for some seconds, and returns a
-    snapshot of the leader if one was fetched meanwhile. Raises if the node stops.
+    cluster: the access to the running node. It is None in a replay, where a command without a verdict is accepted.
+    pause: a function that sleeps for the given seconds. It returns a snapshot if one was fetched from the leader
+    meanwhile, and raises if the node stops.
     """
 
     def __init__(self, storage: RaftStorage, pause: Callable[[float], Snapshot | None]) -> None:
@@ -62,7 +66,7 @@ class CostlyEntries(LeaderFirst):
         self._searched_index = 0  # last entry of the log that was searched
         self._found: dict[int, bool] = {}  # first verdicts about later entries, by index
         self.snapshot_index = 0
-        """Index of the last snapshot that was fetched from the leader while an entry waited."""
+        """Index of the last snapshot that was fetched from the leader while the applier waited for a verdict."""
         self._refused_in_snapshot: tuple[int, ...] = ()
         self._leader_progress = 0, 0  # as in ClusterView.ask_leader; set by any thread
         self._asked_at = 0.0
@@ -72,7 +76,7 @@ class CostlyEntries(LeaderFirst):
         return self.cluster is not None and self.cluster.is_leader()
 
     def is_refused(self, index: int) -> bool:
-        """Whether the verdict in the log refuses the entry that was processed last."""
+        """Whether the entry at index is the costly entry that was processed last, and its verdict was a refusal."""
         return self._index == index and self._verdict is False
 
     def accept(self, index: int) -> bool:
@@ -103,8 +107,11 @@ class CostlyEntries(LeaderFirst):
         return costly.apply() if verdict else costly.refuse()
 
     def _decide(self, proposed: EntryVerdict) -> bool:
-        """Wait for a verdict about the entry, and return the first one in the log. Propose a verdict while this node
-        leads."""
+        """Block until the log has a verdict about the entry, and return whether the first such verdict accepts the
+        entry.
+
+        While this node leads, it proposes the verdict `proposed`.
+        """
         proposed_at, seconds = -REPEAT_SECONDS, POLL_SECONDS
         while (verdict := self._find(proposed.entry_index)) is None:
             assert self.cluster is not None, "a replay finds a verdict"
@@ -129,7 +136,10 @@ class CostlyEntries(LeaderFirst):
         return self._verdict
 
     def _search_log(self, index: int) -> bool | None:
-        """Return the first committed verdict about the entry. Each part of the log is read once for all entries."""
+        """Return whether the first committed verdict about the entry accepts it; None if there is no verdict yet.
+
+        Verdicts about later entries are remembered, so that each part of the log is read only once.
+        """
         committed_index = INDEX_MAX if self.cluster is None else self.cluster.committed_index()
         if self._searched_index <= index:
             self._searched_index, self._found = index, {}
@@ -146,11 +156,15 @@ class CostlyEntries(LeaderFirst):
         return self._found.get(index)
 
     def _infer(self, index: int) -> bool | None:
-        """Return whether an entry is accepted, although the searched part of the log has no verdict about it.
+        """Infer whether an entry is accepted when no verdict about it was found in the log; None if that is not
+        possible.
 
-        A snapshot of the leader lists the refused entries, as it may have replaced their verdicts. A leader moves past
-        a refused entry only after the verdict is committed, and its log has all committed entries. So if the leader has
-        applied an entry while its log had no verdict about it, the entry is accepted.
+        If a fetched snapshot includes the entry, the snapshot may have replaced the verdict. The snapshot's list of
+        refused entries then decides.
+
+        Otherwise the leader's progress decides. A leader moves past a refused entry only after the verdict is
+        committed, and its log has all committed entries. So if the leader has applied an entry while its log had no
+        verdict about it, the entry is accepted.
         """
         if index <= self.snapshot_index:
             return index not in self._refused_in_snapshot

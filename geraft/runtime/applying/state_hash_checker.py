@@ -16,21 +16,20 @@ from geraft.replicated.user_class import user_class_app
 log = Logger(__name__)
 
 HASH_BYTES = 16
-"""Longer hashes of an app are reduced to this size."""
+"""Maximum length of a state hash. A longer hash from the app is reduced to this size."""
 
 
 class StateHashChecker:
-    """Requests hashes of the app's state, and detects a state that differs from the majority's. For the applier's
-    thread.
+    """Requests hashes of the app's state, and detects a state that differs from the majority's.
 
-    The ClusterState stores the hashes, and each snapshot includes it. So a node that starts from a snapshot of a wrong
-    state detects the difference, too.
+    Use it only on the applier's thread. The ClusterState stores the hashes, and each snapshot includes the
+    ClusterState. So a node that starts from a snapshot of a wrong state also detects the difference.
 
-    beside: runs a function on another thread, while the applier goes on.
-    made: receives each hash that was computed on that thread.
-    sound_index: the last check at which the state matched the majority's.
-    differing: the checks at which it did not match.
-    is_newest_check: returns whether no later check is in the log.
+    beside: a callback that runs a function on another thread, while the applier continues.
+    made: a callback that receives each hash that was computed on that other thread.
+    is_newest_check: a callback that returns whether the log has no later state check.
+    sound_index: the index of the last check at which the state matched the majority's.
+    differing: the checks at which the state did not match.
     seconds: the time that the last advisory hash took.
     """
 
@@ -46,7 +45,8 @@ class StateHashChecker:
         self.is_newest_check: Callable[[int], bool] = lambda index: False
         self.seconds = 0.0
         self._proved: StateHash | None = None
-        """The majority's hash of a whole state, while this node's own hash is still being computed."""
+        """The majority's hash from a check of whole states, kept until this node has finished computing its own
+        hash."""
         self._error = ""
         self.states = 0
         """Number of times that the app's state was replaced. A hash that was begun before the last replacement is
@@ -56,7 +56,8 @@ class StateHashChecker:
 
     @property
     def is_advisory(self) -> bool:
-        """Whether the app has only a default hash, whose differences are reported without a quarantine."""
+        """Whether the app has no state hash of its own. Differences in the default hash are reported, but cause no
+        quarantine."""
         return self._default_hash is not None
 
     def reset(self) -> None:
@@ -103,7 +104,10 @@ class StateHashChecker:
             return None
 
     def _make_advisory(self, index: int) -> StateHash | None:
-        """Hash the whole state. Skipped while the node catches up, as its log may have thousands of checks."""
+        """Hash the whole state for an advisory check.
+
+        The hash is skipped while the node catches up, because its log may contain thousands of old checks.
+        """
         if self._default_hash is None or not self.is_newest_check(index):
             return None
         began = thread_time()
@@ -128,7 +132,8 @@ class StateHashChecker:
         return StateHash(index, version + hash, full)
 
     def _failed(self, error: Exception) -> None:
-        """Log an error once. Without a hash the node's state is not compared; nothing else depends on it."""
+        """Log the failure to compute a hash, only once. The only consequence is that the node's state is not
+        compared."""
         if self._error != (message := f"state_hash raised {error!r}"):
             log.error("%s: the state of this node is not compared with the others'", message, exc_info=error)
             self._error = message

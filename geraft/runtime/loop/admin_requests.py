@@ -1,4 +1,7 @@
-"""Admin requests, such as a change of members. The leader passes them to Raft; other nodes forward or park them."""
+"""Admin requests, such as a change of members.
+
+The leader passes them to Raft. Other nodes forward them to the leader, or park (queue) them until a leader is known.
+"""
 
 from __future__ import annotations
 
@@ -27,14 +30,15 @@ from geraft.threads.waiters import fail, finish
 log = Logger(__name__)
 
 CHANGE_MARGIN_SECONDS = 2 * ANSWER_GRACE_SECONDS
-"""A membership change is given up this long before its caller's deadline, so that the caller gets the reason."""
+"""Time before the caller's deadline at which a membership change is given up, so that the caller still gets the
+reason."""
 
 
 class AdminRequestHandler:
     """Handles admin requests and callers that wait for a leader. For the node loop only.
 
-    why_refused: takes a peer's id, and returns the reason why the connection to it is refused, as text to append to an
-    error message.
+    why_refused: a function that takes a peer's id and returns why the connection to that peer is refused. The text is
+    appended to error messages.
     """
 
     def __init__(

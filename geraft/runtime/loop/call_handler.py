@@ -1,4 +1,7 @@
-"""CallHandler: what the node loop does with writes and reads. It proposes, confirms, forwards or parks them."""
+"""CallHandler: what the node loop does with writes and reads.
+
+It proposes writes, confirms reads, forwards calls to the leader, and parks (queues) calls until a leader is known.
+"""
 
 from __future__ import annotations
 
@@ -55,20 +58,26 @@ from geraft.tracing import followed
 COMMAND_BYTES = 40
 """Maximum overhead of a command in a batch, in bytes: its length, and the numbers of its session."""
 INLINE_READS_MAX = 8
-"""If at most this many reads become ready together, they run in their callers' threads, which saves waking a reader
-thread. For more reads, one reader thread for all of them is faster."""
+"""Maximum number of reads that run in their callers' threads when they become ready together.
+
+That saves waking a reader thread. A larger number of reads is faster in one reader thread.
+"""
 LEVEL_1_KINDS = frozenset({CallKind.MARK_FEED, CallKind.RECORD_ACT})
-"""Calls whose log entries members of feature level 0 misread."""
+"""Kinds of calls that need feature level 1, because a member of level 0 would misread their log entries."""
 LARGE_COMMAND_BYTES = 64 * 1024
 LARGE_UNCOMMITTED_BYTES = 4 * 1024 * 1024
-"""While this many bytes are uncommitted, commands of more than LARGE_COMMAND_BYTES wait; small ones do not."""
+"""Amount of uncommitted bytes at which commands larger than LARGE_COMMAND_BYTES have to wait. Smaller commands do
+not wait."""
 
 
 class CallHandler:
     """Handles the calls that the node loop takes from its inbox. For the node loop only.
 
-    session_limits: for sessions opened while this node leads. key_authorizer: enforces clients' access rules.
-    why_no_leader: explains NoLeader errors. cluster_level, level_allowed: as in FeatureLevels.
+    session_limits: the limits of sessions that are opened while this node leads.
+    key_authorizer: the component that enforces the clients' access rules.
+    why_no_leader: a function that returns the explanation for NoLeader errors.
+    cluster_level: a function that returns the cluster's feature level after the last applied entry.
+    level_allowed: the highest feature level that this node's settings permit.
     """
 
     holds_client_writes = False
@@ -141,9 +150,9 @@ class CallHandler:
             self._start_reads()
 
     def _start_writes(self, calls: list[Call], kind: EntryKind) -> None:
-        """Propose new writes of one kind, as one batch if it fits into a message.
+        """Propose new writes of one kind, as one batch if they fit into a message.
 
-        A call stays in its list until it is proposed, so that a loop that ends in between still answers it.
+        A call stays in `calls` until it is proposed, so that it still gets an answer if the node loop ends meanwhile.
         """
         if self._raft.role is not Role.LEADER:
             self._redirect(_take(calls, len(calls)))
@@ -233,8 +242,10 @@ class CallHandler:
         return last_index if last_index > before else 0
 
     def _release_large(self) -> None:
-        """Retry the large writes that were held back, before newer writes. They are held back again if there is still
-        no room."""
+        """Retry the large writes that were held back, ahead of newer writes.
+
+        They are held back again if too many bytes are still uncommitted.
+        """
         callers = self._callers
         self.holds_client_writes = False
         large, callers.large_writes = callers.large_writes, []
@@ -303,7 +314,8 @@ class CallHandler:
 
     @staticmethod
     def _is_too_large(call: Call, command_bytes_max: int) -> bool:
-        """Fail a call that is too large for a message: its entry would block all later ones. True if it failed."""
+        """Fail the call and return True if its command is too large for a message. Such an entry would block all
+        later entries."""
         try:
             check_message_size(call.message, command_bytes_max)
         except CommandTooLarge as error:
@@ -312,8 +324,10 @@ class CallHandler:
         return False
 
     def _fail_if_app_is_stuck(self, calls: list[Call]) -> list[Call]:
-        """While the app is stuck, fail the calls that need the app and whose callers chose not to wait. Return the
-        others."""
+        """Fail the calls that can't proceed because the app is stuck, and return the other calls.
+
+        A call fails only if it needs the app and its caller chose not to wait.
+        """
         patient: list[Call] = []
         impatient: list[Call] = []
         for call in calls:
@@ -442,8 +456,11 @@ class CallHandler:
         self.run_ready_reads()
 
     def _answer_index_calls(self, token: int, read_index: int) -> None:
-        """Answer followers that asked for the read index. This node's app need not reach it, as the followers run the
-        reads."""
+        """Answer the followers that asked for the read index.
+
+        The answer need not wait until this node's app has reached that index, because the followers run the reads
+        themselves.
+        """
         asked = [call for call in self._callers.reads.waiting_for(token) if call.kind is CallKind.READ_INDEX]
         if asked:
             self._callers.reads.leave(token, asked)
@@ -473,7 +490,8 @@ class CallHandler:
             self._readers.read(calls)
 
     def take_index_call(self, call: Call) -> None:
-        """Answer the call with the applied index, once that has reached the index that the call needs."""
+        """Answer the call with the app's applied index, as soon as the app has reached the index that the call waits
+        for."""
         self._index_calls += 1
         if call.consistency in LOCAL_CONSISTENCIES:
             self.follower_reads.wait_for_entry(call)

@@ -1,4 +1,5 @@
-"""Registry of all calls that wait for an answer of a node, so that each gets one, also when the node ends."""
+"""Registry of all calls that wait for a node's answer. It ensures that each call is answered, even when the node
+stops."""
 
 from __future__ import annotations
 
@@ -37,7 +38,10 @@ class Proposal(NamedTuple):
 
 
 class PendingWrites:
-    """Proposals in log order. A proposal is registered before any other thread can see its entries."""
+    """The proposed writes that wait for an answer, in log order.
+
+    A proposal is registered here before any other thread can see its entries.
+    """
 
     def __init__(self) -> None:
         self._uncommitted: deque[Proposal] = deque()
@@ -70,7 +74,7 @@ class PendingWrites:
         return taken
 
     def give_up(self, before: float, error: BaseException) -> None:
-        """Fail committed writes whose deadlines have all passed by that time, because the app is stuck or slow."""
+        """Fail the committed writes whose deadlines are all earlier than `before`, because the app is stuck or slow."""
         late = [proposal for proposal in self._unapplied if max(call.deadline for call in proposal.calls) < before]
         if late:
             gone = {proposal.first_index for proposal in late}
@@ -135,7 +139,8 @@ class PendingReads:
         return self._unconfirmed[token]
 
     def leave(self, token: int, answered: Sequence[Call]) -> None:
-        """Remove calls that needed only the confirmation by Raft, and do not wait for the app."""
+        """Remove the `answered` calls from the reads of this token. They needed only the read index, and do not wait
+        for the app."""
         self._unconfirmed[token] = [call for call in self._unconfirmed[token] if call not in answered]
 
     def confirmed(self, token: int, read_index: int) -> None:
@@ -151,7 +156,7 @@ class PendingReads:
         return calls
 
     def give_up(self, before: float, error: BaseException) -> None:
-        """Fail confirmed reads whose deadlines have all passed by that time, because the app is stuck or slow."""
+        """Fail the confirmed reads whose deadlines are all earlier than `before`, because the app is stuck or slow."""
         late = [wait for wait in self._confirmed if max(call.deadline for call in wait[2]) < before]
         if late:
             gone = {token for _, token, _ in late}
@@ -178,7 +183,8 @@ the list of members shows whether it did.
 
 
 class LeaderRequest(Waiter):
-    """A caller that waits until a leader is known. deadline: of monotonic()."""
+    """A caller that waits until a leader is known. deadline: the time, by monotonic(), at which the caller stops
+    waiting."""
 
     __slots__ = ("deadline",)
 
@@ -194,14 +200,14 @@ class WaitingCallers:
     The metadata of each field selects the error that its calls get if the node stops. An answered call is removed, so
     each call gets exactly one answer.
 
-    changes, transfers: admin requests in progress, by the token that was passed to Raft.
-    proposed: writes by token, until Raft reports their log position.
+    changes, transfers: membership changes and leadership transfers in progress, by the token that was passed to Raft.
+    proposed: writes that wait until Raft reports their log position, by token.
     parked, parked_admin_requests: calls that wait until a leader is known.
-    awaiting_read_index: a follower's reads, by token, until the leader has sent their read index.
-    large_writes: writes that wait until more of the log is committed. Also writes of clients that wait until this
-    leader has applied all access rules.
-    unprocessed: items taken from the inbox and not yet handled.
-    awaiting_topics: the calls of TopicWaits, by their id().
+    awaiting_read_index: a follower's reads that wait until the leader has sent their read index, by token.
+    large_writes: large writes that wait until more of the log is committed. The list also holds writes of clients that
+    wait until this leader has applied all access rules.
+    unprocessed: items that were taken from the inbox and are not handled yet.
+    awaiting_topics: calls that wait in TopicWaits for a topic to be notified, by their id().
     """
 
     writes: PendingWrites = field(default_factory=PendingWrites, metadata=MAYBE_APPLIED)
@@ -246,8 +252,10 @@ class WaitingCallers:
 
 
 _containers = attrgetter(*(each.name for each in fields(WaitingCallers) if each.default_factory in (list, dict)))
-"""The fields that are plain lists and dicts. They are listed once for speed, as any_waiting runs at each tick of each
-group that is not quiescent."""
+"""Getter for the fields of WaitingCallers that are plain lists and dicts.
+
+It is built once for speed, because any_waiting runs at each tick of each group that is not quiescent.
+"""
 
 
 def _take_all(waiting: Any) -> list[Waiter]:
@@ -266,9 +274,10 @@ def _take_all(waiting: Any) -> list[Waiter]:
 
 
 def answer_calls(proposal: Proposal, replies: list[Any], first_index: int, *, some_failed: bool) -> None:
-    """Answer the calls of a proposal that the app has applied. replies: one for each entry from first_index on.
+    """Answer the calls of a proposal that the app has applied.
 
-    some_failed: whether replies may contain errors.
+    replies: the app's replies, one for each entry from first_index on.
+    some_failed: whether `replies` may contain errors.
     """
     start = proposal.first_index - first_index
     answers = replies[start : start + len(proposal.calls)]

@@ -22,7 +22,8 @@ log = Logger(__name__)
 class CommitHandler:
     """Answers the writes that wait only for their commit, and passes committed entries to the applier.
 
-    committing, applying: the spans of traced writes.
+    committing: the trace spans that measure how long traced writes take to be committed. This handler ends them.
+    applying: the trace spans that measure how long traced writes take to be applied. This handler begins them.
     """
 
     def __init__(

@@ -22,19 +22,24 @@ from geraft.transport.members.member_support import MemberSupport
 log = Logger(__name__)
 
 ASK_SECONDS = 1.0
-"""Interval at which a member of an earlier release is asked for its status until it answers."""
+"""Interval at which a member of an earlier release is asked for its status, to learn its feature level."""
 SILENT_SECONDS = 3.0
-"""How long an entry that needs level 1 waits for members whose level is unknown. After that time they count as down. If
-such a member returns with a lower level than the log needs, it gets no entries."""
+"""How long an entry that needs feature level 1 waits for members whose level is unknown.
+
+After that time these members are assumed to be down. If one of them returns with a lower level than the log needs, it
+gets no entries.
+"""
 FOUNDING_ENTRIES_MAX = 100
-"""A cluster whose log has more entries than this is not being founded any more."""
+"""Maximum number of log entries with which a cluster still counts as newly founded."""
 
 
 class FeatureLevels:
-    """Feature levels of the members, for the node loop. Any thread may read `excluded`.
+    """Feature levels of the members. For the node loop only, except that any thread may read `excluded`.
 
-    cluster_level: returns the level after the last applied entry. allowed: the highest level that this node's settings
-    permit. propose: appends the entry that raises the level; returns its index, or 0 if Raft refused it.
+    cluster_level: a function that returns the cluster's level after the last applied entry.
+    allowed: the highest level that this node's settings permit.
+    propose: a function that appends the entry that raises the level. It returns the entry's index, or 0 if Raft refused
+    the entry.
     """
 
     def __init__(
@@ -61,7 +66,7 @@ class FeatureLevels:
         self.excluded: Mapping[str, str] = MappingProxyType({})
         """Members that get no entries, each with the reason and the remedy. Any thread."""
         self.became_leader = False
-        """True from the election of this node until start_leadership."""
+        """Whether this node has won an election and start_leadership() has not been called yet."""
 
     # What the members support -----------------------------------------------------------------------------------------
 
@@ -73,10 +78,11 @@ class FeatureLevels:
 
     @property
     def raised_index(self) -> int:
-        """Index of the entry with which this leader raised the level in its term; 0 if it has not.
+        """Index of the entry with which this leader raised the feature level in its term; 0 if it has not raised the
+        level.
 
-        Linearizable reads wait for it, so a caller that reads the level of a new cluster gets the level at which its
-        next write will be applied.
+        Linearizable reads wait for this entry. So a caller that reads the level of a new cluster gets the level that
+        will apply to its next write.
         """
         term, index, _ = self._appended
         return index if term == self._raft.term else 0
@@ -115,10 +121,10 @@ class FeatureLevels:
     # The level of the cluster -----------------------------------------------------------------------------------------
 
     def start_leadership(self) -> None:
-        """Set the level of a cluster that is being founded. To be called before a new leader's first write.
+        """Set the feature level if the cluster is being founded. Call this before a new leader's first write.
 
-        The level is the highest one that the voters which elected this leader support, so a founder that is down does
-        not hold it back.
+        The level is the highest one that all voters who elected this leader support. So a founder that is down does not
+        keep the level low.
         """
         self.became_leader = False
         leader = self._raft.leadership
@@ -171,7 +177,8 @@ class FeatureLevels:
     # Members that support less ----------------------------------------------------------------------------------------
 
     def _exclude(self) -> None:
-        """Update `excluded`: the members that would apply entries of this log by rules of a lower level.
+        """Update `excluded`: the members that get no entries, because their feature level is lower than this log
+        needs.
 
         An excluded member that has reconnected stays excluded until its level is known.
         """
@@ -191,11 +198,14 @@ class FeatureLevels:
         self.excluded = MappingProxyType(excluded)
 
     def must_withhold(self, to: str, message: PeerMessage) -> bool:
-        """Whether the message has entries or a snapshot that the member would apply by other rules than the rest.
+        """Whether the message must not be sent, because the member's feature level is too low for its entries or
+        snapshot.
 
-        Entries are sent only after the member has answered, so its release is known by then. A snapshot may be offered
-        earlier. The log may end with entries of a higher level that an earlier leader appended and this node has not
-        applied, so the entries themselves are checked, too.
+        Entries are sent only after the member has answered, so its level is known by then. A snapshot may be offered
+        before that.
+
+        The entries themselves are checked as well as the cluster's level. An earlier leader may have appended entries
+        of a higher level that this node has not applied yet.
         """
         if not isinstance(message, AppendEntries | OfferSnapshot):
             return False
@@ -212,11 +222,12 @@ class FeatureLevels:
 
     @property
     def can_name_sessions(self) -> bool:
-        """Whether new sessions get random names. A member of level 0 would misread such a command as the end of a
-        session.
+        """Whether new sessions get random names, which needs feature level 1.
 
-        Members that support only level 1 apply all entries by the rules of that level, and the first named session
-        raises the other members to level 1 too. So the decision does not wait for members that are down.
+        A member of level 0 would misread the command that opens such a session as the end of a session.
+
+        The decision does not wait for members that are down. Members that support only level 1 always apply entries by
+        the rules of that level. The other members switch to level 1 at the first named session.
         """
         if self.level >= 1:
             return True

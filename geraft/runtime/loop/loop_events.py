@@ -11,7 +11,7 @@ from geraft.core.replication import agreed_index
 from geraft.threads.inbox import Inbox
 
 ACKS_TO_WAIT_MAX = 8
-"""A peer's acknowledgement need not wake the loop while at most this many messages to that peer are in flight."""
+"""Maximum number of messages in flight to a peer at which the peer's acknowledgement need not wake the loop."""
 
 
 class TickDue:
@@ -41,7 +41,7 @@ class LoopEvents:
     def __init__(self) -> None:
         self.is_open = False
         self.applied_is_urgent = False
-        """Whether a call or the core waits for the app, so that its progress wakes the loop. Set by the loop."""
+        """Whether progress of the app must wake the loop, because a call or the core waits for it. Set by the loop."""
 
     def connect(self, inbox: Inbox, raft: Raft) -> None:
         self.inbox = inbox
@@ -65,9 +65,9 @@ class LoopEvents:
                 self.inbox.put(TICK_DUE)
 
     def persisted(self, event: Persisted) -> None:
-        """The log writer has made entries durable.
+        """Report that the log writer has made entries durable.
 
-        Wakes the loop only if something depends on it: an election, or a commit that waits only for this node's write.
+        This wakes the loop only if an election or a commit is waiting for just this write.
         """
         if not self.is_open:
             return

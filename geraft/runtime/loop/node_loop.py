@@ -41,20 +41,28 @@ from geraft.transport.members.member_support import MemberSupport
 from geraft.watches.topics import NotifiedBatch
 
 TICK_RESOLUTION_SECONDS = 0.01
-"""While many events arrive, the core gets the time only at this interval, unless a campaign is due."""
+"""Minimum interval at which the core's time is updated while many events arrive. It does not apply if a campaign is
+due."""
 SOON_SECONDS = 0.05
-"""A read whose confirmation is missing can wait for the next tick if that is due within this time."""
+"""Longest wait for the next tick while a read is unconfirmed. If the tick is due later, it is brought forward.
+
+At the tick the leader asks further followers to confirm the read.
+"""
 SWEEP_SECONDS = 1.0
 """Interval at which calls are removed whose callers have stopped waiting."""
 RESTING_ENTRIES_MAX = 32
-"""Maximum number of committed entries that may wait while a follower's applier pauses (see REST_SECONDS). The next read
-has to wait until they are applied."""
+"""Maximum number of committed entries that may pile up while a follower's applier pauses (see REST_SECONDS).
+
+The limit is low, because the next read has to wait until these entries are applied.
+"""
 
 
 class NodeLoop:
     """Takes all waiting items from the inbox in one turn, and hands each to the core or a handler. Never blocks.
 
-    The driver passes the core's effects to their handlers. quiescence: set if the node may quiesce.
+    The RaftDriver passes the core's effects to their handlers.
+
+    quiescence: the component that stops ticks and heartbeats while the node is idle; None if the node never quiesces.
     """
 
     def __init__(
@@ -188,10 +196,10 @@ class NodeLoop:
         self._quiesce_offers[offer.sender] = offer
 
     def _update_quiescence(self, quiescence: Quiescence) -> None:
-        """Handle offers to quiesce, and start quiescence if this node is idle.
+        """Handle the leader's offers to quiesce, and start quiescence if this node is idle.
 
-        This comes last in a turn, as a quiescent node starts nothing. An offer that was withdrawn in the same turn is
-        ignored.
+        This runs last in a turn of the loop, because a quiescent node would start no further work. An offer that was
+        withdrawn in the same turn is ignored.
         """
         if self._quiesce_offers:
             offers, self._quiesce_offers = self._quiesce_offers, {}
@@ -213,7 +221,8 @@ class NodeLoop:
     # Forwarded calls that return
 
     def park(self, calls: list[Call]) -> None:
-        """Keep calls that had no effect until a leader is known or their time is up. Hub only."""
+        """Queue calls that had no effect, to retry them once a leader is known. They fail at their deadline. Hub
+        only."""
         if self._why_ended is not None:
             fail(calls, self._why_ended())
         else:

@@ -1,17 +1,20 @@
-"""Quiescence: an idle group causes no ticks and no heartbeats until something happens. For processes with many groups.
+"""Quiescence: an idle group causes no ticks and no heartbeats until something happens. For processes with many
+groups.
 
 A leader that has been idle for a while sends its followers an offer to quiesce. It quiesces once all reachable
-followers have accepted. From then on the keep-alives between the processes replace the heartbeats between their nodes:
-each keep-alive of the leader's process counts as a heartbeat of the leader, each answer as the follower's reply.
+followers have accepted. From then on the keep-alives between the processes replace the heartbeats between their nodes.
+Each keep-alive of the leader's process counts as a heartbeat, and each answer as the follower's reply.
 
-Any item in the inbox of a quiescent node wakes it. Before that item, the core receives a heartbeat in place of the last
-keep-alive, with the time of that keep-alive. So the core receives the same events as without quiescence, except for the
-heartbeats in between. A waking leader first notifies its followers, on the stream that carries the keep-alives, and a
-waking follower notifies its leader. If the stream breaks or goes silent, all quiescent nodes that depend on it wake. So
-no keep-alive ever counts as the heartbeat of a leader that is not quiescent.
+Any item in the inbox of a quiescent node wakes the node. Before the core gets that item, it gets a heartbeat that
+stands for the last keep-alive and has the time of that keep-alive. So the core receives the same events as without
+quiescence, except for the heartbeats in between.
 
-The core does not learn that a quorum answered in between. So a lease ends when quiescence begins, and the first read
-that needs one causes a round of heartbeats.
+A keep-alive never counts as the heartbeat of a leader that is awake. To ensure that, a waking leader first notifies its
+followers, on the stream that carries the keep-alives, and a waking follower notifies its leader. If the stream breaks
+or goes silent, all quiescent nodes that depend on it wake.
+
+Keep-alives do not renew leases. So a lease ends when quiescence begins, and the first read that needs a lease causes a
+round of heartbeats.
 """
 
 from __future__ import annotations
@@ -43,21 +46,28 @@ from geraft.threads.inbox import Inbox
 from geraft.transport.members.keepalive import ProcessKeepalive, QuiesceAnswer, QuiesceOffer
 
 OFFER_SECONDS = 0.3
-"""How long a leader waits for its followers to accept. Meanwhile it sends them no heartbeats, only keep-alives."""
+"""How long a leader waits for its followers to accept its offer to quiesce. Meanwhile it sends them no heartbeats,
+only keep-alives."""
 OFFER_PAUSE_SECONDS = 0.5
 OFFER_PAUSE_SECONDS_MAX = 5.0
-"""Longest pause after an offer that not all followers accepted. The pause doubles with each such offer. An offer costs
-less than a second of heartbeats, so a longer pause would only keep a group awake after its machine was busy."""
-PATIENCE = 0.75
-"""Fraction of the election timeout after which missing keep-alives wake the quiescent nodes that depend on them. Their
-failure detectors then count from the last keep-alive, and so detect a failure as early as without quiescence."""
-KEEPALIVES_MIN = 4
-"""A node quiesces only if at least this many keep-alives are sent within PATIENCE of an election timeout."""
-CATCH_UP_PART = 0.8
-"""Length of each step in which a waking node advances the core's clock, as a fraction of the longest normal step.
+"""Longest pause before the next offer to quiesce, after an offer that not all followers accepted.
 
-The core would take one large step for a pause of the process. A node that is woken far too late does use a single step,
-as its process did pause.
+The pause doubles with each such offer. A longer limit would save little, because an offer costs less than a second of
+heartbeats. It would only keep a group awake after its machine was busy.
+"""
+PATIENCE = 0.75
+"""Time without keep-alives after which quiescent nodes wake, as a fraction of the election timeout.
+
+Their failure detectors then count from the last keep-alive, and so detect a failure as early as without quiescence.
+"""
+KEEPALIVES_MIN = 4
+"""Minimum number of keep-alives that must be sent within PATIENCE times the election timeout for a node to quiesce."""
+CATCH_UP_PART = 0.8
+"""Size of the steps in which a waking node advances the core's clock, as a fraction of
+RaftState.longest_step_seconds.
+
+Small steps are needed because the core would mistake one large step for a pause of the process. A node that is woken
+far too late does use a single step, because its process really did pause.
 """
 
 
@@ -84,10 +94,13 @@ class QuiescenceTransport(Protocol):
 class Quiescence:
     """Makes one node quiescent, and wakes it.
 
-    For the greenlet of the node loop, except where a method says "any thread".
-    idle_seconds: how long a leader is idle before it offers to quiesce; 0 for never. keepalive_seconds: interval of the
-    keep-alives. pause, resume: stop and restart the ticks. wake_in: puts WAKE_UP into the inbox after the given number
-    of seconds, unless the ticks resume before.
+    Use it only in the greenlet of the node loop, except where a method says "any thread".
+
+    idle_seconds: how long a leader is idle before it offers to quiesce; 0 for never.
+    keepalive_seconds: the interval between keep-alives.
+    pause, resume: functions that stop and restart the node's ticks.
+    wake_in: a function that puts WAKE_UP into the inbox after the given number of seconds, unless the ticks resume
+    earlier.
     """
 
     def __init__(
@@ -259,7 +272,8 @@ class Quiescence:
     def _is_idle(self) -> bool:
         """Whether nothing is in progress on this node and no call waits.
 
-        The node is not idle while a signal receiver runs, as ticks are needed to detect a receiver that blocks others.
+        The node is not idle while a receiver of a signal runs, because only a tick can detect that this receiver blocks
+        other receivers.
         """
         if self._readiness.needs_checks:
             return False

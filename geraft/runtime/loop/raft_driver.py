@@ -24,10 +24,10 @@ from geraft.transport.services import SnapshotSink
 
 
 class LeaseView(NamedTuple):
-    """Two guarantees of the core after a step, on which lease reads depend.
+    """The two values that lease reads depend on, as of the core's last step.
 
-    sole_until_seconds: no other node leads before this time of the node's clock.
-    commit_index: every write that was ever acknowledged has at most this index.
+    sole_until_seconds: the time, on the node's clock, before which no other node can lead.
+    commit_index: the commit index. No write that was ever acknowledged has a higher index.
     """
 
     sole_until_seconds: float
@@ -40,8 +40,10 @@ AnyRaft = TypeVar("AnyRaft", bound=Raft)
 class RaftDriver:
     """Passes events to Raft and each effect to its handler. For the node loop's greenlet only.
 
-    handlers: one for each kind of effect; none may block. clock: the monotonic clock that the deadlines of calls refer
-    to. wall_clock: Unix time in seconds. tokens: unique numbers for requests to Raft.
+    handlers: one function for each kind of effect. None of them may block.
+    clock: the monotonic clock that the deadlines of calls refer to.
+    wall_clock: a function that returns the Unix time in seconds.
+    tokens: a source of unique numbers that identify requests to Raft.
     """
 
     def __init__(self, raft: Raft, clock: Callable[[], float], wall_clock: Callable[[], float] = time.time) -> None:
@@ -91,11 +93,11 @@ def raft_from(
     log_time: EntryTime = NO_TIME,
     applied_index: int = 0,
 ) -> AnyRaft:
-    """Create a Raft core that resumes from the state of a store. snapshots: the snapshots from which the app can
-    resume.
+    """Create a Raft core that resumes from the state of a store.
 
-    log_time: of the last entry or the last snapshot, whichever is later. applied_index: last entry in the app's state,
-    if that is newer than the snapshots.
+    snapshots: the snapshots from which the app can resume.
+    log_time: the log time of the last entry or of the last snapshot, whichever is later.
+    applied_index: the last entry that the app's state includes, if that state is newer than the snapshots.
     """
     return kind(
         id=id,

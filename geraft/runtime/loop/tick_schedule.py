@@ -18,19 +18,22 @@ from geraft.runtime.loop.snapshot_handler import SnapshotHandler
 from geraft.threads.inbox import Inbox
 
 EARLY_TICK_SECONDS = 0.006
-"""Delay of a tick that tick_now requests. Frequent requests thus cause only one tick in each such interval."""
+"""Delay of a tick that tick_now() requests. Because of the delay, several requests in a row cause only one tick."""
 COMMIT_NOTICE_SECONDS = 0.003
-"""Followers learn the commit index from the next append. If no append follows a commit within this time, the leader
-sends a commit notice, which is an append without entries.
+"""Time after a commit at which the leader sends a commit notice, if no further append has followed.
 
-A follower with a read that waits for an entry asks the leader at once. In the groups of a RaftHost, followers wait for
-the next append or heartbeat.
+Followers normally learn the commit index from the next append. A commit notice is an append without entries. A follower
+does not wait for it if a read needs an entry, but asks the leader at once. Groups of a RaftHost send no commit notices,
+so their followers wait for the next append or heartbeat.
 """
 SERIES_SECONDS = 0.025
-"""Commits that follow each other within this time are a series of writes, in which the next append will probably carry
-the commit index. In a series the commit notice is delayed by this time, so that even a busy machine sends none."""
+"""Maximum time between two commits that count as a series of writes, and the delay of the commit notice in a series.
+
+In a series, the next append will probably carry the commit index. The longer delay avoids needless notices, even on a
+busy machine.
+"""
 FOLLOWER_TICK_HEARTBEATS = 5
-"""An idle follower without heartbeats ticks after this many heartbeat intervals."""
+"""Time after which an idle follower ticks if it receives no heartbeats, in heartbeat intervals."""
 
 
 class TickSchedule:
@@ -48,16 +51,19 @@ class TickSchedule:
         """Time of an idle leader's next tick, as last estimated."""
         self._waiter: Any = None  # set while the ticker sleeps
         self.restart_notice_timer: Callable[[float], None] = lambda seconds: None
-        """Schedules one CommitNoticeDue after the given time. Groups of a RaftHost have no such timer, as it would
-        double their messages."""
+        """Function that schedules one CommitNoticeDue after the given seconds.
+
+        It does nothing for groups of a RaftHost, because commit notices would double their messages.
+        """
         self._committed_at = -math.inf
 
     def due_seconds(self) -> float:
-        """Seconds until a tick can have an effect if no event arrives; 0 if it may have one at any time.
+        """Return the seconds until the next tick is needed if no event arrives; 0 if a tick may be needed at any
+        time.
 
-        So an idle leader ticks once per heartbeat, and an idle follower together with the heartbeats that it gets
-        (tick_with_heartbeat). The start of a campaign is not rounded: otherwise two followers that lose their leader at
-        the same moment would start theirs together.
+        An idle leader thus ticks once per heartbeat, and an idle follower ticks when a heartbeat arrives
+        (tick_with_heartbeat). The time until a campaign is returned exactly, not rounded to the tick interval.
+        Otherwise two followers that lose their leader at the same moment would campaign at the same moment.
         """
         raft, now = self._raft, self._driver.clock()
         leader = raft.leadership
@@ -96,19 +102,19 @@ class TickSchedule:
             gevent.sleep(EARLY_TICK_SECONDS)
 
     def tick_now(self) -> None:
-        """End the ticker's sleep, for events that make the last estimate of the next tick wrong."""
+        """End the ticker's sleep early. Call this after an event that may need a tick sooner than last estimated."""
         if self._waiter is not None:
             self._waiter.hub.loop.run_callback(self._waiter.switch, True)
 
     def delay_commit_notice(self) -> None:
-        """Schedule the commit notice for a commit that left no entry uncommitted. It replaces a notice scheduled
-        earlier."""
+        """Schedule a commit notice, replacing any notice scheduled earlier. Call this when the leader's whole log is
+        committed."""
         before, self._committed_at = self._committed_at, self._driver.clock()
         is_series = self._committed_at - before < SERIES_SECONDS
         self.restart_notice_timer(SERIES_SECONDS if is_series else COMMIT_NOTICE_SECONDS)
 
     def end_idle_pause(self) -> None:
-        """Make an idle leader tick before expected_at."""
+        """Make an idle leader tick now, instead of at the scheduled time expected_at."""
         self.expected_at = -math.inf
         self.tick_now()
 

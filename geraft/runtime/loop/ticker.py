@@ -19,22 +19,23 @@ from geraft.threads.native import monotonic
 from geraft.threads.stalls import WatchedHub
 
 LATE_SECONDS = 0.5
-"""A tick may be late by this much. Longer delays count as a pause of this process, not as a slow disk."""
+"""Maximum normal delay of a tick. A longer delay counts as a pause of this process, not as a slow disk."""
 
 TIMER_TOLERANCE_SECONDS = 0.001
-"""Added to the time until a tick is due. A timer may fire this much too early, and the tick would then have no
-effect."""
+"""Margin that is added to the sleep before a tick. Without it a timer could fire slightly early, and the tick would
+have no effect."""
 SLOWEST_BYTES_PER_SECOND = 1024 * 1024
-"""Large writes get additional time, as if the disk wrote at this rate."""
+"""Lowest assumed write rate of a disk. A large write gets extra time at this rate before it counts as hanging."""
 
 
 class Ticker:
     """Puts ticks into the node loop's inbox, up to four per heartbeat interval.
 
-    stalled: called once, when a write to the store hangs. pulse: signals to the stall detector that the hub is running.
+    The ticker runs as a greenlet of the node, or is called by a SharedTicker. It hardly ever has to wake an idle
+    follower, which ticks whenever a heartbeat wakes its loop (TickSchedule.tick_with_heartbeat).
 
-    Runs as a greenlet of the node, or is called by a SharedTicker. An idle follower ticks when heartbeats wake its loop
-    anyway (TickSchedule.tick_with_heartbeat), so the ticker itself hardly ever has to wake it.
+    stalled: a callback that is called once if a write to the store hangs.
+    pulse: the object through which the ticker shows the stall detector that the hub is running.
     """
 
     def __init__(
@@ -76,10 +77,10 @@ class Ticker:
             gevent.sleep(0)  # lets the node loop run first, as it determines when the next tick is due
 
     def tick(self) -> bool:
-        """Tick if a tick is due, and check the current write to the store. Return False once that write hangs. Hub
+        """Tick if a tick is due, and check the current write to the store. Return False if that write hangs. Hub
         only.
 
-        Pauses of this process or its machine do not count as time of the write.
+        Pauses of this process or its machine are not counted in the duration of the write.
         """
         if self._schedule.due_seconds() <= 0:
             self._inbox.put(TICK_DUE)
@@ -107,7 +108,8 @@ class Ticker:
 
 
 class CommitNoticeTimer:
-    """Puts CommitNoticeDue into the inbox when the time given to the last call of `restart` is over. Hub only."""
+    """One-shot timer that puts CommitNoticeDue into the inbox. Each call of restart() replaces the earlier delay.
+    Hub only."""
 
     def __init__(self, inbox: Inbox) -> None:
         self._inbox = inbox
@@ -131,7 +133,8 @@ class SharedTicker:
 
     def __init__(self, interval_seconds: float) -> None:
         self.pulse: WatchedHub | None = None
-        """Signals to the stall detector that the hub is running. None before the start."""
+        """The object through which the ticker shows the stall detector that the hub is running; None before the
+        start."""
         self.interval_seconds = interval_seconds
         self._tickers: set[Ticker] = set()
         self._wake_at: dict[Ticker, float] = {}
@@ -143,8 +146,7 @@ class SharedTicker:
         self._wake_at.pop(ticker, None)
 
     def wake_in(self, ticker: Ticker, seconds: float) -> None:
-        """Wake a quiescent node after the given number of seconds, unless it is added to this ticker again before
-        then."""
+        """Wake the quiescent node of `ticker` after the given seconds, unless its regular ticks resume earlier."""
         self._count += 1
         at = self._wake_at[ticker] = monotonic() + seconds
         heapq.heappush(self._alarms, (at, self._count, ticker))

@@ -10,14 +10,17 @@ from geraft.feeds.marks import FeedMarks
 from geraft.runtime.applying.applier import Applier
 
 ENTRY_BYTES = 200
-"""Assumed size of an entry until one was applied."""
+"""Assumed average size of an entry until the first entry has been applied."""
 
 
 class FeedLogRetention:
     """Reports to the core how much of the log the consumers of feeds still need, whenever that changes.
 
-    update: passes the event to the core. log_bytes_max: maximum number of bytes of the log that are kept for feeds,
-    estimated from the average size of the entries applied since the start. For the applier's thread, except `renew`.
+    Use it only on the applier's thread, except for renew().
+
+    update: a function that passes the LogRetentionChanged event to the core.
+    log_bytes_max: the maximum number of bytes of the log that are kept for feeds. It is converted to a number of
+    entries, using the average size of the entries applied since the start.
     """
 
     def __init__(self, applier: Applier, update: Callable[[LogRetentionChanged], None], log_bytes_max: int) -> None:
@@ -31,11 +34,11 @@ class FeedLogRetention:
         self._stored_index = 0  # last entry in the store at the start; 0 once all of them are applied
 
     def begin(self, store_id: str, stored_index: int) -> LogRetentionChanged | None:
-        """Return the log retention that the feeds in the restored state need; None without feeds. Call it at the node's
-        start.
+        """Return how much of the log the feeds in the restored state need; None without feeds. Call this at the
+        node's start.
 
-        Feeds that were opened later are known only once their entries are applied again. If the log is compacted before
-        that, the consumer gets a Compacted page.
+        A feed that was opened after that state was saved is unknown until the entry that opened it is applied again. If
+        the log is compacted before then, the feed's consumer gets a Compacted item.
         """
         self._store_id = store_id
         self._applied_from = self._applier.applied_index
@@ -60,7 +63,7 @@ class FeedLogRetention:
         self._update(self._needed(feeds))
 
     def renew(self) -> None:
-        """Recalculate the retention, as the number of entries within the byte limit changes with the log. Any
+        """Recalculate how many entries fit into the byte limit, because the average size of entries changes. Any
         thread."""
         feeds = self._applier.cluster_state.feeds
         if feeds:

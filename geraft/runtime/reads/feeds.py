@@ -1,8 +1,8 @@
 """Feeds on the serving node: entries for consumers, and the positions that they have saved.
 
-A consumer asks a node for pages of the entries after an index. While there are consumers, new entries come from memory,
-and older ones from the store. The positions of consumers are replicated, so every node can compute how much of the log
-to keep.
+A consumer asks a node for pages of the entries after an index. While there are consumers, the node keeps the newest
+entries in memory, and reads only older entries from the store. The positions of consumers are replicated, so every node
+can compute how much of the log to keep.
 """
 
 from __future__ import annotations
@@ -31,15 +31,19 @@ from geraft.threads.native import monotonic
 from geraft.threads.waiters import Waiter
 
 _new: Callable[..., FeedItem] = tuple.__new__
-"""Creates an item in 40% of the time of FeedItem(...). Creating items is most of the work of a feed."""
+"""Fast constructor for a FeedItem, which takes 40% of the time of FeedItem(...). Creating items is most of a feed's
+work."""
 
 
 class AppliedLog:
     """Reads entries that this node's app has applied: the newest from memory, older ones from the store.
 
-    The store may hold uncommitted entries until their replacements are durable. So an entry is read from the store only
-    if it was first found to be applied, and then found to be durable. durable_index: last entry that is durable in the
-    store. Any thread; blocks while the disk reads.
+    Any thread may use it. It blocks while the disk reads.
+
+    The store may still hold an outdated, uncommitted entry until the committed entry that replaces it is durable. So
+    before an entry is read from the store, two checks are made in this order: the entry is applied, and it is durable.
+
+    durable_index: a function that returns the index of the last entry that is durable in the store.
     """
 
     def __init__(
@@ -94,7 +98,7 @@ class AppliedLog:
         return FeedPage(items, max(found[-1].batch.last_index, after))
 
     def _behind(self, after: int) -> FeedPage:
-        """The page for a consumer whose next entry was compacted."""
+        """Return the page for a consumer whose next entry was removed by log compaction."""
         newest = self._snapshot_manager.newest
         if newest is None or newest.index <= after:
             return FeedPage((), after)  # the snapshot that covers the entry is about to be recorded
@@ -104,9 +108,9 @@ class AppliedLog:
 def _writes(
     batch: EntryBatch, outcomes: Sequence[Any] | None, after: int, cluster_state: ClusterState, acts: bool
 ) -> Iterator[FeedItem]:
-    """Yield the session writes that follow the entry `after`, each repeated write only once.
+    """Yield the session writes that follow the entry `after`. A write that a client repeated is yielded only once.
 
-    acts: whether to include admins' actions, in log order.
+    acts: whether to also yield administrative operations, in log order.
     """
     time = log_time_of(batch.time, cluster_state.time.generation)
     for position, encoded in enumerate(batch.commands):
@@ -120,7 +124,7 @@ def _writes(
 
 
 def _result(outcome: SessionAnswer | GeraftError) -> bytes | GeraftError | None:
-    """The result of a session write, in the form that other writes have."""
+    """Convert the outcome of a session write to the form of any other write's result: the reply, an error, or None."""
     if isinstance(outcome, GeraftError):
         return outcome
     return Refused(outcome.refusal) if outcome.refusal is not None else outcome.reply
@@ -129,17 +133,19 @@ def _result(outcome: SessionAnswer | GeraftError) -> bytes | GeraftError | None:
 MARK_SECONDS = 5.0
 """Time limit for one attempt to open a feed; the consumer retries."""
 SAVE_SECONDS = 0.5
-"""How long saving a position may delay the entries that the consumer gets."""
+"""Maximum time for which saving a consumer's position may delay its next page of entries."""
 LOOK_SECONDS = 0.02
-"""Interval at which to check for entries that are applied but not yet durable on this node."""
+"""Polling interval while a consumer waits for entries that are applied but not yet durable on this node."""
 
 
 class NodeFeeds:
-    """Answers the requests of feed consumers. Runs in the consumer's thread or greenlet, as it may wait for disk or
-    cluster.
+    """Answers the requests of feed consumers.
 
-    store_id: returns the id of this node's store. put: passes a call to the node loop. check: raises NodeStopped unless
-    the node runs.
+    It runs in the consumer's thread or greenlet, because it may block on the disk or on the cluster.
+
+    store_id: a function that returns the id of this node's store.
+    put: a function that passes a call to the node loop.
+    check: a function that raises NodeStopped unless the node runs.
     """
 
     def __init__(
@@ -162,8 +168,10 @@ class NodeFeeds:
         self._check = check
 
     def answer(self, ask: FeedRequest) -> FeedPage:
-        """Answer a request as feeds.items.FeedSource describes. A failure to save the position does not delay the
-        entries."""
+        """Save the consumer's position if the request has one, and return the next page. See feeds.items.FeedSource.
+
+        If the position can't be saved in time, the entries are returned anyway.
+        """
         self._check()
         applier = self._applier
         if not ask.bytes_max:

@@ -1,13 +1,14 @@
 """Linearizable reads on followers: the leader sends only the read index, and the follower's app answers.
 
-Raft dissertation 6.4. The leader spends no time on the read itself. If follower and leader are a quorum, the follower's
-request for the read index (a "question") confirms the leader, and the read takes one round trip. Otherwise the follower
-sends the call READ_INDEX, which the leader answers after a round of heartbeats.
+The leader spends no time on the read itself (Raft dissertation 6.4). If follower and leader together are a quorum, the
+follower's read index request (called a "question" in the code) proves that the leader still leads. The read then takes
+one round trip. Otherwise the follower sends the call READ_INDEX, which the leader answers after a round of heartbeats.
 
 A read that takes one round trip has these steps:
 
-1. The follower sends its term in a frame of its own. If a question is in flight, the read shares the next one. Threads
-   of geraft write the frame themselves. Other threads leave that to the hub, as a signal handler may interrupt them.
+1. The follower sends its term in a separate frame. If a request is in flight, the read shares the next request.
+   Threads of geraft write the frame themselves. Other threads let the hub write it, because a signal handler may
+   interrupt them.
 2. On the leader, the greenlet of the connection answers with read index and commit index, without the node loop.
 3. The follower's hub wakes the caller, which runs process_read. If the app has not reached the read index, the node
    loop adopts the commit index, and the read waits for the app.
@@ -34,7 +35,8 @@ from geraft.threads.inbox import Inbox
 from geraft.threads.waiters import fail
 
 LAG_ENTRIES_MAX = 1000
-"""If a follower's app lags by more entries, the leader answers the read, which is faster."""
+"""Maximum number of entries by which a follower's app may lag and still answer reads. Beyond it, asking the leader
+is faster."""
 
 # The answer or heartbeat that confirms the leader for a read also carries its commit index, which mostly covers the
 # read index. If it does not, the follower would have to wait for the next message; then the leader answers instead.
@@ -52,10 +54,12 @@ class ReadIndexReply(NamedTuple):
 
 
 class FollowerReads:
-    """Requests a read index from the leader, once for all reads of a turn of the node loop.
+    """Requests a read index from the leader, with one request for all reads of a turn of the node loop.
 
-    For the node loop, unless stated otherwise.
-    forward: forwards reads to the leader. enabled: whether followers answer reads at all (Config.followers_read).
+    Use it only in the node loop, unless a method states otherwise.
+
+    forward: a function that forwards reads to the leader.
+    enabled: whether followers answer reads at all (Config.followers_read).
     """
 
     def __init__(
@@ -77,9 +81,9 @@ class FollowerReads:
         self._questions = LeaderQuestions(transport, "", 0, lambda: 0)
 
     def confirming_questions(self) -> LeaderQuestions | None:
-        """Return the LeaderQuestions through which reads that have arrived by now can be confirmed. Any thread.
+        """Return the sender of read index requests for the reads that have arrived by now. Any thread.
 
-        Returns None if a request of this follower is not enough to confirm its leader.
+        Return None if a request of this follower is not enough to prove that its leader still leads.
         """
         term = confirming_term(self._raft)
         return self._questions_in(term) if term else None
@@ -127,8 +131,10 @@ class FollowerReads:
         return others
 
     def wait_for_entry(self, call: Call) -> None:
-        """Keep the call until the app reaches its min_index. Ask the leader if that index is not known to be
-        committed."""
+        """Keep the call until the app reaches the call's min_index.
+
+        If this follower does not know that this index is committed, it asks the leader for the commit index.
+        """
         self._callers.reads.wait_for(call.min_index, call)
         if call.min_index > self._raft.commit_index and (questions := self._questions_in(self._raft.term)) is not None:
             questions.ask(self._pass_commit_index)
@@ -141,7 +147,7 @@ class FollowerReads:
         return token
 
     def pass_answer(self, token: int, answer: ReadIndexAnswer | None) -> None:
-        """Pass the result of a question to the node loop. Any thread."""
+        """Pass the leader's answer to a read index request to the node loop. Any thread."""
         self._pass_commit_index(answer)
         self._inbox.put(ReadIndexReply(token, answer.read_index if answer is not None else 0, None))
 

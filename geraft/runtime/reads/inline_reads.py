@@ -19,17 +19,20 @@ from geraft.threads.signal_handlers import passed_signal_handler
 from geraft.threads.waiters import finish
 
 SOON_SECONDS = 0.1
-"""How long a direct read waits for the leader or for the app. After that, its caller sends the read over its usual
-stream."""
+"""How long a direct read of an attached process waits for the leader or for the app.
+
+After that time, the process repeats the read over its usual stream to the node.
+"""
 
 
 class InlineReader:
     """Answers a read in the caller's thread if the app's state is known to be recent enough.
 
-    A lease read needs two values, each written by a single thread: RaftDriver.lease_view and Applier.applied_index. The
-    caller reads them in this order, after the call has begun, and checks the clock last. So at one moment within the
-    call no other node could lead, and this app had applied every write that was ever acknowledged. Other reads are
-    submitted as requests.InlineRead.
+    Other reads are submitted as requests.InlineRead.
+
+    A lease read needs two values, each written by a single thread: RaftDriver.lease_view and Applier.applied_index.
+    After the call has begun, the caller reads them in this order, and checks the clock last. If the checks pass, there
+    was a moment during the call at which no other node could lead and this app had applied every acknowledged write.
 
     threads: the kind of threads or greenlets on which user code runs.
     """
@@ -98,9 +101,10 @@ class InlineReader:
         return parts.calls.follower_reads.confirming_questions()
 
     def submit(self, call: Call) -> None:
-        """Start an InlineRead. Its answer is None once the caller may run `read`. Raises as Lifecycle.put.
+        """Start an InlineRead. Raises the same errors as Lifecycle.put().
 
-        On a follower a linearizable read bypasses the node loop, if one round trip confirms it and the app is current.
+        The call is answered with None once the caller may run read() in its own thread. On a follower, a linearizable
+        read bypasses the node loop if one round trip to the leader confirms it and the app is up to date.
         """
         may_ask = call.consistency is Consistency.LINEARIZABLE and self._parts.raft.leadership is None
         questions = self._questions() if may_ask else None
@@ -150,10 +154,10 @@ class InlineReader:
 
 
 def answer_read_question(parts: NodeComponents, life: Lifecycle, sender: str, store: str, term: int) -> ReadIndexAnswer:
-    """Answer a follower's read index request from the state of the core. Runs on the hub, and so between two steps.
+    """Answer a follower's read index request from the state of the core.
 
-    A stopped node confirms nothing. Its core may still be in the role of leader, while the next process that uses its
-    store has already voted for another server.
+    This runs on the hub, and so never during a step of the core. A stopped node confirms nothing. Its core may still
+    have the role of leader, although a new process with the same store has already voted for another server.
     """
     if not life.runs_here:
         return ReadIndexAnswer(term)

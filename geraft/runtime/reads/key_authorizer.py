@@ -55,10 +55,10 @@ class KeyAuthorizer:
         return refusal
 
     def refusal_to_wait(self, rules: AccessRules | None, call: Call, names: list[str | None]) -> AccessDenied | None:
-        """Return the error for a call that waits for changes of keys that its client may not read; None if it may read
-        them.
+        """Return the error for a call that waits for changes of keys which its client may not read; None if the call
+        is allowed.
 
-        names: None stands for any key.
+        names: the names of the keys that the call waits for. None in the list stands for any key.
         """
         if rules is None or call.caller is None or not call.caller.client:
             return None
@@ -78,7 +78,10 @@ class KeyAuthorizer:
             audit.warning("client %s was not allowed to %s a key, by the rules for keys", printable(client), access)
 
     def visible(self, page: FeedPage, client: str) -> FeedPage:
-        """Return the page without the commands for keys that the client may not read. client: as in RemoteCaller."""
+        """Return the page without the commands for keys that the client may not read.
+
+        client: the client's name in the access rules; "" for a caller without restrictions.
+        """
         rules = self.rules()
         if rules is None or not client:
             return page

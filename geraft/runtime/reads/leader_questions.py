@@ -15,11 +15,13 @@ from geraft.transport.members.read_questions import OnReadIndex
 class LeaderQuestions:
     """Sends read index requests ("questions") to the leader of one term.
 
-    Never blocks. May be used on any thread in which no signal handler runs.
+    It never blocks, and may be used on any thread in which no signal handler runs.
 
-    One question is in flight at a time. Callers that arrive meanwhile share the next question, as the leader may have
-    answered the one in flight before their reads began (docs/hazards.md, rule 23). present_term: returns the follower's
-    term; once that has changed, the former leader is not asked, and callers get no answer.
+    Only one request is in flight at a time. Callers that arrive meanwhile share the next request. They can't use the
+    request in flight, because the leader may have answered it before their reads began (docs/hazards.md, rule 23).
+
+    present_term: a function that returns the follower's current term. Once the term has changed, no more requests are
+    sent to the former leader, and callers get no read index.
     """
 
     def __init__(self, transport: PeerTransport, leader_id: str, term: int, present_term: Callable[[], int]) -> None:
@@ -31,7 +33,7 @@ class LeaderQuestions:
         self._in_flight = native_lock()  # held from a question until its answer; no thread waits for it
 
     def ask(self, answered: OnReadIndex) -> None:
-        """Call `answered` once, with the result of a question that is sent after this call began."""
+        """Call `answered` once, with the result of a read index request that is sent after this call began."""
         self._waiting.append(answered)
         self._send()
 

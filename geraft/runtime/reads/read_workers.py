@@ -18,22 +18,27 @@ from geraft.threads.waiters import fail, finish
 from geraft.threads.worker import END, WorkerThread
 
 AT_A_TIME_BYTES = 1024 * 1024
-"""Collected answers are sent once they exceed this size, before the next read begins. This bounds their memory: callers
-may read them slowly, and the node may reject them (waiting_bytes_max)."""
+"""Size of collected answers above which they are sent before the next read begins.
+
+This bounds the memory that answers take. Callers may be slow to receive them, and the node may reject them
+(waiting_bytes_max).
+"""
 
 
 class ReadWorkers:
-    """Threads that run nothing but process_read, which may hang.
+    """Threads that run nothing but process_read, because that may hang.
 
-    An exception of process_read goes to its caller. Native threads share one queue. Threads of a pool each have a queue
-    of their own, and reads are distributed in turn. key_authorizer: enforces clients' access rules; by default there
-    are none.
+    An exception of process_read goes to the caller of the read. Native threads share one queue. Threads of a pool each
+    have their own queue, and get reads in round-robin order.
+
+    key_authorizer: the component that enforces the clients' access rules. By default there are no rules.
     """
 
     CHUNK = 64
     """Number of reads that a thread takes at a time, and answers with a single wake-up."""
     WAITING_MAX = 10_000
-    """Maximum number of such chunks in the queue. Further reads are rejected: process_read hangs or is far too slow."""
+    """Maximum number of chunks of reads in the queue. Further reads are rejected, because process_read must be
+    hanging or far too slow."""
 
     def __init__(
         self,

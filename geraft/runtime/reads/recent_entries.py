@@ -17,20 +17,20 @@ RECENT_BYTES_MAX = 8 * 1024 * 1024
 OUTCOME_BYTES = 64
 """Approximate memory that a result needs in addition to its bytes."""
 WANTED_SECONDS = 30.0
-"""How long entries are still kept after a feed's last request, as the feed will ask for the next entries."""
+"""How long after a feed's last request applied entries are still kept in memory, for the feed's next request."""
 
 
 class AppliedBatch(NamedTuple):
-    """A batch with the result of each entry; None for a batch that was read from the store."""
+    """An applied batch, with the result of each entry. The results are None if the batch was read from the store."""
 
     batch: EntryBatch
     outcomes: Sequence[Any] | None
 
 
 class RecentEntries:
-    """Keeps the last applied batches while feeds read them. Costs nothing without feeds.
+    """Keeps the last applied batches in memory while feeds read them. Costs nothing without feeds.
 
-    wanted: whether the applier is to add each batch.
+    wanted: whether batches are being kept, so that the applier must call add() for each batch.
     """
 
     def __init__(self) -> None:
@@ -69,7 +69,7 @@ class RecentEntries:
         self.forget()
 
     def forget(self) -> None:
-        """Remove all batches: the app has installed a snapshot, so the next one does not follow them."""
+        """Remove all batches, because the app has installed a snapshot and the next batch will not follow them."""
         with self._guard:
             self._clear()
 
@@ -97,10 +97,10 @@ class RecentEntries:
         self.wanted = True
 
     def read(self, after: int, bytes_max: int) -> tuple[list[AppliedBatch], int]:
-        """Return batches of about bytes_max bytes that follow the entry `after`, and the oldest index that is kept.
-
-        No batches are returned if the next entry is no longer kept, or not applied yet. The index is 0 if nothing is
+        """Return the kept batches that follow the entry `after`, up to about bytes_max, and the oldest index that is
         kept.
+
+        The list is empty if the next entry is no longer kept, or is not applied yet. The index is 0 if nothing is kept.
         """
         with self._guard:
             kept = self._kept

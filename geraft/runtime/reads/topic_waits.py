@@ -17,18 +17,21 @@ WAITED_TOPICS_MAX = 100_000
 """Maximum total number of topics of all waiting calls. Beyond it, further callers have to poll."""
 RECENT_TOPICS_MAX = 10_000
 RECENT_KEYS_MAX = 2000
-"""How many notified topics and keys are kept. A call that asks about earlier entries is answered at once."""
+"""Maximum number of recently notified topics, and of keys, that are remembered.
+
+A call that waits from an older index is answered at once, because it may have missed a notification.
+"""
 UNASKED_SECONDS = 60.0
-"""Notifications are recorded for this long after the last call has ended."""
+"""How long notifications are still recorded after the last waiting call has ended."""
 
 
 class TopicWaits:
     """Answers a WAIT call once an entry after its min_index has notified one of its topics. For the node loop only.
 
-    The answer is the commit index. A read that begins after the answer sees all entries up to that index. So after such
-    a read, the caller passes the index as min_index of its next WAIT call, even to another leader.
+    The answer is the commit index. A read that begins after the answer sees all entries up to that index. So the caller
+    reads, and then passes the index as min_index of its next WAIT call. That works even if the leader has changed.
 
-    A needless answer costs the caller only one read. So a call is also answered at its deadline, when leadership or
+    A spurious wake-up costs the caller only one read. So a call is also answered at its deadline, when leadership or
     access rules change, and whenever a notification may have been missed.
     """
 
@@ -41,17 +44,21 @@ class TopicWaits:
         self._topics_of: dict[Call, list[tuple[int, KeyStart | None]]] = {}
         self._topics_count = 0
         self._waiting: dict[int, dict[KeyStart | None, set[Call]]] = {}
-        """The calls by the hash of a topic, and by prefix."""
+        """The waiting calls, by the hash of a topic and then by the key prefix that they wait for (None for any
+        key)."""
         self.is_recording = False
         """Whether the applier has to report notifications. Any thread."""
         self._needed_at = 0.0
         self._recent: OrderedDict[int, tuple[int, int]] = OrderedDict()
-        """For the hash of each topic: the index of its last notification, and that of its last notification for all
-        keys. Oldest topic first."""
+        """Two indexes for each recently notified topic, by the topic's hash, with the oldest topic first.
+
+        The first is the index of the topic's last notification. The second is the index of its last notification that
+        applied to all keys.
+        """
         self._recent_keys: deque[tuple[int, int, KeyStart]] = deque(maxlen=RECENT_KEYS_MAX)
-        """Index, hash of the topic, and key."""
+        """The recent notifications of single keys, as tuples of entry index, hash of the topic, and key."""
         self._known_after = 0
-        """_recent lacks notifications up to this index."""
+        """Index after which _recent is complete. Notifications up to this index may be missing from it."""
 
     def take(self, call: Call) -> None:
         """Answer the call at once, or register it to wait. Only on the leader."""

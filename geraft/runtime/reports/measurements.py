@@ -1,4 +1,7 @@
-"""Latencies, counts and trace spans of a node. Latencies are measured per batch, and only after the first request."""
+"""Latencies, counts and trace spans of a node.
+
+Latencies are measured per batch, and only once measurements have been requested for the first time.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,10 @@ BOUNDS_SECONDS = (
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Durations:
-    """A histogram of durations. counts: one for each of BOUNDS_SECONDS, and one for longer durations."""
+    """A histogram of durations.
+
+    counts: the number of durations in each bucket of BOUNDS_SECONDS, followed by the number of longer durations.
+    """
 
     counts: tuple[int, ...]
     sum_seconds: float
@@ -124,7 +130,10 @@ class BatchLatency(LatencyHistogram):
 
 
 class Timings:
-    """The histograms of one node. reads: start times of reads that no quorum has confirmed yet, by token."""
+    """The latency histograms of one node.
+
+    reads: the start times of the reads that no quorum has confirmed yet, by token.
+    """
 
     def __init__(self) -> None:
         self.commit = BatchLatency()
@@ -147,9 +156,11 @@ def failed_calls() -> dict[str, int]:
 
 
 class TraceSpans:
-    """Spans for one step of traced writes, such as the commit, in log order.
+    """Trace spans for one phase of traced writes, such as committing or applying, in log order.
 
-    One thread begins the spans, and one thread ends them. record: sends the signal write_traced.
+    One thread begins the spans, and one thread ends them.
+
+    record: a callback that reports a finished span by sending the signal write_traced.
     """
 
     def __init__(self, name: str, record: Callable[..., None]) -> None:
@@ -168,7 +179,7 @@ class TraceSpans:
             self.record_span(last_index, context, began)
 
     def forget(self) -> None:
-        """Discard the spans in progress, because their step will not end on this node."""
+        """Discard the spans in progress, because this node will not complete the phase that they measure."""
         self._under_way.clear()
 
     def record_span(self, index: int, context: bytes, began: float) -> None:

@@ -146,9 +146,9 @@ class AlarmLog:
 
 
 DISK_SLOW_SECONDS = 1.0
-"""A longer write to the log store is reported by the signal disk_slow."""
+"""Duration of a write to the log store above which the signal disk_slow is sent."""
 TICK_PAUSE_SECONDS_MAX = 0.5
-"""A longer gap between two ticks counts as a pause of this process, not as a slow disk."""
+"""Longest normal gap between two ticks. A longer gap counts as a pause of this process, not as a slow disk."""
 
 
 class ConditionMonitor:
@@ -181,8 +181,10 @@ class ConditionMonitor:
         self._stalls = stalls
         self._label = label
         self.lease_requested = False
-        """Whether a caller has asked for the duration of the lease, and so is expected to ask again. Set by any
-        thread."""
+        """Whether a caller has asked for the remaining time of the exclusive lease. Any thread may set this.
+
+        The caller is expected to ask again, so the leader keeps its lease alive from then on.
+        """
         self._health = ProcessHealth()
         self._behind: set[str] = set()  # followers that lag
         self._committed = 0  # commit index at the last tick

@@ -17,15 +17,14 @@ from geraft.runtime.reports.watchdog import Watchdog
 CHECK_SECONDS = 0.25
 """Shortest interval between two checks."""
 STEP_SECONDS_MAX = 1.0
-"""A longer gap between two checks counts as a pause of this process."""
+"""Longest normal gap between two checks. A longer gap counts as a pause of this process."""
 UNREACHABLE_SECONDS = 3.0
-"""A follower is not ready after this time without a connection to the leader. The delay allows for a reconnect."""
+"""Time without a connection to the leader after which a follower is not ready. The delay allows for a reconnect."""
 NO_QUORUM_SECONDS = 0.5
-"""A leader is not ready after this time without connections to a quorum. It steps down later, after an election
-timeout.
-"""
+"""Time without connections to a quorum after which a leader is not ready. The leader steps down only later, after an
+election timeout."""
 UNCOMMITTED_SECONDS = 5.0
-"""A node is not ready if entries wait for this long and none is committed."""
+"""Time after which a node is not ready if it has uncommitted entries and none of them gets committed."""
 
 
 class Readiness:
@@ -72,8 +71,9 @@ class Readiness:
 
     @property
     def needs_checks(self) -> bool:
-        """Whether the node must stay awake. A quiescent node gets no ticks, and would never report that it is ready
-        again.
+        """Whether the node must not quiesce, because it needs further readiness checks.
+
+        A quiescent node gets no ticks, so it would never report that it is ready again.
         """
         if self._raft.leadership is not None and self._is_cut_off():
             return False  # quiescence itself requires a quorum
@@ -102,8 +102,8 @@ class Readiness:
         """Whether this node is a leader without connections to a quorum, or a follower without a connection to its
         leader.
 
-        A follower keeps a connection open for this check. Heartbeats prove nothing, as the leader has opened their
-        connection.
+        For this check a follower keeps its own connection to the leader open. Incoming heartbeats do not show that the
+        follower can connect, because they arrive on a connection that the leader has opened.
         """
         raft = self._raft
         if raft.leadership is not None:

@@ -50,15 +50,18 @@ class StatusReporter:
         self._label = label
         self._heard_at: dict[str, float] = {}
         self.refusals: dict[str, str] = {}
-        """By peer: why it refuses this node's connection, or this node refuses the peer's."""
+        """The reason for each refused connection, by peer id. Either side may have refused the connection."""
         self.carriers: dict[str, str] = {}
-        """By peer: the protocol of the current or last connection, as in PeerStatus."""
+        """The protocol of the current or last connection to each peer, by peer id. See PeerStatus.carrier for the
+        values."""
 
     # Recorded for reports
 
     def heard(self, sender: str) -> None:
-        """Record the time of a message from a member. Other senders are ignored, as they could use any number of
-        ids."""
+        """Record the time of a message from a member.
+
+        Senders that are not members are ignored, because they could fill the memory with arbitrary ids.
+        """
         if sender in self._parts.raft.configuration.members:
             self._heard_at[sender] = monotonic()
 
@@ -73,14 +76,15 @@ class StatusReporter:
     # Reports
 
     def why_refused(self, peer: str) -> str:
-        """Return the reason in parentheses if the connection to the peer is refused, to append to a message; else
-        ""."""
+        """Return " (reason)" if the connection to the peer is refused, for appending to a message; otherwise ""."""
         refusals = self._all_refusals()
         return f" ({refusals[peer]})" if peer in refusals else ""
 
     def _all_refusals(self) -> Mapping[str, str]:
-        """Return the reasons by peer for refused connections, and for members that this leader excludes from
-        replication because of their feature level.
+        """Return the reason why each peer is cut off, by peer id.
+
+        The result covers refused connections, and members that get no entries from this leader because their feature
+        level is too low.
         """
         parts = self._parts
         if (wait := parts.entry_wait) is not None and wait.refused_by:
@@ -238,7 +242,7 @@ class StatusReporter:
 
 
 def _name_of(app: RaftApp) -> str:
-    """Return the name that the app's author gave it: the name of its class or of the replicated object."""
+    """Return the name of the app as its author knows it: the name of its class or of the replicated object."""
     inner = getattr(app, "app", app)  # of a SimpleRaftApp
     name = getattr(getattr(inner, "kind", None), "_geraft_name", "")  # of a replicated object
     return f"object {name}" if name else type(inner).__name__

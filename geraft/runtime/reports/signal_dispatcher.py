@@ -1,9 +1,9 @@
-"""Sends blinker signals on separate threads, so that a failing or blocking receiver affects neither the node nor other
-receivers.
+"""Sends blinker signals on separate threads, so that a failing or blocking receiver affects neither the node nor
+other receivers.
 
-One thread calls all receivers, in order. If a receiver blocks it, another thread takes over the rest, and the slow
-receiver gets a queue of its own until it has caught up. So there is one thread for each receiver that is slow at the
-moment, and one more.
+One thread calls all receivers, in order. If a receiver blocks that thread, a new thread takes over the other receivers.
+The slow receiver keeps the old thread, and gets its own queue until it has caught up. So there is one thread for each
+receiver that is currently slow, and one for all others.
 
 SignalBuffer keeps sent signals for other processes of the machine that have the same node open.
 """
@@ -44,7 +44,10 @@ COALESCED = frozenset({signals.committed, signals.applied, signals.snapshot_fetc
 """Signals that report progress. Several queued signals of one such kind are sent as one, with the fields of the
 last."""
 URGENT = frozenset({signals.leader_confirmed, signals.leader_lost})
-"""Signals that are sent before all others, in their own order, because their receivers must stop working in time."""
+"""Signals that overtake all other queued signals, because their receivers must stop leader-only work in time.
+
+Urgent signals keep their order among themselves.
+"""
 CHECK_QUEUES = object()
 
 
@@ -73,7 +76,7 @@ class _SlowReceiver:
 
 
 class _SignalQueue:
-    """Queued signals, and the receivers that the current one has yet to reach."""
+    """The queued signals, and the receivers that have not yet been called for the signal that is being sent."""
 
     def __init__(self) -> None:
         self.waiting: deque[_QueuedSignal] = deque()
@@ -91,8 +94,8 @@ class _ReceiverErrors:
 class _DispatcherThread(WorkerThread):
     """One thread of the dispatcher.
 
-    running: the running receiver and its start time. slow: the receiver that has blocked this thread. The thread then
-    serves only that receiver.
+    running: the receiver that is being called, and the time at which the call began.
+    slow: the receiver that has blocked this thread, if any. The thread then serves only that receiver.
     """
 
     def __init__(
@@ -104,7 +107,8 @@ class _DispatcherThread(WorkerThread):
         self.slow: _SlowReceiver | None = None
 
     def work(self, item: Any) -> bool:
-        """Call one receiver, then let other work of the thread run. True if the receiver has blocked the thread."""
+        """Call one receiver, then yield to the thread's other work. Return True if the receiver has blocked the
+        thread."""
         if self._dispatcher.deliver_next(self) and self.slow is None:
             self.queue.put(CHECK_QUEUES)
         return self.slow is not None
@@ -118,10 +122,12 @@ class _DispatcherThread(WorkerThread):
 
 
 class SignalDispatcher:
-    """Sends signals in order to their receivers. sender: the node, which receivers get as the sender.
+    """Sends signals in order to their receivers.
 
-    on_crash: called with an internal error that has ended one of the threads. Exceptions of receivers do not end a
-    thread. label: name of the node in the log.
+    sender: the node, which receivers get as the sender.
+    on_crash: a callback that receives an internal error that has ended one of the threads. Exceptions of receivers do
+    not end a thread.
+    label: the node's name in log messages.
     """
 
     def __init__(
@@ -370,8 +376,9 @@ PROCESS_SIGNALS = frozenset(
         signals.write_traced,
     }
 )
-"""Signals that stay in the process that runs the node. They concern that process, or start work that only one process
-may do.
+"""Signals that are not passed on to attached processes.
+
+They concern only the process that runs the node, or start work that only one process may do.
 """
 SHARED_SIGNALS: dict[str, Signal] = {
     name: signal
@@ -379,10 +386,11 @@ SHARED_SIGNALS: dict[str, Signal] = {
     if isinstance(signal, NamedSignal) and signal not in PROCESS_SIGNALS
 }
 STATE_SIGNALS = frozenset({signals.role_changed, signals.leader_changed, signals.configuration_changed})
-"""Signals whose last occurrence describes the present state. A new reader gets them first."""
+"""Signals whose last occurrence describes the present state. A process that begins to read signals gets these first."""
 KEPT_MAX = 1_000
 WANTED_SECONDS = 30.0
-"""How long after a read the buffer keeps recording signals other than STATE_SIGNALS, as the reader will return."""
+"""How long after the last read() the buffer keeps recording signals for the reader's next call. STATE_SIGNALS are
+always recorded."""
 
 
 class SignalBuffer:

@@ -55,12 +55,12 @@ class ReceiverStatus:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FeedStatus:
-    """Position of a feed's consumer, as far as the asked node has applied the log.
+    """Position of a feed's consumer, according to the entries that the reporting node has applied.
 
-    node_id: the node that the feed belongs to. It is "" for a feed of the whole cluster, and for a feed of a removed
-    node, which store_id identifies.
+    node_id: the id of the node that owns the feed. It is "" for a feed of the whole cluster. It is also "" if the owner
+    was removed from the cluster, and store_id then identifies the owner.
     index: the last entry that the consumer has processed.
-    lag_entries: number of later entries that the asked node has applied.
+    lag_entries: the number of later entries that the reporting node has applied.
     """
 
     name: str
@@ -72,10 +72,12 @@ class FeedStatus:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DatabaseStatus:
-    """A database of geraft.db, as far as the asked node has applied the log.
+    """Status of a database of geraft.db, according to the entries that the reporting node has applied.
 
-    commits: write transactions since it was created. waiting_writers: connections that wait for the write lease.
-    holder: the process with that lease, "host:pid"; "" if there is none. The caller chooses this text, so escape it.
+    commits: the number of write transactions since the database was created.
+    waiting_writers: the number of connections that wait for the write lease.
+    holder: the process that holds the write lease, as "host:pid"; "" if there is none. Clients supply this text, so
+    escape it before you display it.
     """
 
     name: str
@@ -184,7 +186,7 @@ class NodeStatus:
     clock_ahead_seconds: float = 0.0
     """On a leader, how far its wall clock is ahead of the wall clocks of a majority."""
     date_ahead_seconds: float = 0.0
-    """On a leader, how far the date and time that apps get are ahead of the wall clocks of a majority."""
+    """On a leader, how far the date and time in the log, which apps see, are ahead of the wall clocks of a majority."""
     state_difference: str = ""
     """On a leader, which members have different states without being in quarantine; empty if none is known."""
     identity: str = ""

@@ -21,10 +21,11 @@ SNAPSHOT_AGAIN_SECONDS = 5.0
 """Interval at which the app is asked for a new snapshot while the newest is unreadable. Doubles with each failure."""
 SNAPSHOT_AGAIN_SECONDS_MAX = 300.0
 APP_SLOW_SECONDS = 5.0
-"""An app that works on one entry for longer is reported as hanging."""
+"""Time that an app may work on one entry before it is reported as hanging."""
 
 STUCK_SECONDS = 60.0
-"""If the app is stuck at an entry for this long, the status adds advice for the case that no node can apply it."""
+"""Time for which the app must be stuck at an entry before the status gives advice on an entry that no node can
+apply."""
 
 
 class Watchdog:
@@ -141,17 +142,18 @@ class Watchdog:
 
 
 STALL_LIMIT = 3
-"""A leader transfers leadership after this many stalls within STALL_WINDOW_SECONDS."""
+"""Number of stalls within STALL_WINDOW_SECONDS after which a leader transfers leadership."""
 STALL_WINDOW_SECONDS = 30.0
 STALL_RECOVERY_SECONDS = 60.0
-"""A server may lead again after this time without a stall. The long delay keeps leadership from moving back and
+"""Time without a stall after which a server may lead again. The long delay keeps leadership from moving back and
 forth."""
 
 
 class StallHistory:
-    """Counts stalls of the process and its hub. Any thread may add one; the node loop evaluates them.
+    """Counts stalls of the process and its hub. Any thread may add a stall, and the node loop evaluates them.
 
-    count, seconds: number and total duration since the node was created.
+    count: the number of stalls since the node was created.
+    seconds: the total duration of these stalls.
     """
 
     def __init__(self) -> None:

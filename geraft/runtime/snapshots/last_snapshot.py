@@ -1,6 +1,8 @@
-"""The snapshot that a node makes as it stops, so that an edited class need not apply old entries at the next start.
+"""The snapshot that a node makes when it stops.
 
-It is made after the node loop has ended and the app has applied its last entry. So it is recorded without the core.
+The user may edit the replicated class before the next start. With this snapshot, the edited class need not apply old
+entries. The snapshot is made after the node loop has ended and the app has applied its last entry, so it is recorded
+without the core.
 """
 
 from __future__ import annotations
@@ -20,7 +22,8 @@ log = Logger(__name__)
 
 
 def make_last_snapshot(parts: NodeComponents) -> None:
-    """Make a snapshot if the user's code has applied entries after the newest one. This is the applier's last task."""
+    """Make a snapshot if the user's code has applied entries since the newest snapshot. This is the applier's last
+    task."""
     applier, catalogue = parts.applier, parts.snapshot_manager.catalogue
     index, newest_index = applier.last_whole_index, catalogue.newest_index
     if parts.user_class is None or index <= newest_index or not parts.snapshot_manager.ended:

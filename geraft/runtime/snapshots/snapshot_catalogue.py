@@ -23,18 +23,19 @@ from geraft.threads.yield_timer import YieldTimer
 log = Logger(__name__)
 
 WRONG_STATE = "the state that it holds is not that of a majority"
-"""The damage that is recorded for a snapshot with intact bytes that was made from a wrong state."""
+"""The reason that is recorded for a snapshot whose bytes are intact, but which was made from a wrong state."""
 
 SNAPSHOTS_KEPT = 2
 
 
 class SnapshotCatalogue:
-    """Tracks the snapshots in the store's catalogue, including pending changes, and the app's stored snapshots. Any
-    thread.
+    """Tracks which snapshots are recorded in the log store or about to be, and which snapshots the app has stored.
 
-    forget: removes a snapshot from the store's catalogue, and then calls `forgotten`.
-    found_damaged: called once for each snapshot that turns out to be unreadable while the node runs.
-    failed: called for each snapshot that is unreadable at the start.
+    Any thread may use it.
+
+    forget: a callback that removes a snapshot's record from the store, and then calls forgotten().
+    found_damaged: a callback that is called once for each snapshot that turns out to be unreadable while the node runs.
+    failed: a callback that is called for each snapshot that is unreadable at the start.
     damaged: the errors of unreadable snapshots, by index.
     unrecorded: the indexes of new snapshots that the store is about to record.
     """
@@ -95,10 +96,10 @@ class SnapshotCatalogue:
             return self.damaged.get(max(self._recorded, default=0), "")
 
     def is_recorded_or_pending(self, index: int) -> tuple[bool, bool]:
-        """Return two flags about the snapshot of this index.
+        """Return a pair of flags (is_recorded, is_pending) for the snapshot of this index.
 
-        The first is whether it or a newer snapshot is recorded and readable. The second is whether it is about to be
-        recorded.
+        is_recorded: whether this snapshot or a newer one is recorded and readable.
+        is_pending: whether this snapshot is about to be recorded.
         """
         with self._guard:
             return max(self._sound(), default=0) >= index, self._may_be_recorded(index)
@@ -119,9 +120,10 @@ class SnapshotCatalogue:
             self.unrecorded.add(index)
 
     def on_fetch_started(self, index: int) -> None:
-        """A fetched snapshot is about to be stored. It is kept until it is recorded or discarded.
+        """Note that a fetched snapshot is about to be stored. It is protected from deletion until it is recorded or
+        discarded.
 
-        Blocks while a snapshot is being deleted, as that may have the same index.
+        Blocks while any snapshot is being deleted, because that snapshot may have the same index.
         """
         with self._deletion, self._guard:
             self._arriving[index] += 1
@@ -186,8 +188,10 @@ class SnapshotCatalogue:
                 log.exception("snapshot %d could not be deleted; the next start tries again", index)
 
     def distrust(self, sound_index: int, last_index: int) -> None:
-        """Mark all snapshots after sound_index as damaged. sound_index: the last check at which the state matched the
-        majority's."""
+        """Mark the snapshots after sound_index, up to last_index, as damaged, because they may hold a wrong state.
+
+        sound_index: the index of the last state check at which the state matched the majority's.
+        """
         with self._guard:
             self._distrusted = range(sound_index + 1, last_index + 1)
             made_since = [self._recorded[index] for index in self._sound() if index in self._distrusted]
@@ -272,11 +276,14 @@ class SnapshotCatalogue:
     # At the start
 
     def recover(self, state: StoredState) -> Snapshot | None:
-        """Install the newest readable snapshot in the app, and delete snapshots that the catalogue does not have.
+        """Install the newest readable snapshot in the app, and return it.
 
-        Returns that snapshot, or None if there is none and the log begins at 1. Reports damaged ones. Call on the
-        applier's thread before any other work. Raises StorageCorrupt if no readable snapshot is left that the log
-        continues, and StorageForeign for the snapshots of another app.
+        Return None if there is no such snapshot and the log begins at index 1. Damaged snapshots are reported, and
+        snapshots without a record in the catalogue are deleted. Call this on the applier's thread before any other
+        work.
+
+        Raises StorageCorrupt if the log was compacted and no readable snapshot covers the removed entries. Raises
+        StorageForeign if the snapshots belong to another app.
         """
         chosen = foreign = None
         for snapshot in reversed(state.snapshots):

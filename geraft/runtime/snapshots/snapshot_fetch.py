@@ -29,10 +29,11 @@ class FetchFailed(Exception):
 
 
 class SnapshotFetch:
-    """A snapshot that is being fetched from the leader. The transport puts bytes in; the applier's thread takes them
-    out.
+    """A snapshot that is being fetched from the leader. The transport puts bytes in, and the applier's thread takes
+    them out.
 
-    offset: bytes received so far, which is where a broken stream resumes. error: why the fetch failed.
+    offset: the number of bytes received so far. A broken stream resumes at this offset.
+    error: why the fetch failed, if it did.
     """
 
     def __init__(self, leader: str, last_entry: EntryId) -> None:
@@ -116,7 +117,7 @@ class SnapshotFetch:
         chunks = self._chunks(snapshot)
         save_snapshot(chunks, snapshot.index)
         for _ in chunks:  # the checksum is compared after the last chunk, so the app must take all of them
-            raise StorageCorrupt(f"save_snapshot of {snapshot.index} did not read all bytes")
+            raise StorageCorrupt(f"the app's save_snapshot() did not read all bytes of snapshot {snapshot.index}")
         if self.cancelled:
             raise FetchCancelled
         return snapshot

@@ -41,12 +41,13 @@ READ_BYTES = 4 * 1024 * 1024
 
 
 class LoggedCommands(Sequence[bytes]):
-    """The commands for a fold: all that the app received after a snapshot, up to the entry last_index.
+    """The commands for a fold: all commands that the app received after a snapshot, up to the entry last_index.
 
-    If the snapshot is None, they begin at the start of the log.
+    If the snapshot is None, the commands begin at the start of the log.
 
-    Each iteration reads them from the store, a few MiB at a time. A command that a client repeated appears once, as
-    determined by the session table of the snapshot. Raises StorageFailed if the log has lost some of them.
+    Each iteration reads the commands from the store, a few MiB at a time. A command that a client repeated is yielded
+    only once; the snapshot's session table identifies the repetitions. Iterating raises StorageFailed if the log has
+    lost some of the entries.
     """
 
     def __init__(self, storage: RaftStorage, after: Snapshot | None, last_index: int) -> None:
@@ -89,19 +90,20 @@ class LoggedCommands(Sequence[bytes]):
 
 
 PREPARE_SECONDS = 0.002
-"""Pause between two steps by which an app prepares a copy."""
+"""Pause between two steps while an app prepares a copy of its state in small steps."""
 FAILURES_MAX = 10
-"""Limit for the count of failed snapshots. Each failure doubles the time to the next attempt, and an app may fail very
-often."""
+"""Upper limit for the counter of failed snapshots. Each counted failure doubles the time to the next attempt, so
+this limit caps the backoff."""
 BATCH_BYTES = 256
 """Approximate size of a batch in the log, in addition to its entries."""
 ENDED = "the node ended before the snapshot was made and recorded"
 
 
 class CopiedState(NamedTuple):
-    """A copy of the app's state after snapshot_index. store: a function that makes it durable; None if it is already.
+    """A copy of the app's state after snapshot_index.
 
-    by_growth: whether only the size of the log caused it, not a request.
+    store: a function that makes the copy durable; None if the copy is durable already.
+    by_growth: whether the snapshot was triggered only by the size of the log, and not by a request.
     """
 
     snapshot_index: int
@@ -111,10 +113,10 @@ class CopiedState(NamedTuple):
 
 
 class FoldWork(NamedTuple):
-    """Request to fold an older snapshot and the log into a snapshot of snapshot_index. waiting: the callers that asked
-    for it.
+    """Request to make a snapshot of snapshot_index from an older snapshot and the commands in the log (a fold).
 
-    by_growth: as in CopiedState.
+    waiting: the callers that asked for the snapshot.
+    by_growth: whether the snapshot was triggered only by the size of the log, and not by a request.
     """
 
     snapshot_index: int
@@ -130,9 +132,11 @@ class DeleteWork(NamedTuple):
 
 
 class SnapshotManager(WorkerThread, SnapshotMaker):
-    """Makes snapshots on its own thread, so that the hub, the log writer and the applier go on. Any thread may call it.
+    """Makes snapshots on its own thread, so that the hub, the log writer and the applier are not blocked.
 
-    catalogue: the snapshots that exist.
+    Any thread may call it.
+
+    catalogue: the SnapshotCatalogue that tracks the existing snapshots.
     """
 
     def __init__(
@@ -203,17 +207,16 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
         self._set_due()
 
     def _set_due(self) -> None:
-        """Schedule the next snapshot for when the log has grown by the size of the state. After failures, schedule it
-        later.
+        """Schedule the next snapshot for when the log has grown by the size of the state, or later after failures.
 
-        So the node writes no more bytes for snapshots than for the log.
+        With this rule, the node writes no more bytes for snapshots than for the log.
         """
         newest = self.newest
         size_bytes = max(self._log_bytes_min, newest.size_bytes if newest is not None else 0)
         self._due_bytes = size_bytes * 2.0**self._failures if self._log_bytes_min else math.inf
 
     def log_grew(self, size_bytes: int) -> None:
-        """Count a batch for the app; start a snapshot if the log has grown enough. On the applier's thread."""
+        """Add the size of a batch to the log's growth, and start a snapshot if one is due. On the applier's thread."""
         self._grown_bytes += size_bytes + BATCH_BYTES
         if self._grown_bytes >= self._due_bytes:
             self._ask(None, may_copy=True, by_growth=True)
@@ -237,7 +240,7 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
     def failed(self, index: int, error: Exception, *, by_growth: bool = False) -> None:
         """Record that no snapshot of index could be made. The log is kept, and the next request tries again.
 
-        An app without snapshots causes no error as long as none is asked for.
+        If the app does not support snapshots, that counts as an error only if a snapshot was explicitly requested.
         """
         self._failures = min(self._failures + 1, FAILURES_MAX)
         self._set_due()
@@ -293,9 +296,10 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
         self.queue.put(DeleteWork(index))
 
     def fold(self) -> None:
-        """Make a snapshot from an older one and the log, one at a time.
+        """Make a snapshot from an older snapshot and the commands in the log (a fold). Only one fold runs at a time.
 
-        A fold gets commands without their times and feature levels. So an app that uses those is copied instead.
+        A fold passes neither log times nor feature levels to the app. If the app uses either, its state is copied
+        instead.
         """
         self._ask(None, may_copy=needs_copied_snapshots(self._app))
 
@@ -346,14 +350,18 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
         self._request_applied_state(take_state)
 
     def _request_applied_state(self, take_state: Callable[[int, bytes], None]) -> None:
-        """Call back on the applier's thread between two entries, with the last index and the encoded ClusterState."""
+        """Have take_state called on the applier's thread, between two entries.
+
+        take_state: a callback that receives the index of the last applied entry and the encoded ClusterState.
+        """
         self._applier.queue.put(AppliedStateRequest(take_state))
 
     def _postpone(self, take_state: Callable[[int, bytes], None]) -> bool:
-        """Postpone the request if a copy would delay writes now. Return whether it was postponed.
+        """Postpone the request for a snapshot if copying the state now would delay writes. Return whether it was
+        postponed.
 
-        Some apps encode a copy in the background while writes go on. For them, a second copy during that time would be
-        expensive.
+        Some apps encode a copy of their state in the background while writes continue. A second copy during that time
+        would be expensive.
         """
         with self._guard:
             is_storing = self._is_storing or self._copy is not None
@@ -368,8 +376,10 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
         return True
 
     def _copy_now(self, index: int, sessions: bytes, waiting: Sequence[Waiter], by_growth: bool) -> bool:
-        """Ask the app to copy its state, if it supports copies and this state has no snapshot yet. On the applier's
-        thread."""
+        """Ask the app to copy its state, and return whether a copy was attempted. On the applier's thread.
+
+        Return False if the app does not support copies, or if this state already has a snapshot.
+        """
         if any(self.catalogue.is_recorded_or_pending(index)):
             return False
         try:
@@ -469,11 +479,11 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
         self._measure(index, sessions, by_growth)
 
     def _measure(self, index: int, sessions: bytes, by_growth: bool) -> None:
-        """Read the new snapshot to measure its size and checksum as a follower would receive it, and report it to the
-        core.
+        """Read the new snapshot back to measure its size and checksum, and report it to the core.
 
-        An empty snapshot is rejected if only the size of the log caused it: such an app was written without snapshots,
-        and compacting the log would lose its state.
+        The snapshot is read in the same way as when it is sent to a follower. An empty snapshot is rejected if it was
+        triggered only by the size of the log. Such an app does not implement snapshots, so compacting the log would
+        lose its state.
         """
         try:
             size_bytes, checksum = measure(self._app.open_snapshot(index))
@@ -495,8 +505,8 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
         try:
             if needs_copied_snapshots(self._app):
                 raise NotImplementedError(
-                    "an app with a time_passed or a feature_level_raised needs a copy_snapshot: fold_snapshot gets"
-                    " neither times nor feature levels"
+                    "the app defines time_passed() or feature_level_raised(), but fold_snapshot() receives neither"
+                    " times nor feature levels: implement copy_snapshot()"
                 )
             with contextlib.ExitStack() as stack:
                 old = self.catalogue.newest_checked(stack)
@@ -536,7 +546,8 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
 class PeriodicFold:
     """Starts a snapshot at regular intervals, if Config.compaction_interval_seconds is set.
 
-    fold: starts the snapshot; never blocks. now_seconds: of the same clock as in the other methods.
+    fold: a function that starts the snapshot without blocking.
+    now_seconds: the present time. All methods must get their times from the same clock.
     """
 
     def __init__(self, interval_seconds: float, fold: Callable[[], None], now_seconds: float) -> None:

@@ -36,24 +36,28 @@ log = Logger(__name__)
 SEED_PAUSE_SECONDS = 0.25
 """Pause between two requests to the seeds."""
 MEMBER_PROBE_SECONDS = 0.5
-"""How long a restarted member waits for the seeds, to check that they belong to its cluster."""
+"""How long a restarted member waits for the seeds (the addresses in `join`), to check that they belong to its
+cluster."""
 ADD_SECONDS = 5.0
-"""Time limit for one request to be added."""
+"""Time limit for one request to add this node to the cluster."""
 SETTLE_SECONDS = 300.0
 """Time limit for one request to become a voter, which includes catching up. After that the request is repeated."""
 SETTLE_PAUSE_SECONDS = 2.0
 CATCH_UP_POLL_SECONDS = 0.05
 UNSETTLED_SECONDS = 15.0
-"""How long an incomplete join is not logged. An election or another membership change may delay it this long."""
+"""How long a join may stay incomplete before that is logged. An election or another membership change can cause such
+a delay."""
 
 
 class ClusterJoin:
     """Makes a node a member of an existing cluster, and later a voter in it.
 
-    seeds: creates the client that asks other servers.
+    The seeds are the servers at the addresses in the setting `join`.
 
-    must_request_admission: whether the cluster does not have this node yet. addresses: the members' addresses according
-    to the seeds, used until the log has addresses. other_addresses: further addresses at which members may be.
+    seeds: a function that creates the client that queries other servers.
+    must_request_admission: whether the node is not yet a member of the cluster.
+    addresses: the members' addresses as the seeds reported them. They are used until the log has addresses.
+    other_addresses: further addresses at which members may be reachable.
     """
 
     def __init__(self, spec: NodeSpec, parts: NodeComponents, life: Lifecycle, seeds: Callable[[], SeedClient]) -> None:
@@ -67,9 +71,9 @@ class ClusterJoin:
         self.other_addresses: Sequence[str] = ()
 
     def cluster_to_join(self, state: StoredState, deadline: float) -> str:
-        """Id of the cluster of the seeds, which this node joins; "" if it is a member already.
+        """Return the id of the seeds' cluster, which this node is to join; "" if the node is a member already.
 
-        Raises JoinRefused with the reason.
+        Raises JoinRefused with the reason if the node can't join.
         """
         identity, seeds = state.identity, self._seeds()
         if identity is not None and state.configurations:
@@ -149,14 +153,16 @@ class ClusterJoin:
             if monotonic() > deadline or self._life.phase is not Phase.RUNNING:
                 raise JoinRefused(
                     f"{self._id} was added as a learner, but the leader does not reach it at {address}: correct"
-                    f" advertise or listen, remove {self._id!r} and start over an empty store"
+                    f" the setting advertise or listen, remove {self._id!r} from the cluster, and start this node"
+                    " again with an empty store"
                 )
             sleep(0.05)
 
     def complete_membership(self, mark: NewcomerMark) -> None:
-        """Report a changed address to the cluster, and become a voter if this node joined as one.
+        """Report a changed address to the cluster, and request promotion if this node is meant to be a voter.
 
-        Runs in its own greenlet and retries until that is done. Then it removes the store's newcomer mark.
+        Runs in its own greenlet and retries until both are done. Then it removes the mark in the store that identifies
+        the node as a newcomer.
         """
         said, patience_ends = "", monotonic() + UNSETTLED_SECONDS
         while self._life.phase is Phase.RUNNING and self._life.hub is not None:
@@ -224,11 +230,11 @@ class ClusterJoin:
         raise error
 
     def _check_own_cluster(self, seeds: SeedClient, address: str) -> None:
-        """Raise WrongCluster unless the other server lists this node, or a store that this node knows, among its
-        members.
+        """Raise WrongCluster unless the server at `address` belongs to this node's cluster.
 
-        A founder that returns with an empty store leads a second cluster with the same id, and would add this node
-        (docs/hazards.md, rule 22).
+        That server's members must include this node, or a store that this node knows. An equal cluster id is not
+        enough: a founder that restarts with an empty store can lead a second cluster with the same id, and would add
+        this node to it (docs/hazards.md, rule 22).
         """
         answers, reasons = seeds.cluster_infos([address], ADD_SECONDS)
         if not answers:
@@ -250,10 +256,10 @@ def _foreign(identity: Identity, cluster_id: str) -> JoinRefused:
 
 
 def _needs_promotion(raft: Raft) -> bool:
-    """Whether this node still has to be promoted, as it never was a voter with this store. A demoted voter stays a
-    learner.
+    """Whether this node still has to be promoted to a voter.
 
-    Earlier servers with the same id and another store do not count.
+    That is the case only if it has never been a voter, so a demoted voter stays a learner. Earlier servers with the
+    same id and another store do not count.
     """
     voters = [member for _, known in list(raft.log.configurations) for member in (*known.voters, *known.outgoing)]
     return not any(member.id == raft.id and member.store_id == raft.store_id for member in voters)

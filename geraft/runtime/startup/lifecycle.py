@@ -1,19 +1,19 @@
-"""Start, stop and failure of a node. A node starts once and ends once, whatever hangs.
+"""Start, stop and failure of a node. A node starts once and ends once, even if some of its components hang.
 
 A node ends in this order, whether it is stopped or fails:
 
-1. It announces the end by the health service and the signal node_stopping. A stopped node with a user's class
-   applies the commands in its log. A stopped leader transfers its leadership.
+1. It announces the end through the health service and the signal node_stopping. On a regular stop, a node that runs a
+   user's class applies the commands in its log, and a leader transfers its leadership.
 2. The node loop ends, and with it the core. The stall detector no longer watches the hub for this node.
 3. Quiescence ends, the inbox closes, and every waiting caller gets an answer.
-4. After those answers have left, the transport stops. Then the signal node_stopped is sent.
+4. After those answers have been sent, the transport stops. Then the signal node_stopped is sent.
 5. The threads that work for the app end after their queued work: applier, snapshots, reads, log reads, signals. Calls
-   that wait for a hanging app get an error. If a user's class has applied entries, the applier of a stopped node makes
-   a snapshot first.
-6. The log writer ends last, as the others may still write, and closes the store.
+   that wait for a hanging app get an error. On a regular stop, the applier first makes a snapshot if a user's class
+   has applied entries.
+6. The log writer ends last, because the other threads may still write, and closes the store.
 7. The node releases its hub.
 
-A failing node takes steps 1 to 4 by itself, and the others when `stop` is called.
+A failing node takes steps 1 to 4 by itself, and the other steps when stop() is called.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ from geraft.threads.waiters import Waiter, fail, finish
 log = Logger(__name__)
 
 LEAVE_SECONDS = 2.0
-"""Time limit for steps 2 to 4 of a failing node."""
+"""Time limit for a failing node to end its loop, answer its callers and leave the network (steps 2 to 4 above)."""
 TEAR_DOWN_SECONDS = 5.0
 """Time limit for releasing everything after a failed start."""
 LOG_SECONDS = 1.0
@@ -57,7 +57,8 @@ HANG_MESSAGES = {
     "dispatcher": "a receiver of a signal hangs; its thread is abandoned",
     "log_reader": "a read of the log store hangs; its thread is abandoned",
 }
-"""The components that end in step 5, each with the log message if it does not end in time."""
+"""The log message for each worker thread that does not end in time when the node stops, by component name (step 5
+above)."""
 
 
 class Phase(Enum):
@@ -111,11 +112,13 @@ class StartDeadline:
 
 
 class Lifecycle:
-    """Starts and stops the components of one node. Methods may be called on any thread unless their docstrings state
+    """Starts and stops the components of one node. Any thread may call its methods, unless their docstrings state
     otherwise.
 
-    hub, network, greenlets: set by the function that starts the node, once they exist. release: releases the hub.
-    listen: the node's address until there is a network.
+    hub, network, greenlets: the node's hub, transport and greenlets. The function that starts the node sets these
+    attributes once the objects exist.
+    release: a function that releases the hub.
+    listen: the address to report for the node until its transport exists.
     """
 
     def __init__(self, parts: NodeComponents, label: str, listen: str = "") -> None:
@@ -134,7 +137,7 @@ class Lifecycle:
         self.stop_ticks: Callable[[], None] = lambda: None  # for timers, and a ticker that many nodes share
         self.stop_watch: Callable[[], None] = lambda: None
         self.offline: GeventEvent | None = None
-        """Set once the node has left the network (step 4)."""
+        """Event that is set once the node has stopped its transport."""
         self.stop_wanted = False
         self._ran = False
         self._stopped_signal_sent = False
@@ -145,7 +148,10 @@ class Lifecycle:
     # Start
 
     def start(self, begin: Callable[[StartDeadline], None], timeout_seconds: float) -> None:
-        """Run `begin`, which starts the components and calls `runs`. If it raises, everything is released again."""
+        """Start the node by calling `begin`. If that raises, everything is released again.
+
+        begin: a function that starts the components and then calls runs().
+        """
         with self._lock:
             if self.phase is not Phase.NEW:
                 raise NodeStopped(
@@ -277,9 +283,9 @@ class Lifecycle:
         self.failed(greenlet.exception or GeraftError("a greenlet of the node ended"))
 
     def go_offline(self, timeout_seconds: float) -> None:
-        """Steps 2 to 4: end the node loop, answer all callers, leave the network. A second call waits for the first.
+        """End the node loop, answer all callers and stop the transport (steps 2 to 4 in the module docstring).
 
-        On the hub.
+        Runs on the hub. A second call waits until the first has finished.
         """
         if self.offline is not None:
             self.offline.wait(timeout_seconds)
@@ -321,8 +327,8 @@ class Lifecycle:
     def stop(self, timeout_seconds: float) -> None:
         """Transfer leadership, answer all callers and release everything, within the time limit.
 
-        If another thread is starting or stopping the node, wait for that. Calls from the node's own threads, and from a
-        signal handler that interrupted a start or stop, return at once.
+        If another thread is starting or stopping the node, wait until it has finished. The method returns at once if it
+        is called from one of the node's own threads, or from a signal handler that interrupted a start or stop.
         """
         self.attached_to = ""
         if self.generation != fork_generation():
@@ -366,7 +372,7 @@ class Lifecycle:
             self._end_transition()
 
     def _report_unhealthy(self) -> None:
-        """Report the end by the health service, before anything stops."""
+        """Make the health service report that the node is not serving. Call this before any component stops."""
         if self.network is not None:
             self.network.report_unhealthy()
 
@@ -408,9 +414,10 @@ class Lifecycle:
             pass  # the node is ending already; without a transfer the other members elect a leader after a timeout
 
     def _tear_down(self, timeout_seconds: float) -> None:
-        """Carry out steps 2 to 7, whatever state the components are in. May be called again.
+        """Stop and release all components, whatever state they are in (steps 2 to 7 in the module docstring).
 
-        A component that hangs is waited for only during its share of the time limit.
+        Each component gets a share of the time limit, so a hanging component does not use up all of it. May be called
+        again.
         """
         deadline = monotonic() + timeout_seconds
 
@@ -459,7 +466,8 @@ class Lifecycle:
 
 
 def _explained(cause: BaseException) -> BaseException:
-    """Return the cause of a failure, or a GeraftError that describes it if its own message does not."""
+    """Return the cause of a failure, or a GeraftError that describes the cause if its own message is not
+    informative."""
     if raised_by_signal_handler(cause):
         error = GeraftError(
             f"a signal handler raised {cause!r} inside work of the node or the app that must not be repeated: start the"

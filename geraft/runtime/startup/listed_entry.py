@@ -37,13 +37,14 @@ REQUEST_SECONDS = 5.0
 STORE_SECONDS = 60.0
 """Time limit for a write to the store."""
 QUIET_SECONDS = 10.0
-"""How long the node waits before it logs a warning: the other machines may be starting."""
+"""How long the node waits for the other members before it logs a warning. Their machines may still be starting."""
 
 
 class ListedEntry:
-    """Brings a node with a list of members into a cluster. For the hub.
+    """Makes a node with an empty log found or join a cluster, using its list of members. Use it only on the hub.
 
-    set_addresses: receives the other members' addresses from the cluster, as the log does not have them yet.
+    set_addresses: a callback that receives the other members' addresses as the cluster reports them. The node needs
+    them because its log has no addresses yet.
     """
 
     def __init__(
@@ -85,8 +86,10 @@ class ListedEntry:
         parts.entry_wait = None
 
     def _move(self, answers: dict[str, Standing], errors: Mapping[str, Exception]) -> Wait | None:
-        """Carry out the action that follows from a round of answers. Return a Wait with the reason, or None after
-        progress."""
+        """Carry out the action that follows from a round of answers.
+
+        Return None if that made progress. Otherwise return a Wait with the reason.
+        """
         move = next_move(self._own, answers, "" if self._parts.is_undecided else self._parts.identity.cluster_id)
         decided = {id for id, answer in answers.items() if not answer.is_undecided}
         self._own = replace(self._own, seen_decided=self._own.seen_decided | decided)
@@ -158,8 +161,10 @@ class ListedEntry:
         return None
 
     def _is_at_listed_address(self) -> bool:
-        """Whether this node's address in the list leads to this store. If not, the real member may be restarting
-        there."""
+        """Whether the server that answers at this node's address in the list is this node itself.
+
+        If it is not, the real member with this id may be restarting at that address.
+        """
         (reply,) = self._seeds.ask([self._own.listed[self._own.id]], use_dial=False).values()
         return not isinstance(reply, GeraftError) and reply.store_id == self._own.store_id
 

@@ -1,20 +1,24 @@
 """Checks the list of members in a node's settings against its store, when the node starts.
 
 A list of members (bootstrap=..., members=...) brings empty stores into a cluster (listed_entry.py). If the store has
-state, the list changes nothing, as the log has the members. The list is often outdated: it may name the founders
+state, the log defines the members, and the list changes nothing. The list is often outdated: it may name the founders
 although one of them was replaced. So a list is rejected only if it can't be meant for the cluster of the store. A
 differing list is still useful for addresses: MovedMembers tries them for members that do not answer.
 
 A store with state accepts these lists:
 
 - The founders or the present members, in any order, with or without learners.
-- All voters and further machines, unless these machines are half of the list and have formed another cluster.
-- With a warning, a list that shares a majority with the known members.
+- All voters plus further machines, unless these machines make up half of the list and have formed another cluster.
+- A list that shares a majority with the known members. This logs a warning.
 
-An undecided node accepts any list. Without a secret, so does a founder that has neither voted nor received a message
-from a leader. Stores of earlier releases do not record the name of their cluster. If a cluster name is given, they
-accept the list of the founders, and the list of the present members only while the log still has the founders. A list
-with a new address of this node is refused while a node answers at the old address, as the store may be a copy.
+There are some special cases:
+
+- An undecided node accepts any list.
+- In a cluster without a secret, a founder accepts any list until it has voted or received a message from a leader.
+- Stores of earlier releases do not record the name of their cluster. If a cluster name is given, such a store accepts
+  the list of the founders. It accepts the list of the present members only while its log still names the founders.
+- A list with a new address for this node is refused while a node answers at the old address, because the store may be
+  a copy.
 """
 
 from __future__ import annotations
@@ -45,18 +49,20 @@ log = Logger(__name__)
 
 
 def is_undecided(spec: NodeSpec, state: StoredState) -> bool:
-    """Whether the node has to ask the listed members before it founds or joins a cluster (listed_entry.py).
+    """Whether the node has to query the listed members before it founds or joins a cluster (listed_entry.py).
 
-    Groups of a RaftHost do not ask, as thousands of them would each open connections.
+    Groups of a RaftHost never query, because thousands of groups would each open their own connections.
     """
     return len(spec.bootstrap or ()) > 1 and not spec.group and state.took_no_part and not state.last_entry.index
 
 
 def prepare_store(spec: NodeSpec, storage: RaftStorage, state: StoredState, joined_id: str = "") -> StoredState:
-    """Check that the store belongs to this node and the given cluster; initialise it if it is empty.
+    """Check that the store belongs to this node and the given cluster, and initialise the store if it is empty.
 
-    state: the state of the open store. The function returns it, with any changes. joined_id: id of the cluster to join,
-    "" if there is none. Raises ConfigError, BootstrapRefused, StorageForeign.
+    Return the store's state with any changes. Raises ConfigError, BootstrapRefused or StorageForeign.
+
+    state: the state of the open store.
+    joined_id: the id of the cluster to join; "" if there is none.
     """
     id, listed, name, identity = spec.id, spec.bootstrap, spec.cluster_name, state.identity
     if listed is not None and id not in listed:
@@ -64,7 +70,10 @@ def prepare_store(spec: NodeSpec, storage: RaftStorage, state: StoredState, join
     is_blank = state.took_no_part and not state.last_entry.index
     if listed is not None and is_undecided(spec, state):
         if spec.has_secret and type(storage).recover is RaftStorage.recover:
-            raise ConfigError(f"{type(storage).__name__} needs the method recover to enter a cluster with a secret")
+            raise ConfigError(
+                f"{type(storage).__name__} does not implement recover(), which a store needs to found or join a cluster"
+                " that has a secret: implement recover(), or use another store"
+            )
         # The store id stays, as other servers may have founded a cluster with it.
         keeps_id = identity is not None and identity.node_id == id and is_store_of(identity.store_id, name) is not False
         store_id = identity.store_id if identity is not None and keeps_id else new_store_id(name)
@@ -89,10 +98,11 @@ def prepare_store(spec: NodeSpec, storage: RaftStorage, state: StoredState, join
 
 
 def _replaces_mistaken_list(spec: NodeSpec, listed: Mapping[str, str], state: StoredState) -> bool:
-    """Whether this list replaces a mistaken one: the store holds nothing but the first entry that another list created.
+    """Whether the store may start over with this list, because it holds only the first entry that a different list
+    created.
 
-    Always False for a list of several members with a secret, as such a list founds a cluster only after all its members
-    have answered.
+    This lets an operator correct a mistaken list. The result is always False for a list of several members with a
+    secret, because such a list founds a cluster only after all its members have answered.
     """
     identity = state.identity
     if identity is None or not state.took_no_part or (spec.has_secret and len(listed) > 1):
@@ -117,7 +127,8 @@ def _write_identity(
 
 TRY_SECONDS = 2.0
 TRIES = 4
-"""Every fourth try uses the less likely of a member's two addresses, as the member may be starting there."""
+"""How often the less likely of a member's two addresses is tried: once in TRIES attempts. The member may be starting
+there."""
 
 
 def check_member_list(spec: NodeSpec, state: StoredState) -> None:
@@ -166,8 +177,10 @@ def _known(state: StoredState) -> Configuration:
 
 
 def _has_name(state: StoredState, identity: Identity, name: str) -> bool:
-    """Whether the cluster was founded under this name. The cluster id shows this, as long as the log still has the
-    founders."""
+    """Whether the cluster was founded under this name.
+
+    The name can be verified against the cluster id as long as the log still names the founders.
+    """
     for _, configuration in state.configurations:
         voters = {member.id: member.address for member in configuration.voters}
         if is_founded_by(identity.cluster_id, voters, name):
@@ -184,12 +197,13 @@ def _as_text(members: Mapping[str, str]) -> str:
 
 
 class MovedMembers:
-    """Finds members whose address in the list differs from the one in the log, by trying both in turn.
+    """Finds members whose address in the list differs from their address in the log, by trying both addresses in
+    turn.
 
-    The list of the founders often stays in the settings for good, so with that list the address of the log comes first.
-    For the hub.
+    The listed address is tried first, unless the list is the one with which the cluster was founded. That list often
+    stays in the settings forever, and so is probably older than the log. Use this class only on the hub.
 
-    own_address: address of this node according to a newer list, if it has moved; otherwise "".
+    own_address: this node's new address, if a newer list shows that the node has moved; otherwise "".
     """
 
     def __init__(self, spec: NodeSpec, state: StoredState) -> None:
@@ -205,8 +219,8 @@ class MovedMembers:
         self._places = {id: (known[id].address, at) for id, at in moved.items()}
         self._elsewhere = set(self._places) if is_newer else set()
         self.is_whole_cluster = bool(self._places) and is_newer and len(moved) == len(listed.keys() - {spec.id})
-        """Whether the list has a new address for every other member. Then all have moved, or the list is of another
-        cluster."""
+        """Whether the list has a new address for every other member. Then either all members have moved, or the list
+        belongs to another cluster."""
 
     @property
     def addresses(self) -> list[str]:
@@ -225,10 +239,13 @@ class MovedMembers:
     def seek(
         self, peers: Callable[[], Mapping[str, str]], connected: Callable[[], frozenset[str]], look: Callable[[], None]
     ) -> None:
-        """Switch the address of each member that does not answer, until the log has the addresses of the list.
+        """Alternate between the two addresses of each member that does not answer. Runs in its own greenlet.
 
-        peers: returns the addresses in the log. look: reconnects with the addresses of `find`. Runs in its own
-        greenlet.
+        It ends once the log has a new address for each of these members.
+
+        peers: a function that returns the addresses in the log.
+        connected: a function that returns the ids of the connected peers.
+        look: a function that reconnects, using the addresses that find() returns.
         """
         preferred = frozenset(self._elsewhere)
         for turn in count(1):

@@ -56,17 +56,24 @@ from geraft.threads.stalls import Stall
 
 
 class NodeComponents:
-    """The components of one node. Each is created once, after those that it needs, and calls them directly.
+    """The components of one node. Each is created once, after the components that it needs, and calls these
+    directly.
 
-    They are created in three steps: the constructor makes the workers, which run on threads (log writer, log reader,
-    applier, snapshot manager, readers); `begin` makes the core, once the store is open and the app is restored;
-    `connect` makes the node loop and its handlers, once there is a transport. The log writer and the applier start
-    first, as they open the store and the app. They receive the components of the last step through their own `connect`
-    methods.
+    They are created in three steps:
 
-    on_crash: gets the error that ended a component. storage_pool, app_pool: threads for the store's and the app's work;
-    without them each component starts its own. wall_clock: Unix time in seconds. label: the node's name in log
-    messages.
+    1. The constructor creates the workers, which run on threads: log writer, log reader, applier, snapshot manager and
+       readers.
+    2. begin() creates the core, once the store is open and the app is restored.
+    3. connect() creates the node loop and its handlers, once there is a transport.
+
+    The log writer and the applier start first, because they open the store and the app. They receive the components of
+    step 3 later, through their own connect() methods.
+
+    on_crash: a callback that receives the error that ended a component.
+    storage_pool, app_pool: thread pools for the work of the store and of the app. Without them, each component starts
+    its own threads.
+    wall_clock: a function that returns the Unix time in seconds.
+    label: the node's name in log messages.
     """
 
     events_kind: type[LoopEvents] = LoopEvents
@@ -139,7 +146,7 @@ class NodeComponents:
 
     @property
     def has_user_code(self) -> bool:
-        """Whether the app runs commands of a user's class, so that the node makes a snapshot as it stops."""
+        """Whether the app runs commands of a user's class. If so, the node makes a snapshot when it stops."""
         return self.user_class is not None and self.user_class._geraft_has_user_code
 
     # The store and the app, each called on its own thread
@@ -151,8 +158,10 @@ class NodeComponents:
         return state
 
     def close_store(self) -> None:
-        """Close the store if this node opened it. Otherwise it may belong to another node. On the log writer's
-        thread."""
+        """Close the store, but only if this node opened it. On the log writer's thread.
+
+        A store that this node did not open may be in use by another node.
+        """
         if self.is_store_open:
             self.is_store_open = False
             self.storage.close()
@@ -224,10 +233,12 @@ class NodeComponents:
         why_refused: Callable[[str], str],
         readiness_changed: Callable[[str], None],
     ) -> None:
-        """Create the node loop and the handlers of its items and of the core's effects.
+        """Create the node loop, the handlers for the items of its inbox, and the handlers for the core's effects.
 
-        why_no_leader: explains NoLeader errors. why_refused: as in AdminRequestHandler. readiness_changed: as in
-        Readiness.
+        why_no_leader: a function that returns the explanation for NoLeader errors.
+        why_refused: a function that takes a peer's id and returns why the connection to that peer is refused.
+        readiness_changed: a callback that receives the reason why the node is not ready ("" if it is) whenever that
+        changes. It must not block.
         """
         settings, label, inbox, events, dispatcher = (
             self._settings,

@@ -1,4 +1,5 @@
-"""Checks that stop a node with data if its list of members leads to another cluster, or if a copy of the node runs."""
+"""Checks that keep a node with existing data from running if its list of members points to another cluster, or if a
+copy of the node is already running."""
 
 from __future__ import annotations
 
@@ -15,9 +16,9 @@ from geraft.storage.base import Identity, StoredState, is_store_of
 from geraft.transport.clients.seeds import SeedClient, shows_leader
 
 PAUSE_SECONDS = 1.0
-"""Pause between two rounds of questions."""
+"""Pause between two rounds of queries to the listed servers."""
 ANSWER_SECONDS = 0.5
-"""Time limit for an answer. The start of a node waits for it."""
+"""Time limit for a listed server's answer. It is short, because the start of a node waits for the answers."""
 
 MembersAt = Callable[[list[str]], list[pb.ClusterInfoRep]]
 """The type of the function `members_at` without its first argument."""
@@ -36,24 +37,26 @@ def check_cluster_at(seeds: SeedClient, addresses: list[str], identity: Identity
 
 
 def check_is_no_copy(seeds: SeedClient, left_address: str, identity: Identity) -> None:
-    """Raise BootstrapRefused if the cluster still answers at the address that this node has left.
+    """Raise BootstrapRefused if this node has a new address, but a node with its identity still answers at
+    left_address.
 
-    Then the store is a copy: two nodes with one identity would vote and acknowledge entries twice.
+    This node's store is then a copy. Two nodes with one identity would vote twice and acknowledge entries twice.
     """
     answers = members_at(seeds, [left_address])
     if any(one.cluster_id == identity.cluster_id and one.store_id in ("", identity.store_id) for one in answers):
         raise BootstrapRefused(
             f"node {identity.node_id!r} of cluster {identity.cluster_id} still runs at {left_address}, so this"
-            " store is a copy of its store: to move that node, stop it first. To make a second cluster, use geraft"
+            " store is a copy of its store. To move that node here, stop it first. To make a second cluster, use geraft"
             " backup and geraft restore"
         )
 
 
 def check_is_no_second_restore(members_at: MembersAt, state: StoredState) -> None:
-    """Raise BootstrapRefused if the store is freshly restored, and the cluster of that restore has removed this node.
+    """Raise BootstrapRefused if this store was just restored, but a running cluster from the same backup has removed
+    this node.
 
-    Two restores of one backup to one list have the same cluster id. If removed machines repeated the restore, they
-    would form a second cluster, and members of the first cluster might follow its leader.
+    Restoring one backup twice with the same list of members gives the same cluster id. If removed machines repeated the
+    restore, they would form a second cluster with that id, and members of the first cluster might follow its leader.
     """
     identity = state.identity
     if identity is None or not state.snapshots or state.last_entry.term != 1:  # the first leader has term 2
@@ -75,9 +78,8 @@ def check_is_no_second_restore(members_at: MembersAt, state: StoredState) -> Non
 class RivalWatch:
     """Detects a rival: a second cluster among the servers in this node's list of members.
 
-    It queries the listed servers that are not voters of this node's cluster, if they are at least half of the list.
-
-    See docs/hazards.md, rule 21.
+    It queries the listed servers that are not voters of this node's cluster. It does so only if they make up at least
+    half of the list. See docs/hazards.md, rule 21.
     """
 
     def __init__(self, spec: NodeSpec, parts: NodeComponents, members_at: MembersAt) -> None:
@@ -113,8 +115,8 @@ class RivalWatch:
     def _addresses(self, configuration: Configuration) -> list[str]:
         """Return the addresses to query.
 
-        A group of a RaftHost whose list is that of its founders queries none, as a process may run thousands of such
-        groups.
+        The result is empty for a group of a RaftHost that still has the list with which it was founded. A process may
+        run thousands of such groups, so their queries would cost too much.
         """
         spec = self._spec
         if spec.group and is_founded_by(self._parts.identity.cluster_id, self._listed, spec.cluster_name):
@@ -122,8 +124,8 @@ class RivalWatch:
         return self._outside(configuration.voter_ids) if spec.id in configuration.members else []
 
     def _outside(self, ids: Container[str]) -> list[str]:
-        """Return the addresses of the other listed servers that are not in `ids`, if they are at least half of the
-        list."""
+        """Return the addresses of the other listed servers that are not in `ids`; [] if they are fewer than half of
+        the list."""
         addresses = [at for id, at in self._listed.items() if id != self._spec.id and id not in ids]
         return addresses if 2 * len(addresses) >= len(self._listed) else []
 
@@ -150,7 +152,7 @@ class RivalWatch:
 
 
 def _rival_error(identity: Identity, cluster_id: str) -> BootstrapRefused:
-    """Return the error for a node that finds a member of the cluster with this id at the addresses of its list."""
+    """Return the error for a node that finds a member of another cluster, cluster_id, at an address in its list."""
     other = f"cluster {cluster_id}" if cluster_id != identity.cluster_id else "a second cluster with that id"
     return BootstrapRefused(
         f"the store holds the state of cluster {identity.cluster_id}, but a member of {other} answers at the addresses"

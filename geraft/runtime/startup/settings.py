@@ -47,9 +47,10 @@ class NodeSpec:
 class ComponentSettings:
     """Settings of a node's components, named as in Config.
 
-    core: the settings of the Raft core. sessions: limits of sessions opened while the node leads. followers_read:
-    whether followers answer linearizable reads. level_allowed: the highest feature level to which the node lets its
-    cluster rise.
+    core: the settings of the Raft core.
+    sessions: the limits of sessions that are opened while the node leads.
+    followers_read: whether followers answer linearizable reads.
+    level_allowed: the highest feature level that the node allows its cluster to use.
     """
 
     core: Settings
@@ -97,8 +98,8 @@ def session_limits(config: Config) -> sessions.SessionLimits:
 class SettingsRequest(Waiter):
     """A call that waits for a change of settings.
 
-    change: called on the node loop between two steps of the core. Returns the answer to the caller and the new settings
-    of the core, or raises ConfigError without an effect.
+    change: a function that makes the change. It is called on the node loop between two steps of the core, and returns
+    the answer for the caller and the core's new settings. If it raises ConfigError, nothing has changed.
     """
 
     __slots__ = ("change",)

@@ -76,7 +76,10 @@ class SharedRuntime:
         return self.storage_pool if storage.native or not monkey.is_module_patched("threading") else self.app_pool
 
     def start(self, timeout_seconds: float) -> None:
-        """Listen. Raises AddressInUse, ConfigError, GrpcHubTaken, and releases everything again in that case."""
+        """Start the shared resources and listen.
+
+        Raises AddressInUse, ConfigError or GrpcHubTaken, after releasing everything again.
+        """
         with self._lock:
             if self._state != "was not started":
                 raise NodeStopped(f"the host {self._state}: a host can be started only once; make a new RaftHost")
@@ -143,7 +146,9 @@ class SharedRuntime:
     def check(self) -> None:
         """Raise NodeStopped if the host is not running, or NodeForked in a forked child."""
         if self._generation != fork_generation() and self._state != "was not started":
-            raise NodeForked("this host was started before a fork and does not run in the child: start one there")
+            raise NodeForked(
+                "this host was started before a fork and does not run in the child: start a new RaftHost in the child"
+            )
         if self._state != "runs":
             raise NodeStopped(f"the host {self._state}: start it before its nodes")
 
@@ -164,7 +169,7 @@ class SharedRuntime:
         return self._server.address if self._server is not None and self._server.address else self._listen
 
     def report_unhealthy(self) -> None:
-        """Report the end by the health service, before anything stops."""
+        """Make the health service report that the host is not serving. Call this before anything stops."""
         if self._multiplexer is not None:
             self._multiplexer.health.update({"": False})
 
