@@ -571,6 +571,9 @@ def test_a_member_without_frames_is_reached_over_grpc_until_it_supports_them(mon
         earlier.transport.stop()
         with Peer("n2", address) as later:
             wait_until(lambda: n1.transport.send("n2", n1.heartbeat(2)) or n1.has_event("connected", "n2", "frames"))
+            # That event is about the connection for appends. Votes use the other one, and may be lost until it is up.
+            connection: Any = n1.transport._links["n2"]._connection
+            wait_until(lambda: n1.transport.send("n2", n1.heartbeat(3)) or connection._others.up)
             n1.transport.send("n2", vote)
             wait_until(lambda: later.got(RequestVote))
 
