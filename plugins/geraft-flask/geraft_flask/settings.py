@@ -19,6 +19,9 @@ def read_settings(config: Mapping[str, Any], prefix: str = "GERAFT") -> SiteSett
     values = {name: config.get(setting, os.environ.get(setting)) for setting, name in names.items()}
     if isinstance(values["SECRET"], str):
         values["SECRET"] = HiddenText(values["SECRET"])
+    if values["MEMBERS"] not in (None, "") and not values["MEMBERS"]:
+        # With a computed list that came out empty, each machine would found a cluster of its own.
+        raise ConfigError(f"{prefix}_MEMBERS: the list of members is empty. For a single machine, omit the setting")
     settings = SiteSettings.read(values, f"{prefix}_{{}}")
     if settings.directory and settings.join and not (settings.listen or settings.advertise):
         raise ConfigError(f"{prefix}_JOIN needs {prefix}_LISTEN, too: the address at which the others reach this node")

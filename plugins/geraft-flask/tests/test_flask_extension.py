@@ -180,6 +180,8 @@ def test_existing_directory_with_the_literal_name_is_used(tmp_path: Path, monkey
         ("GERAFT_DIRECTROY", "n1", "there is no setting GERAFT_DIRECTROY; there are GERAFT_DIRECTORY"),
         ("GERAFT_MEMBERS", "n1", "GERAFT_MEMBERS: 'n1' is not of the form"),
         ("GERAFT_MEMBERS", ["10.0.0.1:7001"], "GERAFT_MEMBERS: it must be a dict, or text"),
+        ("GERAFT_MEMBERS", {}, "GERAFT_MEMBERS: the list of members is empty"),
+        ("GERAFT_MEMBERS", [], "GERAFT_MEMBERS: the list of members is empty"),
         ("GERAFT_MEMBERS", {"n1": "10.0.0.1"}, "add the port"),
         ("GERAFT_MEMBERS", {"n2": "10.0.0.2:7001"}, "the node 'n1' is not in GERAFT_MEMBERS"),
         ("GERAFT_SECRET", 1234, "GERAFT_SECRET: it must be text from `geraft secret`"),
