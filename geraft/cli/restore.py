@@ -94,7 +94,7 @@ class TimestampParam(ParamType[datetime]):
     "--at",
     type=TimestampParam(),
     default=None,
-    help="Restore only writes up to this time, by the leader's clock, such as 2026-12-24T18:00:00Z.",
+    help="Restore only writes up to this time of the cluster's clock, such as 2026-12-24T18:00:00Z.",
 )
 @click.option(
     "--log",
