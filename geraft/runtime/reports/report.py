@@ -331,9 +331,9 @@ def explain(
     elif raft.leader_id:
         refusal = next((peer.refusal for peer in peers if peer.id == raft.leader_id), "")
         learning = " as a learner" if membership_of(raft) == "learner" else ""
-        message = f"follows {raft.leader_id}{learning}" + (
-            f", but the connection is refused: {refusal}" if refusal else ""
-        )
+        message = f"follows {raft.leader_id}{learning}"
+        if refusal:  # the monitor of 0.2.0 shows this explanation only if it contains "in vain"
+            message += f", but connects to it in vain: {refusal}"
         if fetch is not None:
             message += f"; fetches a snapshot: {fetch.offset} of {fetch.size_bytes or 'unknown'} bytes have arrived"
     else:
