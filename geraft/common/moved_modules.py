@@ -78,3 +78,18 @@ def keep_earlier_paths() -> None:
     """Let Python import the moved modules by their earlier paths. Each package that has such modules calls this."""
     if _IMPORTER not in sys.meta_path:
         sys.meta_path.append(_IMPORTER)
+
+
+def keep_earlier_class_paths(present: str) -> None:
+    """Give the classes of a moved module its earlier path as their `__module__`. Call this at the end of the module.
+
+    Pickles and `register_type` name a class by that path, and processes of earlier releases must find the class there.
+    """
+    (earlier,) = (path for path, target in PRESENT_PATHS.items() if target == present)
+    # typing and inspect look a class's module up in sys.modules, without importing it.
+    module = sys.modules[earlier] = sys.modules[present]
+    package, _, name = earlier.rpartition(".")
+    setattr(sys.modules[package], name, module)
+    for value in vars(module).values():
+        if isinstance(value, type) and value.__module__ == present:
+            value.__module__ = earlier

@@ -2,13 +2,21 @@
 
 from __future__ import annotations
 
+import dataclasses
+import enum
 import importlib
+import os
 import pickle
 import subprocess
 import sys
+import typing
+from collections.abc import Callable
+from pathlib import Path
 
 import pytest
 
+import geraft
+import geraft.structures
 from geraft.common.moved_modules import PRESENT_PATHS
 from geraft.structures import Sizes
 from geraft.threads import waiters
@@ -39,6 +47,42 @@ def test_earlier_path_works_as_the_first_import_of_a_program(program: str) -> No
 
 def test_pickle_with_an_earlier_path_is_loaded() -> None:
     assert pickle.loads(b"cgeraft.structures.queue_state\nSizes\n.") is Sizes
+
+
+LOAD_CLASSES = """
+import importlib, pickle, sys
+count = 0
+for package, name, pickled in pickle.load(sys.stdin.buffer):
+    if (released := getattr(importlib.import_module(package), name, None)) is not None:
+        assert pickle.loads(pickled) is released, name
+        count += 1
+print(count)
+"""
+
+
+@pytest.mark.slow  # exports and imports a release
+def test_release_loads_pickles_of_the_public_value_classes(export: Callable[..., Path]) -> None:
+    """During a rolling upgrade, workers of two releases share a cache."""
+    classes = [
+        (package.__name__, name, pickle.dumps(value))
+        for package in (geraft, geraft.structures)
+        for name in package.__all__
+        if isinstance(value := getattr(package, name), type)
+        and (dataclasses.is_dataclass(value) or issubclass(value, tuple | enum.Enum | Exception))
+    ]
+    release = export("72b142d", "geraft")
+    environment = {**os.environ, "PYTHONPATH": str(release)}
+    command, pickled = [sys.executable, "-c", LOAD_CLASSES], pickle.dumps(classes)
+    done = subprocess.run(
+        command, input=pickled, cwd=release, env=environment, capture_output=True, timeout=60, check=False
+    )
+    assert done.returncode == 0, done.stderr.decode()
+    assert int(done.stdout) == 17
+
+
+def test_annotations_of_a_class_with_an_earlier_path_are_resolved() -> None:
+    assert geraft.NodeStatus.__module__ == "geraft.runtime.status"
+    assert typing.get_type_hints(geraft.NodeStatus)["peers"] == tuple[geraft.PeerStatus, ...]
 
 
 def test_unknown_module_is_still_missing() -> None:

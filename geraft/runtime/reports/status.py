@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, fields
 from typing import Any, NamedTuple
 
+from geraft.common.moved_modules import keep_earlier_class_paths
 from geraft.core.membership import Member
 from geraft.pb import geraft_pb2 as pb
 
@@ -259,3 +260,6 @@ def _values(status: _Status) -> dict[str, Any]:
 def counted(count: int, one: str, many: str = "") -> str:
     """Format a number with its noun, as in "1 entry" and "2 entries". many: the plural, by default `one` plus "s"."""
     return f"{count} {one if count == 1 else many or one + 's'}"
+
+
+keep_earlier_class_paths(__name__)

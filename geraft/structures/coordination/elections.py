@@ -9,6 +9,7 @@ from datetime import UTC, datetime
 from types import TracebackType
 from typing import Any, NamedTuple, ParamSpec, TypeVar
 
+from geraft.common.moved_modules import keep_earlier_class_paths
 from geraft.structures.base.handle import call_store
 from geraft.structures.coordination.claim_state import ClaimCommands
 from geraft.structures.coordination.claims import LEASE_SECONDS, ClaimHandle, deadline_after
@@ -128,3 +129,6 @@ class Party(_Named):
 
     def __len__(self) -> int:
         return len(call_store(self.store.claim_holders, self.kind, self.name))
+
+
+keep_earlier_class_paths(__name__)

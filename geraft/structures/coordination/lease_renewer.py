@@ -14,6 +14,7 @@ import gevent
 
 from geraft import signals
 from geraft.common.logs import Logger
+from geraft.common.moved_modules import keep_earlier_class_paths
 from geraft.errors import ConfigError, GeraftError, LeaseLost, NodeForked, NodeStopped, NothingHappened, OutcomeUnknown
 from geraft.structures.coordination.lease_state import BROKEN, GONE, WAITING, ClaimStatus, LeaseCommands
 from geraft.structures.queueing.queue_state import QueueState
@@ -370,3 +371,6 @@ def renewer_of(store: LeaseCommands) -> LeaseRenewer:
             if keeper is None or keeper.forks != fork_generation():
                 keeper = kept["keeper"] = LeaseRenewer(store)
     return keeper
+
+
+keep_earlier_class_paths(__name__)

@@ -11,6 +11,7 @@ from datetime import datetime, timedelta, tzinfo
 from typing import Literal, NamedTuple
 
 from geraft.common.logs import Logger
+from geraft.common.moved_modules import keep_earlier_class_paths
 from geraft.errors import NodeForked, NothingHappened, OutcomeUnknown, Refused
 from geraft.objects.context import Context
 from geraft.objects.methods import command, query
@@ -463,3 +464,6 @@ class Once(StructureHandle[OnceCommands]):
         sleeper = self._sleeper = Waiter()
         if not self._stopped:
             sleeper.wait(seconds)
+
+
+keep_earlier_class_paths(__name__)
