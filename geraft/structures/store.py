@@ -62,18 +62,18 @@ class Structures(
     Differences from Python's classes: Iteration continues while other callers change a structure. Operators, slices and
     copy() return plain dicts, sets and lists. repr shows only the name. `dict(d)` and `{**d}` read each key separately,
     while d.copy() reads the items in pages. `with lock as held` yields the lock. List.sort raises WrongKind for items
-    without an order, such as NaN or sets. Of equal members of a sorted set, such as 7 and 7.0, the one written last
-    stays. A semaphore has at least one permit, and only a holder can release it. Queue has no shutdown(), as a queue
-    outlives its processes: put a message that ends the workers.
+    without an order, such as NaN or sets. If equal members, such as 7 and 7.0, are written to a sorted set, it keeps
+    the one written last. A semaphore has at least one permit, and only a holder can release it. Queue has no
+    shutdown(), because a queue outlives its processes; put a message that ends the workers instead.
 
     Limits and costs: A dict, cache, set or sorted set holds at most 100 different keys with the same hash(); strings,
-    bytes, dates and 64-bit integers never reach this limit. The commands of one entry may search, sort or move 500
-    million list items together. Inserting into a list moves the items behind it; the time of other operations on single
-    items does not depend on the size of the structure.
+    bytes, dates and 64-bit integers never reach this limit. The commands of one log entry may search, sort or move a
+    total of 500 million list items. Inserting into a list moves the items behind it; the time of other operations on
+    single items does not depend on the size of the structure.
 
     Timing: A waiting caller checks again at most 50 times a second. A process renews its leases together, each three
-    times within its duration. An expired item may stay readable for one heartbeat. A pause of the leader's process of
-    about 2 s or more does not count as log time.
+    times within its duration. An expired item may stay readable for one heartbeat. If the leader's process pauses for
+    about 2 s or more, the pause does not count as log time.
 
     Subclasses: A command, __init__, restore and time_passed share the values that they read or store with the
     structures until they return, and may change these values in place. Queries get copies. items(), values(), copy()
@@ -185,7 +185,7 @@ class Structures(
 
     @on_caller
     def rate_limiter(self, name: str, limit: float, seconds: float = 1.0) -> RateLimiter:
-        """Return the rate limiter of this name, which allows `limit` in this many seconds."""
+        """Return the rate limiter of this name, which allows `limit` calls per `seconds`."""
         return RateLimiter(self, name, limit, seconds)
 
     @on_caller
@@ -225,7 +225,8 @@ class Structures(
             store.transact(move)
 
         Returns the result of the function. If another caller has changed a value that the function read, nothing is
-        changed, and the function is called again: it should have no other side effects. Raises Conflict if that happens
-        until timeout_seconds have passed. An exception of the function is passed on, and nothing is changed.
+        changed, and the function is called again. The function should therefore have no other side effects. Raises
+        Conflict if every attempt within timeout_seconds has such a conflict. An exception of the function is passed on,
+        and nothing is changed.
         """
         return transact(self, change, timeout_seconds)

@@ -1,7 +1,8 @@
 """Checks the arguments of commands before they run, from feature level 2 on.
 
-When a command raises in the middle of its work, the node rebuilds the whole state to undo it. The handles of this
-package pass valid arguments, but a client may send any call. So a call that would fail is refused first, at no cost.
+If a command raises in the middle of its work, the node has to rebuild the whole state to undo it. The handles of this
+package pass valid arguments, but a client may send any call. A call that would fail is therefore refused before it
+changes anything, which needs no rebuild.
 """
 
 from __future__ import annotations
@@ -23,15 +24,16 @@ KEY_PARAMETERS = frozenset({"key", "member", "items", "scores", "members", "keys
 """Parameters that are keys of the structure, or contain keys."""
 SET_VALUE_PARAMETERS = frozenset({"values"})
 COUNT_PARAMETERS = frozenset({"limit", "size_max", "attempts_max"})
-"""Integers that may also be passed as 2.0 or as infinity."""
+"""Names of the integer parameters that also accept a whole float, such as 2.0, or infinity."""
 
 
 def check_arguments(structures: Mapping[str, Any], method: Method[..., Any], arguments: Sequence[Any]) -> bool:
     """Raise Refused for arguments that the command can't process, or that would make its structure slow.
 
-    structures: the structures of the state by name. Returns True if all plain arguments of the same types would pass
-    too, so that the caller may skip the check for them. The outcome must not depend on earlier calls, as it has to be
-    the same on every node.
+    structures: all structures of the state, as a mapping by name.
+
+    Returns True if any other plain arguments of the same types would also pass, so that the caller may skip their
+    check. The outcome must be the same on every node, so it must not depend on earlier calls.
     """
     judges = _type_checks.get(method)
     if judges is None:

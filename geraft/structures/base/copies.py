@@ -13,17 +13,17 @@ from geraft.errors import ArgumentRefused
 from geraft.objects.values import Malformed, Unserializable, pack, unpack
 
 STRICT_LEVEL = 3
-"""The feature level that introduced stricter rules for values.
+"""The feature level that introduced these stricter rules for values:
 
-From this level on, a command of a subclass may store only values that a snapshot can hold. Its keys are copied, and the
-members of a Python set are added in sorted order. A transaction with an invalid name is refused before its first
-change.
+- A command of a subclass may store only values that a snapshot can hold.
+- The keys that such a command stores are copied, and the members of a Python set are added in sorted order.
+- A transaction with an invalid structure name is refused before its first change.
 """
 IMMUTABLE = frozenset({type(None), bool, int, str, bytes, date, timedelta, UUID})
 """Types whose values need no copy.
 
-datetime is not listed because a snapshot drops its zone. float is not listed because a NaN, as a key, matches only the
-same object.
+datetime is not listed, because a snapshot drops its time zone. float is not listed, because a NaN that is used as a key
+matches only the identical object, and not its copy.
 """
 
 
@@ -36,8 +36,10 @@ def needs_copy(value: Any) -> bool:
 
 
 def copy_value(value: Any) -> Any:
-    """Return a copy of the value. A value that can't be serialised is returned unchanged, as commands may store such
-    values below STRICT_LEVEL.
+    """Return a copy of the value.
+
+    A value that can't be serialised is returned unchanged, because commands may store such values at feature levels
+    below STRICT_LEVEL.
     """
     if type(value) is list and IMMUTABLE.issuperset(map(type, value)):
         return value.copy()

@@ -47,7 +47,8 @@ def call_store(call: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
 
 
 def is_unknown_query(query: object) -> bool:
-    """Return whether the node runs a release that lacks this query of the store. Sends a read request."""
+    """Return whether the node that answers reads runs a release that lacks this query. Sends a read request to find
+    out."""
     return isinstance(query, RemoteQuery) and not query.exists_on_node()
 
 

@@ -17,12 +17,13 @@ from geraft.replicated.state_hash import GradualHash, encode_hash, mix_checksum
 
 MISSING = object()
 EXACT_BELOW = 2**128
-"""Integers of this magnitude or more are hashed as floats, because a Decimal may have millions of digits."""
+"""Threshold from which integers are hashed as floats. The limit is needed because a Decimal may have millions of
+digits."""
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 HASHED_ITEMS_MAX = 1000
 """Maximum number of items that are hashed in a list or in a queue of waiting claims.
 
-If there are more, half of this number is taken from the beginning and half from the end.
+In a longer list or queue, only the first and the last HASHED_ITEMS_MAX / 2 items are hashed.
 """
 
 
@@ -31,8 +32,10 @@ def make_item_hash(
 ) -> Callable[[Any], int]:
     """Return a function that takes a key and returns the hash of its item, or 0 if the key is missing.
 
-    That function is called twice for each write. pack: a function from new_packer. part: selects the hashed part of a
-    value.
+    The returned function is called twice for each write.
+
+    pack: the serialiser, as returned by new_packer().
+    part: a function that selects the part of a value to hash; None to hash the whole value.
     """
 
     def hash_of(key: Any) -> int:
@@ -48,17 +51,25 @@ def make_item_hash(
 
 
 def hash_structure(kind: str, name: str, parts: dict[str, Any], items: int) -> int:
-    """Return the hash of a structure. parts: the result of hashed_parts. items: the sum of the hashes of its items."""
+    """Return the hash of a structure.
+
+    parts: the attributes that are hashed as a whole, as returned by hashed_parts().
+    items: the sum of the hashes of the structure's items.
+    """
     return mix_checksum(crc32(pack([kind, name, items % 2**64, parts])))
 
 
 def hashed_parts(attributes: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the hash input for those attributes of a structure that are not hashed item by item."""
+    """Return the attributes of a structure that are hashed as a whole (not item by item), in the form in which they
+    are hashed."""
     return {key: _hashed_part(value) for key, value in attributes.items()}
 
 
 class LargeStructure(NamedTuple):
-    """A large structure as it was when a state hash began. items: a function that sums the hashes of its items."""
+    """A large structure, captured at the moment when the computation of a state hash began.
+
+    items: a function that computes the sum of the hashes of the structure's items.
+    """
 
     kind: str
     name: str
@@ -67,7 +78,10 @@ class LargeStructure(NamedTuple):
 
 
 class GradualStructuresHash(NamedTuple):
-    """A pending hash of all structures at one moment. others: the sum of the hashes of the small structures."""
+    """A hash of all structures at one moment, whose computation is not complete yet.
+
+    others: the sum of the hashes of the small structures, which is already computed.
+    """
 
     others: int
     large: list[LargeStructure]
@@ -81,9 +95,9 @@ class GradualStructuresHash(NamedTuple):
 
 
 def _as_key(key: Any) -> Any:
-    """Return the same value for keys that a dict considers equal, such as 1, 1.0 and True.
+    """Normalise a key, so that keys which a dict considers equal (such as 1, 1.0 and True) get the same state hash.
 
-    A command may use the key 1.0 for an item that the dict stores under 1.
+    This is needed because a command may use the key 1.0 for an item that the dict stores under 1.
     """
     if type(key) is int and -EXACT_BELOW < key < EXACT_BELOW:
         return key

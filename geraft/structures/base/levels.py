@@ -1,10 +1,12 @@
 """The feature level that introduced each command of the structures, and each parameter (docs/upgrades.md).
 
-A caller writes only what the level of its cluster allows, so that the release of that level can apply the whole log.
-Nodes apply a command at any level. Queries are not in the log, and need no level.
+A caller uses only the commands and parameters that the cluster's feature level allows, so that the release which
+introduced that level can apply the whole log. Nodes do not check the level when they apply a command. Queries are not
+in the log, and need no level.
 
-Add a new command or parameter to the newest level. A new parameter must come last and have a default. A value that an
-earlier release would misread needs a parameter of its own. The tables of released levels never change.
+Add a new command or parameter to the newest level. A new parameter must come last and have a default. If an earlier
+release would misread a new value of an existing parameter, add a new parameter instead. The tables of released levels
+never change.
 """
 
 from __future__ import annotations

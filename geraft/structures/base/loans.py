@@ -3,9 +3,9 @@
 The command shares the values that it reads or stores, so a change in place takes effect without an assignment, as in
 `self.dict("d").setdefault(key, []).append(1)`. Programs and logs of earlier releases depend on that.
 
-The sharing ends with the command, so a stored value is replaced by a copy twice. The first copy is made before the
-command gets the value, because a snapshot may be reading the original. The second is made at the end, because the
-command may have kept a reference.
+The sharing ends with the command, so each stored value that the command uses is replaced by a copy at two points. The
+first copy is made before the command gets the value, because a snapshot may be reading the original. The second is made
+at the end, because the command may have kept a reference.
 """
 
 from __future__ import annotations
@@ -22,37 +22,40 @@ BY_KEY = frozenset(
         *("cache_get", "cache_set", "cache_add"),
     }
 )
-"""Methods that return or store the values of the keys that they name."""
+"""Names of the methods that take keys as arguments, and return or store the values of these keys."""
 TRANSACTIONS = frozenset({"dicts_change", "change_and_put"})
 REORDERING = frozenset({"list_reverse", "list_sort", "list_replace"})
 FOLLOWED_POSITIONS_MAX = 64
-"""Maximum number of positions of shared items that are tracked when the items of a list move. With more positions, the
-whole list is searched at the end of the command.
+"""Maximum number of list positions that are tracked for the items which a command of a subclass shares with a list.
+
+The positions are updated when items move. Beyond this limit, the whole list is searched for the shared items at the end
+of the command.
 """
 
 
 class Loans:
-    """The values that one running command shares with the structures. state: the StructureState.
+    """Tracks the values that one running command of a subclass shares with the structures.
 
-    From STRICT_LEVEL on, `call` and `end` raise ArgumentRefused for keys and values that a snapshot could not hold.
+    state: the StructureState that holds the structures.
+
+    From STRICT_LEVEL on, call() and end() raise ArgumentRefused for keys and values that a snapshot could not hold.
     """
 
     def __init__(self, state: Any, feature_level: int) -> None:
         self._state = state
         self._is_strict = feature_level >= STRICT_LEVEL
         self._keys: dict[tuple[str, Any], None] = {}
-        """Name and key of the shared values of dicts and caches."""
+        """The (structure name, key) pair of each shared value in a dict or cache."""
         self._messages: list[tuple[str, range]] = []
-        """Name and numbers of the messages that the command has stored."""
+        """The messages that the command has stored, as pairs of queue name and range of message numbers."""
         self._items: dict[int, Any] = {}
         """The shared items of lists, by their ids."""
         self._positions: dict[str, set[int] | None] = {}
-        """The possible positions of the shared items, by the name of the list; None means any position."""
+        """For each list name, the positions at which shared items may be; None if they may be at any position."""
 
     def call(self, method: Method[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
-        """Run a built-in command or query on behalf of the subclass's command, and record the values that they now
-        share.
-        """
+        """Run a built-in command or query that the subclass's command has called, and record the values that this
+        call shares with the structures."""
         state, name = self._state, method.name
         given = dict(zip(method.parameters, args, strict=False), **kwargs)
         is_checked = self._is_strict and method.noun == "command"
@@ -148,8 +151,9 @@ class Loans:
                     known.add(position)
 
     def _follow_items(self, method: str, given: Mapping[str, Any], length: int) -> None:
-        """Update the possible positions of shared items after a change of a list. length: its length before
-        the change.
+        """Update the positions at which shared items may be, after a list has changed.
+
+        length: the length of the list before the change.
         """
         name, values, place = given["name"], given.get("values", ()), given.get("place", given.get("index"))
         stored = {id(value): value for value in values if needs_copy(value)}

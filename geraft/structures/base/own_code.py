@@ -1,11 +1,13 @@
 """The boundary between the structures and Python code that calls them directly: a subclass, or a test.
 
-A value that both sides refer to could be changed in place behind a snapshot or a hash, and would no longer be shared
-after a restart. So values are copied when they cross the boundary, as they are for callers. The commands of a subclass,
-and its time_passed, __init__ and restore, share them until they return (loans.py).
+If such code and a structure referred to the same value, the code could change the value in place without a snapshot or
+state hash noticing. After a restart the two would also no longer share the value. Values are therefore copied when they
+cross the boundary, just as remote callers get copies. The exceptions are the commands of a subclass, and its
+time_passed(), __init__() and restore(): they share values with the structures until they return (loans.py).
 
-The app calls `Method.run`, with arguments that it has just decoded, and encodes the result at once. Python code calls
-`Method.function`. So the copies are made in `function`, and cost the calls of clients nothing.
+The app calls `Method.run` with arguments that it has just decoded, and encodes the result at once, so it needs no
+copies. Python code calls `Method.function`. The copies are therefore made in `function`, and add no cost to the calls
+of clients.
 """
 
 from __future__ import annotations
@@ -29,7 +31,8 @@ def is_built_in(function: Callable[..., Any]) -> bool:
 
 
 def add_boundary(kind: Any) -> None:
-    """Wrap the methods of a new subclass of StructureState."""
+    """Wrap the methods of a new subclass of StructureState, so that they copy or share values as this module
+    describes."""
     for attribute, method in kind._geraft_methods.items():
         if not is_built_in(method.function):
             if method.noun == "command":
@@ -44,9 +47,11 @@ def add_boundary(kind: Any) -> None:
 
 
 def _inherited(kind: Any, name: str, of_mixin: Callable[..., Any]) -> Callable[..., Any]:
-    """Return a method that calls the mixin's method of this name.
+    """Return a method for the class `kind` that delegates to `of_mixin`, the method that the class inherits from a
+    mixin.
 
-    For an instance of a subclass of `kind` it uses super(), because another mixin may come first there.
+    On an instance of a subclass of `kind`, the returned method calls super() instead, because another mixin may come
+    first in that subclass's method resolution order.
     """
 
     @wraps(of_mixin)

@@ -15,15 +15,17 @@ from geraft.objects.values import pack, unpack
 PAGE_ITEMS = 1000
 PAGE_BYTES = 256 * 1024
 WINDOW_KEYS = 100_000
-"""Number of keys that a node copies into one KeyWindow. It is large because seeking a position in a dict takes linear
-time.
-"""
+"""Number of keys that a node copies into one KeyWindow. The number is large because seeking a position in a dict
+takes linear time, so it should happen rarely."""
 WINDOWS_MAX = 16
 """Maximum number of KeyWindows that a node keeps for one structure, for readers at different positions."""
 
 StructurePage = tuple[int, int, list[bytes]]
-"""One page of a structure: the position of the next page, the structure's count of removed items to which that position
-refers, and the packed items.
+"""One page of a structure, as a tuple of:
+
+- the position at which the next page begins
+- the number of items ever removed from the structure, at the time when that position was computed
+- the packed items
 """
 
 
@@ -34,9 +36,10 @@ class Removing(Protocol):
 
 
 class KeyWindow(NamedTuple):
-    """A copy of consecutive keys of a structure.
+    """A copy of consecutive keys of a structure, from which pages are read.
 
-    begin: the position of the first key. removed: the structure's count of removed items when the copy was made.
+    begin: the position of the first key in the structure.
+    removed: the number of items ever removed from the structure, at the time when the copy was made.
     """
 
     begin: int
@@ -54,9 +57,11 @@ def make_page(
 ) -> StructurePage:
     """Return the page of items that begins at `position`.
 
-    removed_before: the structure's count of removed items when the reader got the position. Each later removal may have
-    moved the remaining items forward by one place, so the page begins that many places earlier. If `windows` still has
-    a window with the old count, the page begins exactly at the position.
+    removed_before: the number of items ever removed from the structure, at the time when the reader got the position.
+
+    Each removal since then may have moved the remaining items forward by one place, so the page begins one place
+    earlier for each removal. If `windows` still has a KeyWindow from before these removals, the page begins exactly at
+    `position`.
     """
     packed: list[bytes] = []
     size_bytes = 0
@@ -96,7 +101,7 @@ def _find_window(windows: list[KeyWindow], position: int, removed: int) -> KeyWi
 def _add_window(held: Removing, windows: list[KeyWindow], items: dict[Any, Any], position: int) -> KeyWindow:
     """Add a window with the keys from `position` on.
 
-    A window at position 0 has only the keys of one page, as many readers read no further.
+    A window at position 0 has only the keys of one page, because many readers read no further.
     """
     count = len(items)
     end = min(position + (WINDOW_KEYS if position else PAGE_ITEMS), count)
@@ -118,7 +123,7 @@ def make_list_page(items: list[Any], position: int) -> StructurePage:
 
 
 def pack_page(items: Iterable[Any]) -> list[bytes]:
-    """Return as many of the items as a page may have, packed."""
+    """Pack the leading items until the page is full, and return the packed items."""
     packed: list[bytes] = []
     size_bytes = 0
     for item in islice(items, PAGE_ITEMS):

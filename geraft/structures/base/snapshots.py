@@ -4,7 +4,7 @@ The snapshot copies no large container. Before a command first uses a structure,
 it copies the small ones, and freezes a large dict or list. Commands then write to a layer above the frozen dict
 (geraft.replicated.layered_dict). The encoding thread captures the remaining structures, a few at a time.
 
-The values in a dict or list must never be changed in place, only replaced. Code of users gets copies of them.
+The values in a dict or list must never be changed in place, only replaced. User code gets copies of the values.
 """
 
 from __future__ import annotations
@@ -29,11 +29,12 @@ FORMAT = 1
 BEGIN = "begin"
 """The snapshot record with which a structure begins."""
 PIECE_BYTES = 64 * 1024
-"""Approximate size of a piece with many items."""
+"""Approximate size in bytes of one encoded piece of a snapshot, if the piece holds many items."""
 ITEMS_AT_ONCE = 250
-"""Maximum number of items in a piece: to encode and hash more would take longer than a millisecond."""
+"""Maximum number of items in one encoded piece of a snapshot. Encoding and hashing more items would take over a
+millisecond."""
 ITEMS_FIRST = 16
-"""Number of items in the first piece of an attribute, which shows how large they are."""
+"""Number of items in the first encoded piece of an attribute. That piece is used to estimate the size of the items."""
 DICTS = (dict, SeededDict)
 
 
@@ -60,17 +61,20 @@ class StateProtocol(Protocol):
 
 
 class FrozenAttributes:
-    """The large dicts and lists that a snapshot is reading. Meanwhile commands write to layers or copies of them."""
+    """The large dicts and lists that a snapshot is reading.
+
+    While the snapshot reads them, commands write to an overlay (LayeredDict) or to a copy.
+    """
 
     def __init__(self, pack: Callable[[Any], bytes]) -> None:
         self._pack = pack  # the packer that the commands use
         self._frozen: list[tuple[Any, str]] = []
 
     def freeze(self, owner: Any, attribute: str) -> Any:
-        """Return the content of an attribute in a form that later commands do not change, except by appending to a
-        large list.
+        """Return the content of an attribute for a snapshot, protected against changes by later commands.
 
-        A large list is frozen only if its owner has the attribute `_is_frozen`; other lists are copied.
+        A large dict is frozen: later commands write to an overlay. A large list is frozen if `owner` has the attribute
+        `_is_frozen`; later commands may still append to such a list. All other dicts and lists are copied.
         """
         content = getattr(owner, attribute)
         kind = type(content)
@@ -86,8 +90,10 @@ class FrozenAttributes:
         return content
 
     def merge(self, changes_max: int) -> bool:
-        """Merge up to changes_max changes back into a frozen dict, after the snapshot has been read. Return whether no
-        frozen attribute is left.
+        """Merge up to changes_max changes from an overlay back into its frozen dict. Call it after the snapshot has
+        been read.
+
+        Returns True once no frozen attribute is left.
         """
         if self._frozen:
             owner, attribute = self._frozen[-1]
@@ -122,22 +128,24 @@ class FrozenAttributes:
 class KeptStructure(NamedTuple):
     """A structure as it was when the snapshot began.
 
-    hash_of_items: a function that returns the sum of the hashes of its items, as the commands have maintained it.
+    hash_of_items: a function that returns the sum of the items' hashes, which the commands have updated incrementally.
     """
 
     name: str
     kind: type[StructureProtocol]
     attributes: dict[str, Any]
     sizes: dict[str, int]
-    """The lengths of the lists, as commands may append to them."""
+    """The length of each list when the snapshot began. It is recorded because later commands may append to the
+    lists."""
     hash_of_items: Callable[[Callable[[Hashable], int]], int] | None
 
 
 class StructuresSnapshot:
-    """A snapshot of all structures. The thread that applies commands creates it between two of them.
+    """A snapshot of all structures. The thread that applies commands creates it between two commands.
 
-    attributes: the additional attributes of a subclass. check_hashes: compare the incrementally updated hash with a
-    hash of the whole state. This detects changes outside of commands, which the next state hash then includes.
+    attributes: the additional attributes of a subclass.
+    check_hashes: whether to compare the incrementally updated hash with a hash of the whole state. The comparison
+    detects changes that were made outside of commands, and the next state hash then includes these changes.
     """
 
     def __init__(self, state: StateProtocol, attributes: Mapping[str, Any], *, check_hashes: bool) -> None:
@@ -174,8 +182,8 @@ class StructuresSnapshot:
     def pieces(self, guard: AbstractContextManager[Any]) -> Iterator[bytes]:
         """Encode the snapshot in pieces that take about a millisecond each.
 
-        guard: the lock that commands run under. It is held while structures are captured, and not while they are
-        encoded.
+        guard: the lock that commands run under. This method holds the lock while it captures structures, but not while
+        it encodes them.
         """
         yield self._head
         names = iter(self._structures)

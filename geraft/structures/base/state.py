@@ -41,22 +41,26 @@ NAMES_PER_ANSWER = 1000
 SECONDS_MAX = 1e9
 """The longest time to live: about 31 years."""
 STALE_DEADLINES_MIN = 64
-"""The heap of deadlines is cleaned when its outdated entries reach both this number and the number of valid entries."""
+"""Minimum number of outdated entries in the heap of deadlines before the heap is cleaned.
+
+The outdated entries must also be as numerous as the valid ones.
+"""
 HASH_METHOD = 1 << 31
-"""A bit that is set in state_hash_version, also for subclasses, because releases before 0.3.0 computed other hashes for
-the same state.
+"""A bit in state_hash_version that identifies the present hash method. It is set for subclasses too.
+
+The bit is needed because releases before 0.3.0 computed different hashes for the same state.
 """
 DELETED = "_geraft_deleted"
-"""Name of the snapshot attribute that lists the attributes and structures which __init__ created and a command has
-deleted.
-"""
+"""Name of the snapshot attribute that lists deleted initial state: the attributes and structures that __init__()
+created and a command later deleted."""
 
 
 class Structure:
-    """One named structure on a node. Its attributes are its state, except those that begin with an underscore.
+    """One named structure on a node. Its attributes are its state, except for attributes that begin with an
+    underscore.
 
-    Commands replace the values in its dicts, and never change them in place, as a snapshot may be reading them. An
-    empty structure is deleted, and its name can then be used for another kind.
+    Commands must replace the values in the structure's dicts and never change them in place, because a snapshot may be
+    reading them. An empty structure is deleted, and its name can then be used for another kind of structure.
     """
 
     kind: ClassVar[str]
@@ -69,9 +73,11 @@ class Structure:
     hashed_part: ClassVar[itemgetter[Any] | None] = None
     """Selects the hashed part of each item; None if the whole item is hashed."""
     chosen_keys: ClassVar[frozenset[str]] = frozenset()
-    """Names of the dicts whose keys clients choose. Call `seed` before adding a key that is not text."""
+    """Names of the dict attributes whose keys are chosen by clients. Call seed() before adding a key that is not
+    text."""
     unhashed: ClassVar[frozenset[str]] = frozenset({"deadlines", "expiring", "removed"})
-    """Attributes that are left out of the hash. A difference in them shows through its effects on other attributes."""
+    """Names of the attributes that are left out of the hash. If they differ between nodes, hashed attributes differ
+    later as a result."""
 
     def __init__(self) -> None:
         self.deadlines: dict[bytes, float] = {}
@@ -97,7 +103,10 @@ class Structure:
             self._hash.changes(key)
 
     def structure_hash(self, name: str, pack: Callable[[Any], bytes], *, full: bool) -> int:
-        """Return the hash of the structure under this name. pack: a function from new_packer, the same in each call."""
+        """Return the hash of the structure, including its name.
+
+        pack: the serialiser, as returned by new_packer(). Pass the same function in each call.
+        """
         counted = self._hash_of_items(pack).value(full=full) if self.items_attribute else 0
         return hash_structure(self.kind, name, self._hashed_parts(), counted)
 
@@ -129,8 +138,9 @@ class Structure:
         return hashed_parts(whole)
 
     def seed(self, attribute: str, key: Any) -> None:
-        """Prepare the dict in `attribute` for a new key: switch to randomised hashes if such keys could make a large
-        dict slow.
+        """Prepare the dict in `attribute` for a new key.
+
+        If keys of this type could make a large dict slow, the dict is replaced by one that uses randomised hashes.
         """
         items = getattr(self, attribute)
         ready = seeded(items, key)
@@ -169,7 +179,7 @@ UNSAVED_ATTRIBUTES = frozenset(
 """Attributes that snapshots contain in another form, or that are not part of the state."""
 
 kinds: dict[str, type[Structure]] = {}
-"""The classes by kind, for snapshots."""
+"""The registered subclasses of Structure by their `kind`, for restoring snapshots."""
 
 
 def register_structure(kind: type[S]) -> type[S]:
@@ -191,9 +201,8 @@ class StructureState(ReplicatedObject):
     _geraft_windows: dict[Structure, list[KeyWindow]] | None = None
     """The KeyWindows of the running command of a subclass, by structure; None while no such command runs."""
     _geraft_initial_attributes: frozenset[str] | None = None
-    """Names of the attributes that __init__ has set. None until they are first needed, by a command of a subclass or by
-    a snapshot.
-    """
+    """Names of the attributes that __init__() has set. None until a snapshot or a command of a subclass first needs
+    the names."""
     state_hash_version = 1 | HASH_METHOD
 
     def __init_subclass__(cls, **others: Any) -> None:
@@ -219,7 +228,7 @@ class StructureState(ReplicatedObject):
         self._touched: set[str] | None = None
         """Names of the structures that may have changed since the last hash; None until a hash is requested."""
         self._snapshot: ref[StructuresSnapshot] | None = None
-        """The snapshot that is being encoded; it ends when nothing refers to it."""
+        """A weak reference to the snapshot that is being encoded. The snapshot ends when it is garbage collected."""
         self._frozen: FrozenAttributes | None = None
         """The attributes that the last snapshot has frozen; None once all changes are merged into them."""
         self._geraft_initial_names: set[str] = set()
@@ -227,8 +236,9 @@ class StructureState(ReplicatedObject):
 
     @query
     def names(self, prefix: str = "", after: str = "") -> dict[str, str]:
-        """Return the kind of each structure by name, for the first 1,000 names with the prefix that sort
-        after `after`.
+        """Return a dict from structure name to kind.
+
+        The dict has the first 1,000 names, in sorted order, that begin with `prefix` and come after `after`.
         """
         found = sorted(name for name in self._held if name.startswith(prefix) and name > after)
         return {name: self._held[name].kind for name in found[:NAMES_PER_ANSWER]}
@@ -243,7 +253,8 @@ class StructureState(ReplicatedObject):
 
     @classmethod
     def _geraft_keys_of(cls, method: Method[..., Any], arguments: Sequence[Any]) -> list[Key] | None:
-        """Return the names of the structures as keys for access rules; None for commands of a user's subclass."""
+        """Return the names of the structures that a call accesses, as keys for access rules. Returns None for the
+        commands of a user's subclass."""
         if not is_built_in(method.function):
             return None
         changes = method.noun == "command"
@@ -316,7 +327,7 @@ class StructureState(ReplicatedObject):
             del self._held[name]
 
     def _remove_all(self, kind: type[Collection], name: str, wanted: list[Any]) -> int:
-        """Remove the elements that exist; return how many did."""
+        """Remove the `wanted` elements from the named structure; return how many of them existed."""
         held = self._find(kind, name)
         if held is None:
             return 0
@@ -327,8 +338,9 @@ class StructureState(ReplicatedObject):
         return len(found)
 
     def _windows_of(self, held: Structure) -> list[KeyWindow]:
-        """Return the KeyWindows for make_page. A command gets separate ones, because the windows of queries differ
-        between nodes.
+        """Return the structure's KeyWindows for make_page().
+
+        A command gets its own windows. It can't share the windows of queries, because those differ between nodes.
         """
         if self._geraft_windows is not None:
             return self._geraft_windows.setdefault(held, [])
@@ -357,8 +369,8 @@ class StructureState(ReplicatedObject):
     def state_hash(self, anew: bool) -> bytes:
         """Return the hash of all structures, updated incrementally. Attributes of a subclass are not hashed.
 
-        The hash covers all items, but a memory error is found only when the value is next written, or when the node
-        starts from its snapshot.
+        The hash covers all items, but an item is hashed again only when it is next written, or when the node starts
+        from its snapshot. A value that was corrupted in memory is not detected before then.
         """
         return encode_hash(self._update_hash(anew, ()))
 
@@ -391,8 +403,10 @@ class StructureState(ReplicatedObject):
         return self._sum
 
     def _check_hash(self, name: str) -> None:
-        """Mark the structure for the next state hash if it has changed outside of a command. Its items are
-        not checked.
+        """Check whether the structure has changed outside of a command, and if so, mark it to be hashed again for
+        the next state hash.
+
+        The structure's items are not checked.
         """
         if self._touched is not None and name not in self._touched and name in self._held:
             counts = self._held[name].structure_hash(name, self._pack, full=False)
@@ -410,10 +424,10 @@ class StructureState(ReplicatedObject):
     # Deadlines
 
     def _set_deadline(self, name: str, what: bytes, seconds: float) -> None:
-        """Schedule a call of deadline_passed after `seconds` of log time. This replaces an earlier deadline with the
-        same key.
+        """Schedule a call of deadline_passed() on the named structure, after `seconds` of log time.
 
-        `seconds` must have passed check_seconds.
+        what: the key of the deadline. An earlier deadline with the same key is replaced.
+        seconds: the delay, which the caller must have validated with check_seconds().
         """
         deadline = self.context.elapsed_seconds + seconds
         self._held[name].deadlines[what] = deadline
@@ -529,7 +543,10 @@ class StructureState(ReplicatedObject):
 
 
 def last_key(items: dict[Any, Any]) -> Any:
-    """Return the key that was added last. Reversed iteration would get slower with each key deleted at the end."""
+    """Return the key that was added last.
+
+    This avoids reversed iteration, which gets slower with each key that is deleted from the end of the dict.
+    """
     key, value = items.popitem()
     items[key] = value
     return key

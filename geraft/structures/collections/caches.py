@@ -17,12 +17,13 @@ from geraft.structures.collections.dict_state import DictState, add_numbers, sec
 V = TypeVar("V")
 
 PAGE_KEYS = 10_000
-"""Maximum number of keys in an answer of cache_keys. It is high because each answer takes a pass over the cache."""
+"""Maximum number of keys in an answer of cache_keys(). The limit is high because each answer needs a pass over the
+whole cache."""
 MOVES_LEVEL = 3
-"""The feature level from which cache_page counts an overwritten item as removed.
+"""The feature level from which cache_page() counts an overwritten item as removed.
 
-Such an item moves to the end, so the items after it move forward. All nodes must count in the same way, as a reader may
-continue at another node.
+An overwritten item moves to the end of the cache, so the items after it move forward, just as after a removal. All
+nodes must count in the same way, because a reader may get its next page from another node.
 """
 
 
@@ -50,7 +51,7 @@ class CacheState(DictState):
 
 
 class CacheCommands(StructureState):
-    """Commands and queries of caches. seconds: time to live of an item, 0 for no limit."""
+    """Commands and queries of caches. The argument `seconds` is the time to live of an item, 0 for no limit."""
 
     @command
     def cache_set(
@@ -141,9 +142,11 @@ class CacheCommands(StructureState):
 
     @query
     def cache_keys(self, name: str, prefix: str, after: str | None) -> tuple[list[str], bool]:
-        """Return the first text keys with the prefix that sort after `after`, and whether more of them follow.
+        """Return one page of the sorted text keys that begin with `prefix` and come after `after`, and whether more
+        keys follow.
 
-        Unlike a position, `after` stays valid while writes reorder the items, and on every node.
+        Pages are addressed by key and not by position, because a key is valid on every node and stays valid when writes
+        reorder the items.
         """
         held = self._find(CacheState, name)
         keys = () if held is None else held.items
@@ -203,11 +206,12 @@ class Cache(StructureHandle[CacheCommands], Generic[V]):
         return call_store(self.store.cache_length, self.name)
 
     def iter_keys(self, prefix: str = "") -> Iterator[str]:
-        """Iterate over the text keys that begin with the prefix, in sorted order, with one query for each page of keys.
+        """Iterate over the text keys that begin with the prefix, in sorted order, with one query for each page of
+        keys.
 
         A key that exists throughout the iteration is returned once; keys that are added or removed meanwhile may be
-        missed. Each query passes over the whole cache. Raises FeatureLevelTooLow if a member of a release before 0.3.0
-        answers.
+        missed. Each query passes over the whole cache. Raises FeatureLevelTooLow if the node that answers runs a
+        release before 0.3.0.
         """
         if type(prefix) is not str:
             raise TypeError(f"the prefix must be text, not {describe_argument(prefix)}")
@@ -248,13 +252,15 @@ class Cache(StructureHandle[CacheCommands], Generic[V]):
         return sum
 
     def expire(self, key: Any, ttl_seconds: float | None) -> None:
-        """Let the key expire after ttl_seconds from now; None: never. Raises KeyError."""
+        """Let the key expire ttl_seconds from now, or never if ttl_seconds is None. Raises KeyError if the key is
+        missing."""
         if not call_store(self.store.cache_expire, self.name, checked_key(key), checked_ttl(ttl_seconds)):
             raise KeyError(key)
 
     def ttl_seconds(self, key: Any) -> float | None:
-        """Return the seconds until the key expires, counted from the cluster's last write; None if the key never
-        expires or does not exist.
+        """Return the seconds until the key expires; None if the key never expires or does not exist.
+
+        The seconds are counted from the time of the cluster's last write.
         """
         return call_store(self.store.cache_seconds_left, self.name, checked_key(key))
 

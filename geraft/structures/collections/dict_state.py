@@ -49,8 +49,10 @@ class DictState(Collection):
         super().__init__()
         self.items: dict[Any, Any] = {}
         self.expiring: dict[Any, bytes] = {}
-        """The deadline key of each expiring item. It is stored because equal keys, such as 1 and True, may be packed to
-        different bytes.
+        """For each expiring item, the key of its entry in `deadlines`.
+
+        This key is stored and not recomputed, because equal item keys, such as 1 and True, may be packed to different
+        bytes.
         """
         self.removed = 0
         """The number of keys ever deleted, for reading page by page."""
@@ -81,7 +83,7 @@ class DictState(Collection):
         self._changes = changes
 
     def put(self, key: Any, value: Any) -> None:
-        """Set the key without a time to live; an earlier one is removed."""
+        """Set the key without a time to live. An earlier time to live is removed."""
         if type(key) is not str:
             self.seed("items", key)
         if self._hash is not None:
@@ -102,8 +104,9 @@ class DictState(Collection):
         return value
 
     def record_change(self, key: Any) -> None:
-        """Record a changed key for watches, and wake them. A watch may read the change from a different node than the
-        one that wakes it.
+        """Record a changed key for watches, and wake the watches.
+
+        A watch may be woken by one node and then read the change from another node.
         """
         if self._changes is not None:
             self._changes.note(key)
@@ -216,8 +219,10 @@ class DictCommands(StructureState):
 
     @command
     def dicts_change(self, guards: list[DictGuard], changes: list[DictChange]) -> bool:
-        """Apply the changes atomically if all guards hold; return whether they were applied. They may concern several
-        dicts.
+        """Apply the changes atomically if all guards (conditions on keys) hold; return whether the changes were
+        applied.
+
+        The guards and changes may refer to several dicts.
         """
         for name, key, expected in guards:
             held = self._find(DictState, name)
@@ -242,7 +247,8 @@ class DictCommands(StructureState):
         return True
 
     def _are_alike(self, one: Any, other: Any) -> bool:
-        """Return whether a value equals the expected one. NaN equals NaN here, or a guard on a NaN could never hold."""
+        """Return whether a value equals the expected one. NaN equals NaN here, because otherwise a condition that
+        expects NaN could never hold."""
         if one == other:
             return True
         packed = pack(one)
@@ -264,10 +270,10 @@ class DictCommands(StructureState):
     def dict_changed(
         self, name: str, place: Sequence[int] | None, prefix: Any = None
     ) -> tuple[Sequence[int], list[Any] | None]:
-        """Return the present watch position of the dict, and its changes since the position `place`.
+        """Return the dict's present watch position, and the list of changes since the watch position `place`.
 
-        A change is [key, value], or [key] for a deletion. The changes are None if the node no longer has them. If
-        `place` is None, the node only starts to record changes.
+        A change is [key, value], or [key] for a deletion. None replaces the list if the node no longer has the changes.
+        If `place` is None, the node only starts to record changes.
         """
         held = self._find(DictState, name)
         changes = self._watched.get(name)
@@ -360,5 +366,5 @@ def add_numbers(value: Any, amount: Any) -> Any:
 
 
 def matches_prefix(key: Any, prefix: Any) -> bool:
-    """Return whether a str or bytes key starts with the prefix; True for None."""
+    """Return whether a str or bytes key starts with the prefix. Returns True if the prefix is None."""
     return prefix is None or (type(key) is type(prefix) and key.startswith(prefix))

@@ -145,7 +145,11 @@ class Dict(StructureHandle[DictCommands], MutableMapping[K, V]):
         call_store(self.store.dict_set, self.name, checked_key(key), value, checked_ttl(ttl_seconds))
 
     def expire(self, key: K, ttl_seconds: float | None) -> None:
-        """Let the key expire after ttl_seconds from now, in place of any earlier time; None: never. Raises KeyError."""
+        """Let the key expire ttl_seconds from now, or never if ttl_seconds is None. This replaces any earlier time
+        to live.
+
+        Raises KeyError if the key is missing.
+        """
         if not call_store(self.store.dict_expire, self.name, checked_key(key), checked_ttl(ttl_seconds)):
             raise KeyError(key)
 
@@ -164,14 +168,15 @@ class Dict(StructureHandle[DictCommands], MutableMapping[K, V]):
     def compare_and_set(self, key: K, expected: Any, value: Any, *, ttl_seconds: float | None = None) -> bool:
         """Set the key only if it has the expected value; return whether it was set.
 
-        expected: Dict.ABSENT if the key must not exist. value: Dict.ABSENT to delete the key.
+        expected: the value that the key must have, or Dict.ABSENT if the key must not exist.
+        value: the new value, or Dict.ABSENT to delete the key.
         """
         guards: list[DictGuard] = [(self.name, checked_key(key), [] if expected is MISSING else [expected])]
         changes: list[DictChange] = [(self.name, key, [] if value is MISSING else [value], checked_ttl(ttl_seconds))]
         return call_store(self.store.dicts_change, guards, changes)
 
     ABSENT: Any = MISSING
-    """In compare_and_set: the key does not exist."""
+    """A marker for compare_and_set() that stands for a missing key."""
 
     def watch(
         self,
@@ -183,12 +188,16 @@ class Dict(StructureHandle[DictCommands], MutableMapping[K, V]):
     ) -> Watch[K, V]:
         """Return an iterator over the changes from now on: for change in accounts.watch("eu/"): ...
 
-        prefix: only keys that start with it. initial: start with the present items. timeout_seconds: end after this
-        time without a change; None: never. The iterator returns the newest value of each changed key; intermediate
-        values may be skipped. A watch costs an occasional query, and memory for a copy of the watched items.
+        prefix: report only keys that start with this prefix.
+        initial: whether to report the present items first.
+        after: the `index` of another watch, to continue where that watch stopped.
+        timeout_seconds: end the iteration after this time without a change; None for no limit.
 
-        after: continue where another watch stopped, given its `index`. The last changes may be repeated, and none is
-        missed: if too much has changed since, the first item is a FellBehind. Such a watch keeps no copy of the items.
+        The iterator returns the newest value of each changed key; intermediate values may be skipped. A watch costs an
+        occasional query, and memory for a copy of the watched items.
+
+        A watch that starts with `after` keeps no such copy. It may repeat the last changes, but never misses a change
+        silently: if too much has changed in the meantime, its first item is a FellBehind.
         """
 
         if not isinstance(prefix, str | bytes | None):

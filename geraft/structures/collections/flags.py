@@ -62,8 +62,12 @@ class Flags:
     def is_on(self, flag: str, subject: Any = None, default: bool = False) -> bool:
         """Return whether the flag is on for the subject.
 
-        The subject matters only if the flag is on for some subjects. default: the result for a flag that was never set.
-        If no node can be reached, the cached flags are used; if none are cached, this raises a NothingHappened error.
+        subject: the user or other entity to decide for. It matters only if the flag is on for some subjects and off for
+        others.
+        default: the result for a flag that was never set.
+
+        If no node can be reached, the cached flags are used. If no flags are cached, this raises a NothingHappened
+        error.
         """
         if monotonic() - self._read_at > self._refresh_seconds:
             try:

@@ -39,7 +39,7 @@ class LimiterCommands(StructureState):
     ) -> float:
         """Take `amount` from an allowance of `limit` per `seconds`; return how many seconds the caller has to wait.
 
-        If the wait would exceed wait_seconds, nothing is taken, and the result is that wait as a negative number.
+        If the wait would exceed wait_seconds, nothing is taken, and the required wait is returned as a negative number.
         """
         for one in (amount, limit, seconds, wait_seconds):
             check_seconds(one)
@@ -70,14 +70,14 @@ class LimiterCommands(StructureState):
 
 
 class RateLimiter(StructureHandle[LimiterCommands]):
-    """A limit of `limit` per `seconds`, shared by all processes that use the cluster.
+    """A rate limit of `limit` calls per `seconds`, shared by all processes that use the cluster.
 
         mails = store.rate_limiter("mails", limit=100, seconds=60)
         mails.acquire()              # blocks until it is allowed
         if mails.acquire(blocking=False, key=customer): ...
 
     Token bucket, implemented as the generic cell rate algorithm: after a pause, `limit` calls are allowed at once, and
-    then one call every seconds / limit. key: each key has its own limit.
+    then one call every seconds / limit. Each `key` that is passed to acquire() has a separate allowance.
     """
 
     kind = "rate limiter"

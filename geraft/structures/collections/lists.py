@@ -55,8 +55,9 @@ class ListCommands(StructureState):
     """Commands and queries of lists."""
 
     def _changed(self, name: str, *, appends: bool = False) -> list[Any]:
-        """Return the items of the list for a command that is about to change them. appends: the command
-        only appends.
+        """Return the items of the list for a command that is about to change them.
+
+        appends: True if the command only appends items.
         """
         held = self._find_or_add(ListState, name)
         held.changes = self._next_number()
@@ -75,8 +76,9 @@ class ListCommands(StructureState):
 
     @command
     def list_set(self, name: str, place: ListPosition, values: list[Any]) -> bool:
-        """Replace an item or a slice; return False if the index does not exist. Raises Refused if an extended slice has
-        another length.
+        """Replace an item or a slice; return False if the index does not exist.
+
+        Raises Refused if `place` is an extended slice whose length differs from the length of `values`.
         """
         held = self._find(ListState, name)
         items = [] if held is None else held.items
@@ -174,7 +176,8 @@ class ListCommands(StructureState):
 
     @query
     def list_find(self, name: str, value: Any, start: int = 0, stop: int | None = None) -> tuple[int, int]:
-        """Return the first index of an equal item, -1 if there is none, and the count of equal items."""
+        """Return the index of the first item that equals `value` (-1 if there is none), and the number of such
+        items."""
         held = self._find(ListState, name)
         items = [] if held is None else held.items
         try:

@@ -168,7 +168,8 @@ class Set(StructureHandle[SetCommands], MutableSet[T]):
         self.add_new(value)
 
     def add_new(self, value: T) -> bool:
-        """Add the value; return whether it was new. If several callers add the same value, exactly one gets True."""
+        """Add the value; return whether it was new. If several callers add the same value, exactly one caller gets
+        True."""
         return bool(call_store(self.store.set_add, self.name, [checked_key(value)]))
 
     def discard(self, value: T) -> None:
@@ -209,8 +210,10 @@ class Set(StructureHandle[SetCommands], MutableSet[T]):
         call_store(self.store.set_swap, self.name, _values_of([self._ordered(other)]))
 
     def _ordered(self, values: Iterable[T]) -> Iterable[T]:
-        """Sort a Python set that a command passes. Its iteration order differs between nodes, and would decide the
-        order of the replicated set.
+        """Return the values in an order that is the same on all nodes.
+
+        A Python set that a command passes is sorted. Its iteration order differs between nodes, and would otherwise
+        determine the order of the replicated set.
         """
         if not isinstance(values, set | frozenset) or self.store._geraft_link_or_none() is not None:
             return values

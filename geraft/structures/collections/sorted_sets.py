@@ -90,7 +90,7 @@ class SortedSetCommands(StructureState):
 
     @command
     def sorted_increase(self, name: str, member: Any, amount: Any) -> Any:
-        """Add to the score of the member, 0 if it is missing, and return the sum."""
+        """Add `amount` to the member's score, and return the new score. A missing member starts at 0."""
         held = self._find(SortedSetState, name)
         score = add_numbers(0 if held is None else held.scores.get(member, 0), amount)
         check_score(score)
@@ -104,7 +104,8 @@ class SortedSetCommands(StructureState):
 
     @command
     def sorted_pop(self, name: str, last: bool = False) -> list[Any]:
-        """Remove the member with the lowest score, or the highest; return [member, score], or [] if there is none."""
+        """Remove the member with the lowest score, or with the highest score if `last` is set. Returns [member,
+        score], or [] if the sorted set is empty."""
         held = self._find(SortedSetState, name)
         if held is None:
             return []
@@ -135,14 +136,15 @@ class SortedSetCommands(StructureState):
 
     @query
     def sorted_slice(self, name: str, start: int | None, stop: int | None) -> list[tuple[Any, Any]]:
-        """Return members and scores by rank."""
+        """Return the (member, score) pairs whose ranks are in the slice from `start` to `stop`."""
         held = self._find(SortedSetState, name)
         return [] if held is None else [(member, score) for score, _, member in held._order[start:stop]]
 
     @query
     def sorted_page(self, name: str, after: list[Any]) -> list[bytes]:
-        """Return the packed members and scores that follow `after`, which is [member, score], or [] for the
-        first page.
+        """Return the next page of packed members and scores.
+
+        after: the last [member, score] of the previous page, or [] for the first page.
         """
         held = self._find(SortedSetState, name)
         if held is None:
@@ -152,7 +154,8 @@ class SortedSetCommands(StructureState):
 
     @query
     def sorted_between(self, name: str, low: Any, high: Any, limit: int) -> list[tuple[Any, Any]]:
-        """Return at most `limit` members with scores from low to high, both inclusive; None: unbounded."""
+        """Return at most `limit` members with scores from `low` to `high`, both inclusive. A bound of None means no
+        bound."""
         held = self._find(SortedSetState, name)
         if held is None:
             return []
@@ -242,7 +245,8 @@ class SortedSet(StructureHandle[SortedSetCommands], MutableMapping[T, Any]):
         return dict(self.items())
 
     def pop(self, member: T, default: Any = MISSING, /) -> Any:
-        """Remove the member, and return its score. Of several callers that pop the same member, exactly one gets it."""
+        """Remove the member, and return its score. If several callers pop the same member, exactly one caller gets
+        the score."""
         while found := call_store(self.store.sorted_score, self.name, checked_key(member)):
             if call_store(self.store.sorted_remove, self.name, [member]):
                 return found[0]
@@ -262,7 +266,7 @@ class SortedSet(StructureHandle[SortedSetCommands], MutableMapping[T, Any]):
         call_store(self.store.sorted_clear, self.name)
 
     def incr(self, member: T, amount: Any = 1) -> Any:
-        """Add to the score of the member, 0 if it is missing, and return the sum."""
+        """Add `amount` to the member's score, and return the new score. A missing member starts at 0."""
         return call_store(self.store.sorted_increase, self.name, checked_key(member), amount)
 
     def rank(self, member: T, *, reverse: bool = False) -> int:

@@ -24,7 +24,8 @@ TRANSACTION_SECONDS = 30.0
 """Default time limit for retrying a transaction after conflicts."""
 
 Put = tuple[str, list[Any], float, float]
-"""Name of a queue, values, priority, and delay in seconds."""
+"""Messages that a transaction adds to a queue: the queue's name, the values, their priority, and their delay in
+seconds."""
 
 
 class TransactionCommands(DictCommands, QueueCommands):
@@ -55,7 +56,7 @@ class TransactionCommands(DictCommands, QueueCommands):
 
 
 class Transaction:
-    """The argument of a transaction's function: gives access to dicts, and adds messages to queues."""
+    """The object that is passed to a transaction's function. It gives access to dicts, and adds messages to queues."""
 
     def __init__(self, store: TransactionCommands) -> None:
         self._store = store
@@ -89,8 +90,9 @@ class Transaction:
         return call_store(self._store.dicts_change, guards, changes)
 
     def commit_in_steps(self) -> bool:
-        """Commit with a separate entry for each message, which works at any feature level. After an error, call it
-        again to write the remaining messages.
+        """Commit with a separate log entry for each message, which works at any feature level.
+
+        After an error, call this method again to write the remaining messages.
         """
         guards, changes, puts = self.parts()
         if (guards or changes) and not call_store(self._store.dicts_change, guards, changes):
@@ -103,22 +105,26 @@ class Transaction:
 
 
 class TransactionDict(MutableMapping[Any, Any]):
-    """A dict inside a transaction. It supports access by key, but neither iteration nor len(), as no guard could detect
-    their conflicts.
+    """A dict inside a transaction. It supports access by key only.
 
-    Returned values belong to the transaction, as with Python's dict: accounts["ann"].append(5) is a change.
+    Iteration and len() are not supported, because the commit checks single keys and could not detect conflicts with
+    these operations.
+
+    As with Python's dict, a returned value can be changed in place: accounts["ann"].append(5) is a change of the
+    transaction.
     """
 
     def __init__(self, store: DictCommands, name: str) -> None:
         self._store = store
         self._name = name
         self._read: dict[Any, bytes] = {}
-        """The values read, packed, so that the function can't change them."""
+        """The values that were read, by key. They are packed so that the transaction's function can't change them."""
         self._given: dict[Any, list[Any]] = {}
-        """The values of `_read` as the objects that the function got, and may have changed in place."""
+        """The unpacked values of `_read` that were returned to the transaction's function, which may have changed
+        them in place."""
         self._written: dict[Any, list[Any]] = {}
         self._ttl_seconds: dict[Any, float] = {}
-        """The time to live of written keys, in seconds, where there is one."""
+        """The time to live in seconds of each written key that has one."""
 
     def _look(self, key: Any) -> list[Any]:
         """Return [value], or [] if the key is missing."""
@@ -168,7 +174,7 @@ class TransactionDict(MutableMapping[Any, Any]):
         ]
 
     def _differs(self, key: Any) -> bool:
-        """Return whether the function has changed the value in place."""
+        """Return whether the transaction's function has changed the key's value in place."""
         try:
             return pack(self._given[key]) != self._read[key]
         except Unserializable:

@@ -20,8 +20,8 @@ class Barrier(ClaimHandle):
     A barrier is reusable. If a caller gives up or dies while others wait, the barrier is broken: all callers get
     BrokenBarrierError until `reset` is called.
 
-    action: called by one of the callers once all have arrived, before any of them continues. Pass it in all processes
-    or in none. If it raises, or its process dies, the barrier is broken.
+    action: a function that one caller runs once all callers have arrived, before any of them continues. Pass an action
+    in all processes or in none. If the action raises, or its process dies, the barrier is broken.
     """
 
     kind = "barrier"
@@ -48,8 +48,10 @@ class Barrier(ClaimHandle):
     def wait(self, timeout: float | None = None) -> int:
         """Block until all parties have arrived. Returns a number from 0 to parties - 1, different for each caller.
 
-        timeout: in seconds, by default that of the barrier. When it passes, the barrier is broken. Raises
-        threading.BrokenBarrierError.
+        timeout: the longest wait in seconds; the default is the barrier's timeout. When the timeout expires, the
+        barrier is broken.
+
+        Raises threading.BrokenBarrierError if the barrier is broken.
         """
         deadline = deadline_after(self.timeout if timeout is None else timeout)
         try:
@@ -75,13 +77,19 @@ class Barrier(ClaimHandle):
         return number
 
     def _number_of(self, lease: Lease) -> int:
-        """Return a number from 0 to parties - 1: callers that are released together have consecutive tokens."""
+        """Return the caller's number, from 0 to parties - 1.
+
+        The number is derived from the fencing token, because callers that are released together have consecutive
+        tokens.
+        """
         assert lease.token is not None
         return lease.token.number % self.parties
 
     def _wait_for_action(self, actor: int, deadline: float | None) -> None:
-        """Block until the action has ended. The caller with this token number runs the action, and then releases its
-        claim.
+        """Block until the barrier's action has ended.
+
+        actor: the token number of the caller that runs the action. That caller releases its claim when the action has
+        ended.
         """
 
         def look() -> bool | None:

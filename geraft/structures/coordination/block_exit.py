@@ -1,9 +1,9 @@
 """Detects the end of a `with` block, even if an exception is raised before the first line of __exit__ runs.
 
 A signal handler, such as the time limit of a task queue, may raise between any two lines. For each `with` block, the
-interpreter looks up `__exit__`, and keeps a reference to the result until the block is left. Here the result is a new
-object for each block, a BlockExitCall. The lease that was acquired for the block is renewed only while that object
-exists.
+interpreter looks up `__exit__`, and keeps a reference to the result until the block is left. This module makes the
+lookup return a new BlockExitCall for each block. The lease that was acquired for the block is renewed only while that
+BlockExitCall exists.
 """
 
 from __future__ import annotations
@@ -64,16 +64,18 @@ def _leave(
 
 
 pending = local()
-"""Thread-local state. Its attribute `end` refers to the BlockExitCall of the block that this thread or greenlet is
-about to enter, and is None once it has entered.
+"""Thread-local state that links a `with` block to the lease that is acquired for it.
 
-Code assigns the attribute directly, as a signal handler could raise at the start of a function.
+The attribute `end` refers to the BlockExitCall of the block that this thread or greenlet is about to enter. It is None
+once the block has been entered. Callers assign the attribute directly and not through a function, because a signal
+handler could raise at the start of that function.
 """
 
 
 def pending_exit(of: ExitableBlock) -> BlockExitCall | None:
-    """Return the BlockExitCall of the `with` block that the caller is entering on this object; None if it enters no
-    block.
+    """Return the BlockExitCall of the `with` block that the calling thread is entering on the context manager `of`.
+
+    Returns None if the thread is not entering such a block.
     """
     found: ref[BlockExitCall] | None = getattr(pending, "end", None)
     end = None if found is None else found()

@@ -22,8 +22,9 @@ from geraft.structures.coordination.lease_state import (
 from geraft.watches.notifications import notify
 
 HAS_ACTION = "acts"
-"""The `about` value of a barrier claim whose caller has an action. One of these callers runs it; the others wait for
-it.
+"""The description (`about`) that marks a barrier claim whose caller has passed an action.
+
+One of the marked callers runs the action, and the other callers wait until it has ended.
 """
 
 ClaimHolder = tuple[Any, int, int, float]
@@ -33,8 +34,9 @@ got the claim.
 
 
 def claim_topic(name: str, claim: bytes) -> Hashable:
-    """Return the topic that is notified when this claim stops waiting. A different topic, (kind, name), is notified
-    when a holder leaves.
+    """Return the topic that is notified when this claim stops waiting.
+
+    The departure of a holder is notified under a different topic, (kind, name).
     """
     return "claim", name, claim
 
@@ -49,9 +51,10 @@ class ClaimState(Leased):
         super().__init__()
         self.limit = 0
         self.held: dict[bytes, list[Any]] = {}
-        """[generation, number, whether it is exclusive, about, since] by claim."""
+        """The held claims. Maps each claim id to [token generation, token number, is exclusive, description
+        (`about`), time of the grant]."""
         self.waiting: OrderedDict[bytes, list[Any]] = OrderedDict()
-        """[whether it is exclusive, about] by claim, in FIFO order."""
+        """The waiting claims in FIFO order. Maps each claim id to [is exclusive, description (`about`)]."""
 
     def is_empty(self) -> bool:
         return not self.held and not self.waiting
@@ -137,9 +140,8 @@ class BarrierState(ClaimState):
         return super().claim_status(claim) or (BROKEN if self.broken else GONE)
 
     def deadline_passed(self, state: StructureState, name: str, what: bytes) -> None:
-        """Remove an expired claim. If its process was running the action, break the barrier, as the action may be
-        incomplete.
-        """
+        """Remove an expired claim. If its process was running the action, break the barrier, because the action may
+        be incomplete."""
         _, number, _, about, _ = self.held.get(what, (0, 1, False, None, 0.0))
         if about == HAS_ACTION and number % self.limit == 0:
             self.mark_broken()
@@ -200,8 +202,9 @@ class ClaimCommands(LeaseCommands):
         wait: bool = True,
         about: Any = None,
     ) -> ClaimStatus:
-        """Request a claim under a lease of `seconds`, or renew it if it exists. wait: queue the claim if it can't be
-        granted now.
+        """Request a claim under a lease of `seconds`, or renew the claim if it exists.
+
+        wait: whether to queue the claim if it can't be granted now.
         """
         if kind not in _classes:
             raise wrong_kind(f"{describe_argument(kind)} is nothing that can be claimed")
@@ -254,6 +257,6 @@ class ClaimCommands(LeaseCommands):
 
     @query
     def claim_waiting(self, kind: str, name: str) -> list[Any]:
-        """Return the `about` values of the waiting claims, the next one first."""
+        """Return the description (`about`) of each waiting claim, in FIFO order."""
         held = self._find(_classes[kind], name) if kind in _classes else None
         return [] if held is None else [about for _, about in held.waiting.values()]

@@ -29,10 +29,10 @@ LEASE_SECONDS = 15.0
 CALL_SECONDS = 5.0
 """Default time limit of a call."""
 LOOK_SECONDS = 1.0
-"""Time limit of each query of a waiting caller. It is short so that the caller's timeout also holds without a leader.
-"""
+"""Time limit of each query that a waiting caller sends. The limit is short so that the caller's own timeout is also
+respected while the cluster has no leader."""
 RELEASE_SECONDS = 5.0
-"""How long release waits for the cluster; after that, a background thread continues."""
+"""How long release() waits for the cluster. After that time, a background thread completes the release."""
 
 
 class ClaimHandle(StructureHandle[ClaimCommands]):
@@ -46,9 +46,9 @@ class ClaimHandle(StructureHandle[ClaimCommands]):
     thread_bound: ClassVar[bool] = False
     """Whether only the thread that acquired a claim may release it."""
     retakes_lost_place: ClassVar[bool] = True
-    """Whether a caller whose lease ended while it waited queues again."""
+    """Whether a waiting caller queues again if the lease of its waiting claim has expired."""
     not_held: ClassVar[str] = ""
-    """The message for a release without a held claim, if the class in `threading` defines one."""
+    """The error message for a release() without a held claim, if the corresponding class in `threading` defines one."""
     limit = 0
     """The maximum number of holders, as sent to the nodes."""
 
@@ -137,9 +137,10 @@ class ClaimHandle(StructureHandle[ClaimCommands]):
         return self._renewer.of(self.kind, self.name, self.exclusive)
 
     def _releasable_leases(self) -> list[Lease]:
-        """Return the leases that this thread or greenlet may release: first its own, then those of others.
+        """Return the leases that this thread or greenlet may release: first its own leases, then the leases of other
+        threads.
 
-        Both groups are ordered from the latest to the earliest.
+        Within each group, the most recently acquired lease comes first.
         """
         leases = self._leases()
         if len(leases) < 2 and not self.thread_bound:
@@ -153,10 +154,11 @@ class ClaimHandle(StructureHandle[ClaimCommands]):
         return next(iter(self._releasable_leases()), None)
 
     def _keep_past_blocks(self) -> None:
-        """Detach this thread's leases from their with blocks, so that they are renewed until release().
+        """Detach this thread's leases from their `with` blocks, so that the leases are renewed until release().
 
-        Does nothing if the caller is entering a block. The end of a block releases the latest lease, so the lease that
-        the block itself acquired may have to outlive it.
+        The end of a block releases the most recently acquired lease. If the thread acquires again inside the block, the
+        block's own lease may therefore have to outlive the block. Does nothing if the thread is just entering a `with`
+        block.
         """
         if pending_exit(self) is None:
             for lease in self._leases():
@@ -172,7 +174,7 @@ class ClaimHandle(StructureHandle[ClaimCommands]):
     def _take(self, deadline: float | None, about: Any = None) -> bool:
         """Acquire a claim; return whether it was granted before the deadline.
 
-        deadline: None for no limit; 0 to not wait for other holders.
+        deadline: the time at which to give up. None means no limit, and 0 means not to wait for other holders.
         """
         ask_again()
         block = pending_exit(self)
@@ -194,8 +196,9 @@ class ClaimHandle(StructureHandle[ClaimCommands]):
                 raise
 
     def _claim(self, lease: Lease, deadline: float | None, about: Any, block: BlockExitCall | None) -> bool | None:
-        """Make one attempt to acquire a claim. Returns None if its lease ended during the wait, so that the caller has
-        to try again.
+        """Make one attempt to acquire a claim; return whether it was granted.
+
+        Returns None if the claim's lease expired during the wait. The caller then has to try again.
         """
         wait = deadline is None or deadline > monotonic()
 
@@ -238,8 +241,8 @@ class ClaimHandle(StructureHandle[ClaimCommands]):
     def _give_back(self, lease: Lease) -> None:
         """Stop renewing the lease, and end its claim.
 
-        Raises LeaseLost if the lease had already ended. After any exception the caller has to end the lease in the
-        background.
+        Raises LeaseLost if the lease had already ended. If this method raises any exception, the caller has to end the
+        lease in the background.
         """
         self._renewer.forget(lease)
         lease.check()
@@ -275,10 +278,12 @@ def retry_idempotent(attempt: Callable[[], R], deadline: float) -> R:
 
 
 def answer_deadline(store: StructureState, deadline: float | None) -> float:
-    """Return the deadline for the cluster's answers to a caller that waits for other holders until `deadline`.
+    """Return the deadline for the cluster's answers during an acquire.
 
-    Even a non-blocking caller waits for the cluster for the usual time limit of a call, as the election of a new leader
-    takes a second or two.
+    deadline: the time until which the caller waits for other holders.
+
+    Even a non-blocking caller waits for the cluster for the usual time limit of a call, because the election of a new
+    leader takes a second or two.
     """
     return math.inf if deadline is None else max(deadline, monotonic() + call_seconds(store))
 

@@ -38,10 +38,11 @@ IDLE_SECONDS = 5.0
 ATTEMPT_SECONDS = 2.0
 """Time limit of one attempt to renew."""
 END_AGAIN_SECONDS = 0.5
-"""Pause after a failed attempt to end leases of messages."""
+"""Pause before a retry, after an attempt to end the leases of queue messages has failed."""
 INTERRUPTED_WAIT_SECONDS = 1.0
-"""Longest delay of an exception from a signal handler. Meanwhile the cluster ends the claims that the interrupted call
-may have acquired.
+"""Maximum time for which an exception from a signal handler is held back.
+
+During this time the cluster ends the claims that the interrupted call may have acquired.
 """
 
 
@@ -59,8 +60,8 @@ class Token(NamedTuple):
 class Lease:
     """A claim in a cluster, and the time for which its holder can rely on it.
 
-    asked_at: the time at which the acknowledged request was sent. The lease is counted from that time, on a clock that
-    continues while the machine sleeps.
+    asked_at: the time at which this process sent the request that the cluster acknowledged. The lease is counted from
+    that time, on a clock that continues while the machine sleeps.
     """
 
     def __init__(
@@ -81,23 +82,26 @@ class Lease:
         self.token: Token | None = None
         self.gone = False
         self.outlasts_outages = False
-        """Whether the lease is still renewed after it has expired on the local clock, until the cluster reports its
-        end.
+        """Whether renewals continue after the lease has expired on the local clock, until the cluster reports that
+        it has ended.
 
-        Log time stands still without a leader, so the lease may still be valid. Set this only if the holder is certain
-        to end the lease itself: other holders may rely on its expiry after they got LeaseLost.
+        The lease may still be valid then, because log time stands still while the cluster has no leader. Set this only
+        if the holder is certain to end the lease itself. Other kinds of holders may rely on the lease expiring after
+        they have got LeaseLost.
         """
         self.is_reported = False
         """Whether the signal lease_lost was sent since the lease was last valid."""
         self.ending: tuple[Any, ...] = ("claim_end",)
-        """The command that ends the lease in the background, followed by its arguments other than name and claim."""
+        """The command that ends the lease in the background: the command's name, then its arguments that follow the
+        structure name and claim id."""
         self.renew_at = 0.0
         self._safe_until = 0.0
         self._forks = fork_generation()
 
     def renewed(self, asked_at: float, status: ClaimStatus, seconds: float = 0.0) -> None:
-        """Record the cluster's answer to a request that was sent at asked_at. seconds: the granted duration, if it is
-        shorter than usual.
+        """Record the cluster's answer to a request or renewal that was sent at `asked_at`.
+
+        seconds: the duration that the cluster has granted; 0 for the usual duration of this lease.
         """
         if status in (GONE, BROKEN):
             self.gone = True
@@ -109,12 +113,16 @@ class Lease:
             self.token = Token(*status)
 
     def granted(self, status: ClaimStatus, seconds: float) -> None:
-        """Record that the waiting claim was granted. seconds: the duration of its lease from the next renewal on."""
+        """Record that the waiting claim was granted.
+
+        seconds: the duration of the lease from the next renewal on.
+        """
         self.token, self.seconds = Token(*status), seconds
 
     @property
     def is_abandoned(self) -> bool:
-        """Whether the `holder` object was deleted without a release, which an exception has prevented."""
+        """Whether the `holder` object was deleted while the lease was still held. This happens if an exception
+        prevents the release."""
         return self.holder is not None and self.holder() is None
 
     @property
@@ -150,10 +158,10 @@ class LeasedItem:
 
 
 class LeaseRenewer:
-    """Renews all leases of this process in one cluster. Safe in any thread.
+    """Renews all leases of this process in one cluster, in a background thread. Safe in any thread.
 
-    One command renews all leases that are due. The thread ends some seconds after the last lease. A signal handler may
-    raise in any method that callers use; the other leases are renewed nevertheless.
+    One command renews all leases that are due. The background thread exits a few seconds after the last lease has
+    ended. If a signal handler raises inside one of the methods that callers use, the other leases are still renewed.
     """
 
     def __init__(self, store: LeaseCommands) -> None:
@@ -161,8 +169,10 @@ class LeaseRenewer:
         self._lock = native_lock()
         self._leases: dict[bytes, Lease] = {}
         self._inbox: SimpleQueue[Any] = SimpleQueue()
-        """Input of the thread: leases to end, and waiters to wake afterwards. Any other item makes the thread check all
-        leases again.
+        """The input queue of the renewing thread.
+
+        It holds leases to end, and waiters to wake once these leases have ended. Any other item makes the thread check
+        all leases again.
         """
         self._ending: list[Lease] = []
         """Leases that the thread has yet to end."""
@@ -172,7 +182,10 @@ class LeaseRenewer:
         self._threads: ThreadBackend = NATIVE_THREADS
 
     def add(self, lease: Lease, holder: object = None) -> None:
-        """Renew the lease from now on. holder: end the lease when this object no longer exists."""
+        """Renew the lease from now on.
+
+        holder: an object whose deletion ends the lease; None if there is no such object.
+        """
         if holder is not None:
             self.hold(lease, holder)
         self._leases[lease.claim] = lease
@@ -181,7 +194,7 @@ class LeaseRenewer:
         self._run_thread()
 
     def hold(self, lease: Lease, holder: object) -> None:
-        """Renew the lease while this object exists, in place of an earlier holder."""
+        """Renew the lease only while the object `holder` exists. This replaces an earlier holder object."""
         # Python would discard an exception of a signal handler in a Python callback. This one is C code.
         lease.holder = ref(holder, self._inbox.put)
 
@@ -199,9 +212,9 @@ class LeaseRenewer:
     def end_failed(self, leases: Iterable[Lease], error: BaseException) -> None:
         """End the leases that a failed call may have acquired.
 
-        If the error did not come from the cluster, a signal handler interrupted the caller, whose command may still be
-        applied. In that case this method blocks until the leases have been ended, so that other callers can acquire
-        them.
+        An error that did not come from the cluster means that a signal handler interrupted the call, and its command
+        may still be applied. In that case this method blocks until the leases have ended, so that other callers can
+        acquire the claims.
         """
         ended = None if isinstance(error, GeraftError) else Waiter()
         for lease in leases:
@@ -260,7 +273,8 @@ class LeaseRenewer:
                         return
 
     def _wait_for_inbox(self) -> list[Any]:
-        """Remove and return all items of _inbox. If it is empty, wait for an item until the thread has other work."""
+        """Remove and return all items of `_inbox`. If the inbox is empty, wait for an item, but only until the
+        thread's next work is due."""
         news = []
         try:
             news.append(self._inbox.get(timeout=self._pause_seconds()))
@@ -272,8 +286,8 @@ class LeaseRenewer:
     def _due(self) -> list[Lease]:
         """Return the leases to renew now.
 
-        Once one lease is due, this includes all leases that are due within half of their interval. So leases that were
-        acquired at different times soon share one command.
+        As soon as one lease is due, the result also includes every lease that is due within half of its renewal
+        interval. Leases that were acquired at different times therefore soon share one renewal command.
         """
         now = monotonic()
         renewable = [one for one in [*self._leases.values()] if not one.gone]
@@ -290,7 +304,8 @@ class LeaseRenewer:
         return max(self._wakes_at - now, 0.0)
 
     def _end_pending(self) -> None:
-        """End the leases in _ending. Leases of messages stay in that list until the cluster has answered."""
+        """End the leases in `_ending`. The lease of a queue message stays in that list until the cluster has
+        answered."""
         ending, self._ending = self._ending, []
         for command in dict.fromkeys(one.ending[0] for one in ending):
             leases = [one for one in ending if one.ending[0] == command]

@@ -21,13 +21,14 @@ BROKEN: ClaimStatus = [-1]
 EXTENDING_LEVEL = 3
 """The feature level from which a renewal never shortens a lease.
 
-A claim that waits for a message has a short lease. Its renewal may arrive after the write that granted the message with
-a longer lease.
+A claim that waits for a queue message has a short lease, and gets a longer lease together with the message. A renewal
+of the short lease may arrive after that, and must not shorten the longer one.
 """
 
 
 class Leased(Structure):
-    """A structure on which callers hold claims. The deadline of a claim has the claim's id as its key."""
+    """A structure on which callers hold claims. Each claim's expiry time is stored in `deadlines` under the claim's
+    id."""
 
     def claim_status(self, claim: bytes) -> ClaimStatus:
         raise NotImplementedError
@@ -66,7 +67,10 @@ class LeaseCommands(StructureState):
 
     @command
     def claim_end(self, name: str, claim: bytes, if_waiting: bool = False) -> ClaimStatus:
-        """End a claim; with if_waiting, only if it is not held yet. Returns its previous status."""
+        """End a claim, and return its previous status.
+
+        if_waiting: end the claim only if it is still waiting.
+        """
         held = self._leased(name)
         standing = GONE if held is None else held.claim_status(claim)
         if held is not None and standing is not GONE and (standing is WAITING or not if_waiting):

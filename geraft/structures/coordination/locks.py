@@ -16,18 +16,18 @@ class Lock(ClaimHandle):
         with store.lock("report") as lock:
             write_report(token=lock.token)
 
-    Waiters get the lock in FIFO order. A thread of the process renews the lease while the lock is held, however long
-    that is; if the process dies, the lock is released after lease_seconds. If the cluster can't be reached for most of
-    that time, the lock is lost: `lost` is true, `check` and the end of the with block raise LeaseLost, and the signal
-    lease_lost is sent.
+    Waiters get the lock in FIFO order. A thread of the process renews the lease for as long as the lock is held. If the
+    process dies, the lock is released after lease_seconds. If the cluster can't be reached for most of lease_seconds,
+    the lock is lost: `lost` is true, `check` and the end of the with block raise LeaseLost, and the signal lease_lost
+    is sent.
 
-    A holder relies on its lease for 0.82 of its duration, counted from before the request, so clocks may differ in
-    speed by a tenth.
+    A holder treats its lease as valid for 82% of lease_seconds, counted from the moment before it sent the request.
+    This margin tolerates clocks whose speeds differ by 10%.
 
     A with block releases the lock wherever an exception interrupts it: Ctrl-C, gevent.Timeout, or the time limit of a
-    task queue. Without a block, the caller has to handle exceptions just after acquire() and just before release(). An
-    exception that interrupts a waiting call is raised once the cluster has released any claim that the call got, and at
-    the latest after a second.
+    task queue. Without a block, the caller has to handle exceptions just after acquire() and just before release(). If
+    an exception interrupts a waiting call, the call first waits for up to a second until the cluster has released any
+    claim that the call got, and then raises the exception.
     """
 
     kind = "lock"
@@ -36,9 +36,10 @@ class Lock(ClaimHandle):
     def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
         """Block until the lock is held, for at most `timeout` seconds, -1 for no limit; return whether it is held.
 
-        The timeout limits the wait for other holders. The wait for the cluster has the usual time limit of a call (5 s
-        by default), also with blocking=False, as a leader may have to be elected first. If the cluster does not answer,
-        this raises the errors of a command, such as NoLeader; the lock is not held then.
+        The timeout limits the wait for other holders. The wait for the cluster's answer has the usual time limit of a
+        call (5 s by default). That limit also applies with blocking=False, because a leader may have to be elected
+        first. If the cluster does not answer, this raises the errors of a command, such as NoLeader; the lock is not
+        held then.
         """
         if not blocking and timeout != -1:
             raise ValueError("can't specify a timeout for a non-blocking call")

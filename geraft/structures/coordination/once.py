@@ -28,11 +28,13 @@ from geraft.threads.waiters import Waiter, finish
 log = Logger(__name__)
 
 LATE_SECONDS = 60.0
-"""Default age up to which a missed slot still runs."""
+"""Default for how late a missed slot (a scheduled time of a job) may still run, in seconds."""
 UNFINISHED_MAX = 100
-"""Maximum number of unfinished slots that a job remembers. A slot is unfinished if its process died."""
+"""Maximum number of unfinished slots (scheduled times) that are stored for a job. A slot is unfinished if the
+process that ran it died."""
 CLOCK_CHECK_SECONDS = 10.0
-"""Longest sleep of a waiting process. It then reads the clock again, which may have been adjusted."""
+"""Longest sleep of a process that waits for the next run of a job. After each sleep the process reads the clock
+again, because the clock may have been adjusted."""
 CLOCK_STEP_SECONDS = 60.0
 """The wall clock counts as adjusted if its offset from log time changes by more than this.
 
@@ -41,24 +43,26 @@ A long time without a leader has the same effect, as log time then stands still.
 SPANS_MAX = 20
 """Maximum length of OnceState.spans. Beyond it, the two earliest spans are merged."""
 JITTER_SECONDS = 0.05
-"""Processes request a slot at random moments within this time. Most of them then find the slot taken, and write
-nothing.
+"""Length of the random delay with which each process requests a slot (a scheduled time of a job).
+
+Because the requests are spread out, most processes find the slot already taken, and write nothing.
 """
 
 
 @register_structure
 class OnceState(Leased):
-    """The slots of a job that have been taken.
+    """The state of a scheduled job: which of its slots (scheduled times) processes have taken.
 
-    Date and time may go back when a wrong clock is corrected. The job then continues with the slots after the last one
-    that was taken before the error, and does not repeat those that were taken too early.
+    The wall clock may go back when a clock that ran ahead is corrected. The job then continues after the last slot that
+    was taken before the clock went wrong. Slots that were taken too early, by the wrong clock, are not repeated.
     """
 
     kind = "once"
     spans: list[list[float]] | None = None
-    """The first and the last slot of each period in which the wall clock was not adjusted, in ascending order.
+    """The ranges of taken slots (scheduled times), as [first slot, last slot] in ascending order. A new range begins
+    whenever the wall clock is adjusted.
 
-    None until an entry of feature level 2 changes the job, as older members lack this attribute.
+    None until a log entry of feature level 2 changes the job, because members of older releases lack this attribute.
     """
     ahead_seconds = -math.inf
     """The offset of the wall clock from log time when the last slot was taken. Set from feature level 2 on."""
@@ -68,7 +72,7 @@ class OnceState(Leased):
         self.last = 0.0
         """The slot that was taken last, in Unix time; initially the time at which the job was registered."""
         self.running: dict[bytes, list[float]] = {}
-        """[generation, number of the token, slot] by claim."""
+        """The slots that are running. Maps each claim id to [token generation, token number, slot]."""
         self.unfinished: list[float] = []
         """Slots whose process did not finish the job, the latest last."""
 
@@ -83,8 +87,9 @@ class OnceState(Leased):
         self.unfinished = sorted([*self.unfinished, self.running.pop(claim)[2]])[-UNFINISHED_MAX:]
 
     def latest(self, now: float) -> float:
-        """Return the latest slot taken, ignoring slots that were taken too early because of a wrong clock. now: in Unix
-        time.
+        """Return the latest slot that was taken, ignoring slots that were taken too early because of a wrong clock.
+
+        now: the present Unix time.
         """
         if self.spans is None:
             return self.last
@@ -134,7 +139,8 @@ class OnceCommands(LeaseCommands):
 
     @command
     def once_take(self, name: str, slot: float, claim: bytes, seconds: float) -> ClaimStatus:
-        """Take a slot, which must be later than all slots taken so far, or unfinished.
+        """Take a slot (a scheduled time) under a lease of `seconds`. The slot must be unfinished, or later than all
+        slots taken so far.
 
         Returns GONE if the slot was already taken, and WAITING if it is in the future.
         """
@@ -201,8 +207,9 @@ def check_slot(slot: float) -> None:
 
 
 def is_taken(last: float, slot: float, apart_seconds: float) -> bool:
-    """Return whether the slot counts as taken: it is not later than the last slot taken, or follows it by less than
-    apart_seconds.
+    """Return whether `slot` counts as taken.
+
+    That is the case if it is not later than `last`, the last slot taken, or follows `last` by less than apart_seconds.
     """
     return slot <= last or slot < last + apart_seconds
 
@@ -235,9 +242,10 @@ class Once(StructureHandle[OnceCommands]):
         nightly = store.once("report", "0 3 * * *", time_zone="Europe/Berlin")
         nightly.run(make_report)  # blocks; calls make_report(slot) for each slot assigned to this process
 
-    schedule: a cron expression (needs the extra `cron`), or an interval in seconds or as a timedelta: the slots are
-    then its multiples since 1970. missed: what happens to slots that no process could take in time. "skip" runs the
-    last one if it is at most late_seconds old, "latest" runs the last one however old, "all" runs each.
+    schedule: a cron expression (needs the extra `cron`), or an interval in seconds or as a timedelta. Each scheduled
+    time is called a slot. The slots of an interval are its multiples since 1970.
+    missed: what happens to slots that no process could take in time. "skip" runs the last missed slot if it is at most
+    late_seconds old, "latest" runs the last missed slot however old it is, and "all" runs every missed slot.
 
     Each slot is taken once. If its process dies, the job has run in part or not at all: with again=True another process
     repeats it, otherwise it is listed in slots().unfinished. If the job raises, SystemExit included, the error is
@@ -248,8 +256,8 @@ class Once(StructureHandle[OnceCommands]):
     The first slot is the first one after the job was registered. time_zone is UTC by default, and all machines need the
     same time zone data. When clocks are set back in autumn, a job at a fixed time of day runs in the first of the two
     equal hours, while `*/20 * * * *` and the like run in both. A time that is skipped in spring runs at the end of the
-    gap. If the wrong clocks of a majority are corrected, the job continues by the correct time, and no slot is
-    repeated.
+    gap. If a majority of the nodes had wrong clocks that are then corrected, the job continues by the correct time, and
+    no slot is repeated.
     """
 
     kind = "once"
@@ -277,7 +285,8 @@ class Once(StructureHandle[OnceCommands]):
         self._passed = 0.0
         """The latest slot that is known to belong to another process."""
         self._pause_seconds = JITTER_SECONDS
-        """Pause before this process requests a slot again that is still in the future by the cluster's clock."""
+        """Pause before this process repeats its request for a slot, if the cluster answered that the slot is still
+        in the future."""
         self._sleeper: Waiter | None = None
         self._stopped = False
 
@@ -338,12 +347,15 @@ class Once(StructureHandle[OnceCommands]):
                 if slot is not None:
                     make_report()
 
-        The first process that asks gets the slot. apart_seconds: the minimum distance from the last slot, for
-        schedulers whose times differ slightly between processes. running_max: no process gets the slot while this many
-        slots are running; 0: no limit.
+        The first process that asks gets the slot.
 
-        Blocks until the moment has come and the cluster has answered, for at most timeout_seconds; then it raises the
-        errors of a command. If the block raises, the slot is unfinished.
+        apart_seconds: the minimum time between the last slot and this one. Use it if the scheduler's times differ
+        slightly between processes.
+        running_max: the maximum number of slots that may run at once, 0 for no limit. At this limit, no process gets
+        the slot.
+
+        Blocks until `moment` has come and the cluster has answered. After timeout_seconds without success, it raises
+        the errors of a command. If the block raises, the slot is unfinished.
         """
         deadline = monotonic() + timeout_seconds
         slot = moment.timestamp()
@@ -369,7 +381,8 @@ class Once(StructureHandle[OnceCommands]):
             yield held
 
     def _next(self) -> tuple[float, Lease] | None:
-        """Wait for the next slot, and take it; None if another process has it, or it is still in the future."""
+        """Wait for the next slot, take it, and return it with its lease. Returns None if another process has taken
+        the slot, or if the slot is still in the future."""
         last, running, unfinished = self.store.with_options(consistency="stale").once_slots(self.name)
         now = time.time()
         if self._passed > now:  # the clock of this machine was set back
@@ -421,9 +434,8 @@ class Once(StructureHandle[OnceCommands]):
 
     @contextmanager
     def _held(self, slot: float, lease: Lease) -> Iterator[Slot]:
-        """Renew the lease while the block runs. The slot is finished at its end, unless the block is left by an
-        exception.
-        """
+        """Renew the lease while the `with` block runs. Mark the slot as finished when the block ends without an
+        exception."""
         try:  # covers all lines, as a signal handler may raise at any of them
             held = Slot(self._schedule.when(slot), lease)
             renewer_of(self.store).add(lease, held)

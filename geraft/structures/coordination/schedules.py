@@ -9,7 +9,7 @@ from zoneinfo import ZoneInfo
 from geraft.errors import ConfigError
 
 CLOCK_CHANGE_SECONDS = 3 * 3600.0
-"""Upper bound for a daylight saving change."""
+"""Upper bound for the time by which clocks move at a daylight saving change."""
 
 CRON_ALIASES = {
     "@yearly": "0 0 1 1 *",

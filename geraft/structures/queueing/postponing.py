@@ -1,4 +1,5 @@
-"""Delays and log intervals for messages that a worker leaves to other workers, as during a deployment."""
+"""Delays and log intervals for messages that a worker can't process and postpones for other workers, for example
+during a deployment."""
 
 from __future__ import annotations
 
@@ -9,7 +10,8 @@ from contextlib import contextmanager
 from geraft.threads.native import monotonic
 
 SPACING_FACTOR = 10
-"""Postponed messages are delivered again at intervals of this factor times the duration of one release call."""
+"""Factor for the interval between the redeliveries of postponed messages: the interval is this factor times the
+duration of one release call."""
 SPACING_SECONDS_MAX = 0.5
 REMINDER_SECONDS = 3600.0
 """Interval between two log lines about the same cause."""
@@ -23,7 +25,7 @@ class Postponer:
         self._last_return_at = -math.inf
 
     def is_log_due(self, cause: str) -> bool:
-        """Return True once in REMINDER_SECONDS for each cause."""
+        """Return whether to log this cause now. That is the case at most once in REMINDER_SECONDS for each cause."""
         now = monotonic()
         if now - self._logged_at.get(cause, -math.inf) < REMINDER_SECONDS:
             return False
@@ -34,8 +36,9 @@ class Postponer:
     def delay(self, seconds_min: float) -> Iterator[float]:
         """Yield the delay for a message. The caller releases the message inside the with block.
 
-        A released message keeps its place at the head of the queue. So the delays are spaced out: a large backlog would
-        otherwise come back faster than it is released, and starve all other messages.
+        A released message keeps its place at the head of the queue. With equal delays, a large backlog of such messages
+        would be redelivered faster than the worker releases it, and would starve all other messages. The delays are
+        therefore staggered.
         """
         now = monotonic()
         seconds = max(self._last_return_at - now, seconds_min)

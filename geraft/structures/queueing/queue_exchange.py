@@ -14,14 +14,15 @@ from geraft.structures.coordination.lease_state import check_claim
 from geraft.structures.queueing.queue_state import QueueState
 
 ANSWER_BYTES_MAX = 4 * 1024 * 1024
-"""Limit for the values in one answer. The first value is returned whatever its size."""
+"""Maximum total size of the message values in one answer. The first value is returned even if it is larger."""
 NOWHERE = -1
 """The queue position that queues_exchange returns if it found no messages."""
 
 Claim = tuple[str, bytes]
 """Name of a queue, and a claim in it."""
 Wanted = tuple[str, list[bytes], float, int]
-"""Name of a queue, a claim for each message to take, the duration of their leases, and attempts_max."""
+"""A request for messages from one queue: the queue's name, a claim id for each message to take, the duration of the
+leases in seconds, and attempts_max."""
 Exchanged = tuple[list[bool] | None, int, list[Any]]
 """The answer of queues_exchange."""
 
@@ -41,12 +42,15 @@ class ExchangeCommands(TransactionCommands):
     ) -> Exchanged:
         """Acknowledge the finished messages, apply a transaction, and take messages from the first non-empty queue.
 
-        The transaction is applied only if all finished messages are still held, so the call may be repeated. Returns:
+        The transaction is applied only if all finished messages are still held, so the call may be repeated. Returns a
+        tuple of three items:
 
-        - whether each finished message was still held; None if a guard does not hold, and nothing has changed.
-        - the position of the queue in `wanted`, and for each message what queue_take returns. None stands for a message
-          that was taken but exceeds ANSWER_BYTES_MAX; the caller ends its claim.
-        - without messages NOWHERE, and for each queue what queue_take returns with wait_seconds for the first claim.
+        1. For each finished message, whether it was still held. None instead of this list if a guard of the transaction
+           does not hold; then nothing has changed.
+        2. The position in `wanted` of the queue that the messages came from, or NOWHERE if all queues are empty.
+        3. The result of queue_take() for each taken message. None stands for a message that was taken but exceeds
+           ANSWER_BYTES_MAX; the caller has to end its claim. If all queues are empty, the list instead has one item for
+           each queue: the result of queue_take() with `wait_seconds` for that queue's first claim.
         """
         self._check_exchange(finished, changes, wanted, wait_seconds)
         commands = type(self)  # `run` saves the copies that a call from Python makes
@@ -72,7 +76,7 @@ class ExchangeCommands(TransactionCommands):
     def queues_assigned(self, claims: list[Claim]) -> tuple[bool, list[Any]]:
         """Return whether any of the queues has a ready message, and the result of queue_assigned for each claim.
 
-        Only the first assigned message is returned; None stands for each further one.
+        The results include only the first assigned message. Each further assigned message is replaced by None.
         """
         answers: list[Any] = [type(self).queue_assigned.run(self, name, claim) for name, claim in claims]
         for place in [place for place, answer in enumerate(answers) if len(answer) > 1][1:]:
@@ -112,7 +116,8 @@ def within_limit(answers: list[Any]) -> list[Any]:
     """Return the answers of queue_take. Once their total size exceeds ANSWER_BYTES_MAX, the remaining answers are
     replaced by None.
 
-    Only the answer depends on the size, never the state: a value's encoding may differ between versions of its class.
+    The size may affect only the answer and never the replicated state, because the encoded size of a value may differ
+    between versions of its class.
     """
     size_bytes = 0
     for place, (_, value, _) in enumerate(answers if len(answers) > 1 else ()):

@@ -20,9 +20,9 @@ log = Logger(__name__)
 T = TypeVar("T")
 
 LINE_SECONDS = 0.9
-"""A call with a longer timeout than this registers as a waiter in the queues.
+"""Timeout above which a call registers as a waiter in the queues.
 
-That costs two writes, but the next message is then assigned to the caller without a further write.
+Registering costs two writes, but the next message is then assigned to the caller without a further write.
 """
 
 
@@ -32,7 +32,7 @@ class QueueGroup(Generic[T]):
         group = QueueGroup([store.queue("urgent"), store.queue("other")])
         for message in group.take_many(10): ...
 
-    Earlier queues take precedence. take_turns: serve the queues round-robin instead.
+    Earlier queues take precedence. With take_turns=True, the queues are served round-robin instead.
     """
 
     def __init__(self, queues: Iterable[Queue[T]], *, take_turns: bool = False) -> None:
@@ -48,13 +48,15 @@ class QueueGroup(Generic[T]):
     def take_many(
         self, count: int, block: bool = True, timeout: float | None = None, *, acknowledge: Iterable[Message[T]] = ()
     ) -> list[Message[T]]:
-        """Take up to `count` messages of one queue, like Queue.take_many; waits for at most `timeout` seconds.
+        """Take up to `count` messages from one of the queues, like Queue.take_many(). Waits for at most `timeout`
+        seconds.
 
-        Of the callers that wait for a second or longer, the one that has waited longest gets the next message. Keeps
-        waiting while the cluster can't be reached. Raises queue.Empty, also after stop().
+        Callers with a timeout of a second or more get messages in FIFO order. The call keeps waiting while the cluster
+        can't be reached. Raises queue.Empty after the timeout, and after stop().
 
-        acknowledge: processed messages, all of one cluster. The log entry of the first take also acknowledges them,
-        like Queue.acknowledge_many. Messages whose leases had ended, and that will be delivered again, are logged.
+        acknowledge: processed messages to acknowledge, like Queue.acknowledge_many(). They must all belong to one
+        cluster. They are acknowledged in the same log entry as the first attempt to take messages. If the leases of
+        some had already ended, a warning is logged, and these messages are delivered again.
         """
         deadline = deadline_after(timeout) if block else 0
         take = self._new_take(count, deadline)
@@ -79,7 +81,7 @@ class QueueGroup(Generic[T]):
         return Take(self.queues[first:] + self.queues[:first], count, stands_in_line=waits_long)
 
     def _complete(self, take: Take, deadline: float | None) -> list[Message[T]]:
-        """Return the messages that the take finds, and wait for them until the deadline. Raises queue.Empty."""
+        """Return the messages that the request `take` gets, waiting for them until the deadline. Raises queue.Empty."""
 
         def look() -> list[Taken] | None:
             return [] if self.is_stopped else take.look()

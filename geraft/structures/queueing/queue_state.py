@@ -22,19 +22,19 @@ log = Logger(__name__)
 
 READY, DELAYED, TAKEN = range(3)
 PRIORITY, VALUE, ATTEMPTS, STATE = range(4)
-"""The fields of a message."""
+"""The indexes of the fields in the list that stores a message."""
 RECEIVED_DEADLINE = b"got"
-"""The key of the deadline after which messages received with `get` count as processed without a call of task_done."""
+"""The key of the deadline for task_done(). After this deadline, messages received with get() count as processed even
+without a call of task_done()."""
 WORK_SECONDS = 3600.0
-"""How long after the last `get` task_done can still be called."""
+"""The time after the last get() within which task_done() can still be called."""
 ASSIGNED_SECONDS = 10.0
-"""Maximum duration of the first lease of a message that is assigned to a waiting claim. It is short because the caller
-may have died.
-"""
+"""Maximum duration of the first lease on a message that is assigned to a waiting caller. The lease is short because
+that caller may have died while it waited."""
 FAIR_LEVEL = 3
 """The feature level from which waiting claims get messages in FIFO order.
 
-From this level on, a claim that its caller ends also does not count as a delivery attempt.
+Also from this level on, a delivery does not count as an attempt if the caller itself ends its claim on the message.
 """
 
 
@@ -58,21 +58,21 @@ class QueueState(Leased):
     items_attribute = "messages"
     hashed_part = itemgetter(slice(VALUE + 1))  # attempts and state follow from the claims, which are hashed
     waiting: Mapping[bytes, list[Any]] = MappingProxyType({})
-    """The claims that wait for a message, in order of arrival, each with [duration of the lease, attempts allowed].
+    """The claims that wait for a message, in order of arrival. Maps each claim id to [lease duration, attempts_max].
 
-    This becomes an instance attribute only when the first claim waits, so that members of feature level 1 compute the
-    same hash.
+    This class attribute is replaced by an instance attribute only when the first claim waits. Until then the queue has
+    the same hash as on members of feature level 1, which lack the attribute.
     """
 
     def __init__(self) -> None:
         super().__init__()
         self.last_number = 0
         self.messages: dict[int, list[Any]] = {}
-        """[priority, value, how often it was taken, state] by number."""
+        """The messages. Maps each message number to [priority, value, number of attempts, state]."""
         self.taken: dict[bytes, list[int]] = {}
-        """[generation, number of the token, number of the message, attempts allowed] by claim."""
+        """The taken messages. Maps each claim id to [token generation, token number, message number, attempts_max]."""
         self.dead: dict[int, list[Any]] = {}
-        """[value, attempts, why, priority] by number: the dead letters."""
+        """The dead letters. Maps each message number to [value, number of attempts, error text, priority]."""
         self.removed = 0
         """The number of dead letters ever removed, for reading page by page."""
         self.got = 0
@@ -109,11 +109,12 @@ class QueueState(Leased):
             self.give_back(state, name, claim, 0, "", counts=state.context.feature_level < FAIR_LEVEL)
 
     def make_ready(self, state: StructureState, name: str, number: int) -> None:
-        """Assign the message to the claim that has waited longest, or mark it as ready if no claim waits.
+        """Assign the message to the claim that has waited longest, or mark the message as ready if no claim waits.
 
-        Below FAIR_LEVEL, the latest claim gets the message. A message that was taken before is never assigned, as it
-        may already have gone to a dead caller. All claims stop waiting instead, and the callers that are alive ask
-        again.
+        At feature levels below FAIR_LEVEL, the newest waiting claim gets the message.
+
+        A message that was taken before is never assigned, because its last delivery may already have gone to a dead
+        caller. Instead, all waiting claims are removed, and the callers that are still alive request a message again.
         """
         priority, value, attempts, _ = self.messages[number]
         self.messages[number] = [priority, value, attempts, READY]
@@ -136,8 +137,9 @@ class QueueState(Leased):
             notify(("queue", name))
 
     def wait(self, claim: bytes, seconds: float, attempts_max: int) -> None:
-        """Put the claim at the end of the waiting claims, also if it is already waiting. seconds: the duration of its
-        lease once it gets a message.
+        """Put the claim at the end of the waiting claims, even if it is already waiting.
+
+        seconds: the duration of the lease that the claim gets with a message.
         """
         self.stop_waiting(claim)
         self.waiting = {**self.waiting, claim: [seconds, attempts_max]}
@@ -230,13 +232,14 @@ class QueueCommands(LeaseCommands):
     def queue_take(
         self, name: str, claim: bytes, seconds: float, attempts_max: int = 0, wait_seconds: float = 0
     ) -> list[Any]:
-        """Take the next message: [token, value, how often it was taken], or []. Idempotent for the same claim.
+        """Take the next message under a lease of `seconds`. Repeating the call with the same claim id is safe.
 
-        attempts_max: after this many attempts, the message becomes a dead letter when it is given back or its lease
-        ends; 0 means never.
+        Returns [token, value, number of attempts], or [] if the queue is empty.
 
-        wait_seconds: if the queue is empty, return WAITING and let the claim wait this long. The next message is then
-        assigned to the claim, and queue_assigned returns it. Ignored before feature level 2.
+        attempts_max: the maximum number of delivery attempts, 0 for no limit. After the last attempt, the message
+        becomes a dead letter when it is given back or its lease ends.
+        wait_seconds: how long the claim may wait if the queue is empty. The call then returns WAITING. The next message
+        is assigned to the claim, and queue_assigned() returns it. Ignored before feature level 2.
         """
         check_claim(claim)
         check_seconds(seconds)
@@ -260,8 +263,9 @@ class QueueCommands(LeaseCommands):
 
     @command
     def queue_acknowledge(self, name: str, claim: bytes, got: bool = False) -> bool:
-        """Delete the message of a claim; return whether the claim still held it. got: the message was received with
-        `get`, so a call of task_done follows.
+        """Delete the message of a claim; return whether the claim still held the message.
+
+        got: True if the message was received with get(), so that a call of task_done() will follow.
         """
         held = self._find(QueueState, name)
         if held is None or claim not in held.taken:
@@ -293,7 +297,7 @@ class QueueCommands(LeaseCommands):
     ) -> bool:
         """Make the message available again after a delay; return whether the claim still held it.
 
-        counts: whether this delivery was an attempt.
+        counts: whether this delivery counts towards attempts_max.
         """
         check_seconds(delay_seconds)
         held = self._find(QueueState, name)
@@ -375,7 +379,7 @@ class QueueCommands(LeaseCommands):
 
     @query
     def queue_dead(self, name: str, position: int = 0, removed_before: int = 0) -> StructurePage:
-        """Return [number, value, attempts, why] of each dead letter."""
+        """Return one page of dead letters, each as [message number, value, number of attempts, error text]."""
         held = self._find(QueueState, name)
         if held is None:
             return 0, 0, []

@@ -33,7 +33,11 @@ LEASE_SECONDS = 30.0
 
 
 class DeadLetter(NamedTuple, Generic[T]):
-    """A message that was taken too often. number: its id for retry_dead and bury_dead. why: the last worker's error."""
+    """A message that has used up its delivery attempts.
+
+    number: the message's id, for retry_dead() and bury_dead().
+    why: the error text from the last worker that took the message.
+    """
 
     number: int
     value: T
@@ -44,8 +48,10 @@ class DeadLetter(NamedTuple, Generic[T]):
 class Message(LeasedItem, Generic[T]):
     """A message that this caller has taken. Its lease is renewed while this process lives.
 
-    As a context manager, it is acknowledged at the end of the block, and given back if the block raises. If this object
-    is deleted before its value was read, as by an exception of a signal handler, the message is released.
+    Used as a context manager, the message is acknowledged at the end of the block, or given back if the block raises.
+
+    If this object is deleted before its value was read, the message is released to the queue. That can happen when a
+    signal handler raises an exception.
     """
 
     def __init__(self, queue: Queue[T], lease: Lease, value: T, attempt: int) -> None:
@@ -76,9 +82,10 @@ class Message(LeasedItem, Generic[T]):
 
     @property
     def ends_with_object(self) -> bool:
-        """Whether the message is released when this object is deleted, also after its value was read.
+        """Whether the message is released when this object is deleted, even if its value was already read.
 
-        This process keeps such a message through an outage of any length, as it keeps a message in a `with` block.
+        If True, this process keeps the message during a cluster outage of any length, just like a message in a `with`
+        block.
         """
         return self._ends_with_object
 
@@ -87,15 +94,19 @@ class Message(LeasedItem, Generic[T]):
         self._ends_with_object = self._lease.outlasts_outages = ends
 
     def acknowledge(self, change: Callable[[Transaction], object] | None = None) -> None:
-        """Mark the message as processed, and delete it. Raises LeaseLost if the lease had ended before.
+        """Mark the message as processed, and delete it. Raises LeaseLost if the lease had already ended.
 
-        change: a function as for store.transact. Its changes are applied in the same log entry, and only if this caller
-        still holds the message. If the function raises, or its changes are rejected, the message is still held. In a
-        Worker that entry also takes the next message, so make this call last.
+        change: a transaction function, like the one for store.transact(). Its changes are applied in the same log entry
+        as the acknowledgement, and only if this caller still holds the message. If the function raises, or its changes
+        are rejected, the caller still holds the message. In a Worker, that log entry also takes the next message, so
+        call acknowledge() last.
 
-        If the cluster does not answer for as long as a lease lasts, this raises OutcomeUnknown. When the cluster is
-        back, this process acknowledges the message; with `change` it gives the message back. A Worker waits instead. If
-        an answer is lost and the lease ends before the next attempt, this returns, and the message is delivered again.
+        If the cluster does not answer for the duration of a lease, this raises OutcomeUnknown. Once the cluster is
+        reachable again, this process acknowledges the message in the background, or gives it back if `change` was
+        passed. A Worker does not raise, but waits for the cluster.
+
+        If the cluster's answer is lost and the lease ends before the retry, this method returns normally, but the
+        message is delivered again.
         """
         take = self._carrier.next_take() if self._carrier is not None and change is not None else None
         self._acknowledge(change, take)
@@ -153,10 +164,12 @@ class Message(LeasedItem, Generic[T]):
         return_all([self], lambda store: call_store(store.queue_give_back, *self._claim, delay_seconds, why))
 
     def release(self, *, delay_seconds: float = 0) -> None:
-        """Return the unprocessed message to the queue, for delivery after delay_seconds. This delivery does not count
+        """Return the unprocessed message to the queue, for delivery after delay_seconds. This delivery does not
+        count
         as an attempt.
 
-        If the cluster can't be reached, this raises, and this process releases the message when the cluster is back.
+        If the cluster can't be reached, this method raises an error. The process then releases the message in the
+        background once the cluster is reachable again.
         """
         release_all([self], delay_seconds)
 
@@ -184,7 +197,8 @@ class Message(LeasedItem, Generic[T]):
 
 
 class Queue(StructureHandle[ExchangeCommands], Generic[T]):
-    """A replicated queue with the interface of queue.Queue; `take` adds messages that survive the death of a worker.
+    """A replicated queue with the interface of queue.Queue, plus take(), whose messages survive the death of a
+    worker.
 
         jobs = store.queue("jobs")
         jobs.put({"order": 5})
@@ -195,14 +209,17 @@ class Queue(StructureHandle[ExchangeCommands], Generic[T]):
     Delivery is at least once: if a worker dies, or its block raises, the message is delivered again. So make the work
     idempotent, or store the fencing token of the message with its results.
 
-    maxsize: as in queue.Queue. attempts_max: a message that was taken this often without being acknowledged becomes a
-    dead letter; 0: it is delivered again without limit. Each call applies the limits of its own Queue object, so pass
-    the same limits everywhere.
+    maxsize: the maximum number of messages, as in queue.Queue.
+    attempts_max: the number of unacknowledged deliveries after which a message becomes a dead letter; 0 for no limit.
+
+    Each call applies the limits of its own Queue object, so pass the same limits everywhere.
 
     `put` assigns its message to the idle worker that has waited longest. If that worker was killed in the last 10 s,
-    the message is delivered again 10 s later, and has used an attempt. Queues with attempts_max=1 therefore assign no
-    messages. While the cluster has no majority, a message stays with its with block or Worker, and check() raises until
-    the lease is renewed.
+    the message is delivered again 10 s later, and the lost delivery counts as an attempt. Queues with attempts_max=1
+    therefore never assign messages in this way.
+
+    While the cluster has no majority, a `with` block or Worker keeps its message, and check() raises until the lease is
+    renewed.
     """
 
     kind = "queue"
@@ -232,11 +249,13 @@ class Queue(StructureHandle[ExchangeCommands], Generic[T]):
         priority: float = 0,
         delay_seconds: float = 0,
     ) -> None:
-        """Add a message; if the queue is full, wait for at most `timeout` seconds. Raises queue.Full.
+        """Add a message. If the queue is full, wait for at most `timeout` seconds, and then raise queue.Full.
 
-        priority: the lowest is delivered first. delay_seconds: the message is not delivered before this time has
-        passed. After OutcomeUnknown, the message may or may not have been added; queues of
-        store.with_options(exactly_once=True) repeat the call safely.
+        priority: messages with the lowest priority value are delivered first.
+        delay_seconds: the time that must pass before the message is delivered.
+
+        After OutcomeUnknown, the message may or may not have been added. A queue from
+        store.with_options(exactly_once=True) retries the call safely.
         """
         self.put_many([item], block, timeout, priority=priority, delay_seconds=delay_seconds)
 
@@ -298,7 +317,8 @@ class Queue(StructureHandle[ExchangeCommands], Generic[T]):
     def task_done(self) -> None:
         """Report a message received with `get` as processed, for `join`. Raises ValueError if there is none.
 
-        If a worker dies before this call, `join` blocks until an hour after the last `get`. `take` has no such gap.
+        If a worker dies before this call, `join` blocks until an hour after the last `get`. Messages from take() do not
+        have this problem.
         """
         if not call_store(self.store.queue_task_done, self.name):
             raise ValueError("task_done() called too many times")
@@ -332,8 +352,8 @@ class Queue(StructureHandle[ExchangeCommands], Generic[T]):
     def acknowledge_many(self, messages: Iterable[Message[T]]) -> list[Message[T]]:
         """Acknowledge messages of this queue in one log entry. Returns the messages whose leases had already ended.
 
-        If the cluster does not answer for as long as a lease lasts, this raises OutcomeUnknown, and this process
-        acknowledges the messages when the cluster is back.
+        If the cluster does not answer for the duration of a lease, this raises OutcomeUnknown. The process then
+        acknowledges the messages in the background once the cluster is reachable again.
         """
         given = list(messages)
         return (acknowledge_all(given) or []) if given else []
@@ -380,8 +400,9 @@ class Queue(StructureHandle[ExchangeCommands], Generic[T]):
 
 
 def messages_of(take: Take) -> list[Message[Any]]:
-    """Return a Message for each message that the take has found. A Message that is deleted before its value is read is
-    released.
+    """Return a Message object for each message that the request `take` has got.
+
+    If such an object is deleted before its value is read, the message is released to its queue.
     """
     messages = [Message(*one) for one in take.found]
     for message in messages:

@@ -30,9 +30,8 @@ class Carrier(Protocol):
     """The worker that processes a message."""
 
     def next_take(self) -> Take | None:
-        """Return the Take to run in the same log entry as the acknowledgement; None if the worker wants no further
-        message.
-        """
+        """Return the worker's request for its next message, to be sent in the same log entry as the acknowledgement.
+        Returns None if the worker wants no further message."""
 
     def waits_for_cluster(self) -> bool:
         """Return whether the worker keeps retrying an acknowledgement while the cluster does not answer."""
@@ -73,9 +72,13 @@ def through_outage(call: Callable[[], R], waits: Callable[[], bool]) -> R:
 def acknowledge_all(
     messages: Sequence[M], take: Take | None = None, transaction: Transaction | None = None
 ) -> list[M] | None:
-    """Acknowledge messages of one cluster in one log entry, together with the take and the transaction.
+    """Acknowledge messages of one cluster in one log entry.
 
-    Returns the messages whose leases had ended before; None if the transaction has a conflict, and nothing has changed.
+    take: a request for further messages, which is sent in the same entry.
+    transaction: a transaction that is committed in the same entry.
+
+    Returns the messages whose leases had already ended. Returns None if the transaction has a conflict; then nothing
+    has changed.
     """
     store, carrier = messages[0].queue.store, messages[0]._carrier
     renewer, claims = renewer_of(store), [message._claim for message in messages]
@@ -116,7 +119,8 @@ def acknowledge_all(
 def _send_acknowledgements(
     store: ExchangeCommands, claims: list[Claim], take: Take | None, transaction: Transaction | None
 ) -> list[bool] | None:
-    """Return whether each message was still held; None if the transaction has a conflict."""
+    """Send the acknowledgements, and return whether each message was still held. Returns None if the transaction has
+    a conflict."""
     try:
         if take is not None and take.reaches(store):
             return take.exchange(claims, transaction)
@@ -138,9 +142,8 @@ def release_all(messages: Sequence[Held], delay_seconds: float) -> None:
 
 
 def return_all(messages: Sequence[Held], write: Callable[[ExchangeCommands], object]) -> None:
-    """Stop renewing the leases, and send the write that returns the messages. If it fails, the leases are ended in the
-    background.
-    """
+    """Stop renewing the leases of the messages, and call `write` to return the messages to their queues. If that
+    call fails, the leases are ended in the background."""
     store = messages[0].queue.store
     try:
         for message in messages:

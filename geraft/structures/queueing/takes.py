@@ -22,7 +22,8 @@ from geraft.structures.queueing.queue_state import ASSIGNED_SECONDS, QueueState
 from geraft.threads.native import monotonic
 
 UNREADABLE_SECONDS = 5.0
-"""Minimum delay for messages that this process can't decode, so that they do not block the messages behind them."""
+"""Minimum redelivery delay for a message that this process can't decode. The delay keeps it from blocking the
+messages behind it."""
 
 
 class Source(Protocol):
@@ -46,9 +47,10 @@ class Taken(NamedTuple):
 class Take:
     """One request for up to `count` messages from the first non-empty queue.
 
-    Each step may be repeated after an error, as all steps use the same claims. The messages are stored in `found`. If
-    none are found, the caller must call end() or fail(). stands_in_line: whether the caller is going to wait for a
-    message.
+    The methods that call the cluster may be repeated after an error, because they all use the same claim ids. They
+    store the taken messages in `found`. If no message is found, the caller must call end() or fail().
+
+    stands_in_line: whether the caller is going to wait for a message if the queues are empty.
     """
 
     def __init__(self, queues: Sequence[Source], count: int, *, stands_in_line: bool = False) -> None:
@@ -73,16 +75,16 @@ class Take:
         self._is_unsure = False
         """Whether a write with an unknown outcome may have taken messages."""
         self._may_be_overtaken = False
-        """Whether a write with an unknown outcome may still be applied, and then take from another queue than a later
-        read has selected.
-        """
+        """Whether a write with an unknown outcome may still be applied late. Such a write could take messages from a
+        different queue than the one that a later read has selected."""
         self._has_written = False
         self._resumes_at = 0
-        """The position of the queue at which _take_from_each resumes, because the answer for that queue is missing."""
+        """The position of the queue at which _take_from_each() resumes after an error: the queue whose answer is
+        missing."""
 
     @property
     def topics(self) -> frozenset[Hashable]:
-        """The topics after whose notification the caller should call look()."""
+        """The notification topics to wait for. The caller should call look() after each notification."""
         claims = self._first_claims()
         return frozenset([("queue", name) for name, _ in claims] + [("assigned", *claim) for claim in claims])
 
@@ -101,9 +103,11 @@ class Take:
         self._take_from_each()
 
     def exchange(self, finished: list[Claim], transaction: Transaction | None) -> list[bool] | None:
-        """Acknowledge messages and commit a transaction, in the same entry as write().
+        """Acknowledge the `finished` messages, commit the transaction, and take messages like write(), all in one
+        log entry.
 
-        Returns whether each message was still held; None if the transaction has a conflict. Raises FeatureLevelTooLow.
+        Returns whether each finished message was still held, or None if the transaction has a conflict. Raises
+        FeatureLevelTooLow.
         """
         wanted = [
             (queue.name, claims, queue.lease_seconds, queue.attempts_max)
@@ -138,7 +142,8 @@ class Take:
         return is_held
 
     def look(self) -> list[Taken] | None:
-        """Return the messages, or None if there are none yet. Sends a write only if a read shows that it is needed."""
+        """Return the taken messages, or None if there are none yet. Reads first, and writes only if the read shows
+        that a write is needed."""
         try:
             if not self.found and self._has_to_write():
                 self.write()
@@ -147,7 +152,8 @@ class Take:
         return self.found or None
 
     def drop_expired(self) -> None:
-        """Drop the found messages if one of their leases has expired, so that the next step requests them again."""
+        """Drop all messages in `found` if one of their leases has expired, so that the next call to the cluster
+        requests them again."""
         if not all(one.lease.holds for one in self.found):
             for one in self.found:
                 renewer_of(one.queue.store).forget(one.lease)
@@ -167,7 +173,7 @@ class Take:
             renewer_of(store).end_failed(leases, error)
 
     def _give_up(self) -> list[tuple[ExchangeCommands, list[Lease]]]:
-        """Stop renewing all claims that the cluster may know, and return them with their stores."""
+        """Stop renewing all claims that may exist in the cluster, and return their leases, grouped by store."""
         leases = [*self._waiting.values(), *(one.lease for one in self.found)]
         for place, queue in enumerate(self._queues if self._is_unsure else ()):
             leases += [self._lease(place, claim, queue.lease_seconds) for claim in self._claims[place]]
@@ -254,9 +260,8 @@ class Take:
 
 
 def release_claims(store: ExchangeCommands, claims: list[Claim], delay_seconds: float) -> None:
-    """Put the messages of the claims back into their queues, in one entry. This counts as an attempt only below feature
-    level 3.
-    """
+    """Return the messages of the claims to their queues, in one log entry. The deliveries count as attempts only
+    below feature level 3."""
     try:
         call_store(store.queue_give_back.many, [(*claim, delay_seconds, "", False) for claim in claims])
     except FeatureLevelTooLow:

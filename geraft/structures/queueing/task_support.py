@@ -19,17 +19,16 @@ TRACEBACK_CHARACTERS = 50_000
 UNKNOWN_SECONDS = 5.0
 """The shortest delay before an unknown task is delivered again."""
 SPARE_ATTEMPTS = 7
-"""Number of additional deliveries in which workers try to store that a task has failed. After them, the message becomes
-a dead letter.
-"""
+"""Number of additional deliveries of a task's message, during which workers only try to record the task's failure.
+After these deliveries the message becomes a dead letter."""
 NO_TASK = "the message is no task"
-"""A marker that is stored as the `why` of a dead letter. `geraft tasks` identifies queues of tasks by it, so it must
-not change.
-"""
+"""The error text (`why`) of a dead letter whose message is not a task. Never change it: `geraft tasks` uses this
+text to recognise task queues."""
 
 
 class UnknownTasks:
-    """Leaves the tasks that a worker can't run to other workers, as during a deployment. Safe in any thread."""
+    """Returns tasks that this worker can't run to their queue for other workers, for example during a deployment.
+    Safe in any thread."""
 
     def __init__(self) -> None:
         self._postponer = Postponer()
@@ -62,8 +61,9 @@ def release(message: Message[Any], delay_seconds: float = 0) -> None:
 
 
 def result_lock(store: Structures, results: str, id: str) -> Lock:
-    """Return the lock under which a failed task of django.tasks is requeued or forgotten. results: the cache that holds
-    the task's result.
+    """Return the lock to hold while a failed task of django.tasks is requeued or forgotten.
+
+    results: the name of the cache that holds the task's result.
     """
     return store.lock(f"{results} {id}")
 

@@ -39,13 +39,13 @@ class Worker(Generic[T]):
         worker = Worker([store.queue("mails", attempts_max=3)], lambda message: send(message.value))
         worker.run()  # returns after SIGTERM or SIGINT, once the current message is processed
 
-    carry_out: called with each message. When it returns, the message is acknowledged, unless the function has
-    acknowledged or returned it; the same log entry takes the next message. When it raises anything, SystemExit
-    included, the error is logged, and the worker continues; the message is delivered again after one second, then after
-    two, four and so on, up to an hour.
+    carry_out: the function that is called with each message. When the function returns, the worker acknowledges the
+    message, unless the function has already acknowledged it or returned it to the queue. The same log entry takes the
+    next message. If the function raises anything, SystemExit included, the worker logs the error and continues. The
+    message is then delivered again after one second, then after two, four and so on, up to an hour.
 
-    queues: earlier ones take precedence, unless take_turns is set. threads: how many messages are processed at a time;
-    with one, run() uses the calling thread.
+    queues: the queues to read. Earlier queues take precedence, unless take_turns is set.
+    threads: the number of messages that are processed at a time. With threads=1, run() uses the calling thread.
 
     While the cluster can't be reached, the worker keeps its messages and waits. After stop(), it waits for about five
     minutes at most.
@@ -80,10 +80,13 @@ class Worker(Generic[T]):
         return monotonic() < self._gives_up_at
 
     def run(self, *, until_empty: bool = False) -> None:
-        """Process messages until stop() is called or SIGTERM or SIGINT arrives; with until_empty, until none is ready.
+        """Process messages until stop() is called or SIGTERM or SIGINT arrives.
+
+        until_empty: whether to return as soon as no message is ready.
 
         Signals are handled only in the main thread. The second signal ends the process at once; other workers then
-        process the current messages again. An error that ends one thread stops the others, and is raised.
+        process the current messages again. If an error ends one thread, the other threads are stopped, and this method
+        raises the error.
         """
         with self._stop_on_signals():
             if self._threads == 1:
@@ -207,8 +210,9 @@ class Worker(Generic[T]):
 
 
 class _Carrier:
-    """The Carrier that links a message to its worker. take: requests the next message; None if the worker processes
-    only this one.
+    """The Carrier that links a message to its worker.
+
+    take: the request for the worker's next message; None if the worker processes only this one.
     """
 
     def __init__(self, worker: Worker[Any], take: Take | None) -> None:
