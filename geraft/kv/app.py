@@ -27,11 +27,12 @@ from geraft.watches.changes import KeyChanges, WatchPosition
 log = Logger(__name__)
 
 CHANGES = "kv"
-"""The topic that is notified of changed keys."""
+"""The notification topic that wakes watches when keys change."""
 CHANGES_AT_ONCE = 1000
-"""Maximum number of added and deleted keys that a list query processes while writes wait."""
+"""Maximum number of added and deleted keys that a list query merges into the key index while it blocks writes."""
 CHANGES_MERGED_AT_ONCE = 2000
-"""Number of changes made during a snapshot that are merged in one step, which takes less than a millisecond."""
+"""Number of changes that are merged at once into the values after a snapshot. Merging them takes less than a
+millisecond."""
 _parse = pb.Command.FromString
 _DONE = pb.CommandReply(done=True).SerializeToString()
 _NOT_DONE = pb.CommandReply().SerializeToString()
@@ -53,9 +54,10 @@ def keys_of(request: bytes, is_command: bool) -> list[Key] | None:
 
 
 def _new_lock() -> Any:
-    """Return a lock of the operating system, also in patched processes, as the app's methods run on native threads.
+    """Return a native lock, even in a process that gevent has patched, because the app's methods run on native
+    threads.
 
-    This does not import gevent, which programs that only replay commands do not need.
+    This function does not import gevent, because programs that only replay commands do not need it.
     """
     patches = sys.modules.get("gevent.monkey")
     return (patches.get_original("_thread", "allocate_lock") if patches else _thread.allocate_lock)()
@@ -65,8 +67,10 @@ class KeyValueApp(SimpleRaftApp):
     """The state machine of the key-value store. Keys are text, values bytes; geraft.kv.commands encodes commands and
     queries.
 
-    Invalid commands are answered with `refused`, and never raise, as they would be invalid on a second attempt too.
-    Invalid queries raise ValueError. snapshot_every: request a snapshot by copy after this many writes; 0: never.
+    An invalid command gets a reply with `refused` set. It never raises, because a retry would be just as invalid.
+    Invalid queries raise ValueError.
+
+    snapshot_every: the number of writes after which the app requests a snapshot of its present state; 0 for never.
     """
 
     keys_of = staticmethod(keys_of)
@@ -77,7 +81,8 @@ class KeyValueApp(SimpleRaftApp):
         self._values: dict[str, bytes] | LayeredDict[str, bytes] = {}
         self._hash = IncrementalStateHash(_hash_in(self._values), lambda: self._values)
         self._frozen: ref[FrozenValues] | None = None
-        """The frozen values that a snapshot reads. They may be changed again once nothing refers to this object."""
+        """A weak reference to the frozen values that a snapshot is reading. The values may be changed again once the
+        FrozenValues object is garbage collected."""
         self._lock = _new_lock()
         """Held by each write, and by a list query while it copies a page, so that its result is consistent."""
         self.index = 0
@@ -88,9 +93,10 @@ class KeyValueApp(SimpleRaftApp):
         self._knows_any = False
         """Whether the state contains anything from the log."""
         self._index: KeyIndex | None = None
-        """The keys in order. Created by list queries, and used by one at a time."""
+        """The index of the keys in sorted order. The first list query creates it, and only one list query uses it at
+        a time."""
         self._listing = _new_lock()
-        """Held by a list query throughout, before _lock."""
+        """The lock that a list query holds for its whole duration. Acquire it before `_lock`."""
 
     def process_write(self, request: bytes, entry_index: int) -> bytes | tuple[bytes, MakeSnapshot]:
         self.index = entry_index
@@ -192,7 +198,8 @@ class KeyValueApp(SimpleRaftApp):
         return self._hold()
 
     def _hold(self) -> Callable[[], Iterable[bytes]]:
-        """Freeze the values, and return a function that encodes them. Meanwhile writes change a layer above them."""
+        """Freeze the values, and return a function that encodes them. While the values are frozen, writes go to an
+        overlay (LayeredDict)."""
         with self._lock:
             values = self._values
             earlier = self._frozen() if self._frozen is not None else None
@@ -216,18 +223,21 @@ class KeyValueApp(SimpleRaftApp):
         return make
 
     def _replace_values(self, values: dict[str, bytes] | LayeredDict[str, bytes]) -> None:
-        """Use another container with the same values."""
+        """Switch to another container, which must hold the same keys and values."""
         self._values = values
         self._hash.read_from(_hash_in(values))
 
     def _reset_hash(self) -> None:
-        """Compute the next hash from all values. Called if a value was changed outside of commands, so that the hash
-        reveals it."""
+        """Make the next state hash be computed from all values.
+
+        This is called if a value was changed outside of commands, so that the hash reveals the change.
+        """
         with self._lock:
             self._hash.forget()
 
     def _merge(self, frozen: FrozenValues) -> None:
-        """Merge the changes since the snapshot began, as nothing reads the frozen values any more."""
+        """Merge the changes that were made during a snapshot back into the values. Call it once nothing reads the
+        frozen values any more."""
         work = BackgroundWork()
         with self._lock:
             if self._frozen is None or self._frozen() is not frozen:

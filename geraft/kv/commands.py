@@ -22,7 +22,7 @@ class Readable(Protocol):
 class CommandReply(NamedTuple):
     """The outcome of a command.
 
-    done: for put and delete, whether the key existed before; for compare_and_set, whether the value was set.
+    done: whether the key existed before (for put and delete), or whether the value was set (for compare_and_set).
     refused: the reason why the command was refused; "" if it was not.
     """
 
@@ -41,7 +41,10 @@ def delete(key: str) -> bytes:
 
 
 def compare_and_set(key: str, expected: bytes | None, value: bytes) -> bytes:
-    """Return the command that sets key to value only if its value is `expected`; None: only if it does not exist."""
+    """Return the command that sets `key` to `value` only if its present value is `expected`.
+
+    If `expected` is None, the command sets the key only if it does not exist.
+    """
     operation = pb.CompareAndSet(key=key, expected=expected, value=value)
     return pb.Command(compare_and_set=operation).SerializeToString()
 
@@ -82,23 +85,29 @@ def get(key: str) -> bytes:
 
 
 def list_pairs(prefix: str = "", limit: int = 0, after: str | None = None, *, bytes_max: int = 0) -> bytes:
-    """Return the query for the keys that start with prefix, sorted, at most limit of them (0: all); for decode_pairs.
+    """Return the query for the keys that start with `prefix` and their values, in sorted order. decode_pairs() reads
+    the reply.
 
-    after: only keys that follow this one, for the next page of a long list. bytes_max: end with the pair that reaches
-    this size; 0: no limit. geraft.kv.read_pairs reads any number of keys.
+    limit: the maximum number of keys; 0 for all.
+    after: return only keys that follow this key, for the next page of a long list.
+    bytes_max: the size limit of the reply, 0 for no limit. The pair that reaches the limit is the last one.
+
+    To read any number of keys, use geraft.kv.read_pairs().
     """
     query = pb.List(prefix=prefix, limit=limit, after=after, bytes_max=bytes_max)
     return ReadOnlyRequest(pb.Query(list=query).SerializeToString())
 
 
 def changes(prefix: str, place: WatchPosition | None) -> bytes:
-    """Return the query for the changes since the position; for decode_changes."""
+    """Return the query for the changes of keys with the prefix since the watch position `place`. decode_changes()
+    reads the reply."""
     known = None if place is None else pb.Place(**place._asdict())
     return ReadOnlyRequest(pb.Query(changes=pb.Changes(prefix=prefix, place=known)).SerializeToString())
 
 
 def decode_changes(reply: bytes) -> tuple[WatchPosition, list[tuple[str, bytes] | tuple[str]] | None]:
-    """Return the present position of the store, and the changes, as watches.watch.ReadChanges describes."""
+    """Decode the reply to changes(). Return the store's present watch position and the changes, in the format that
+    watches.watch.ReadChanges describes."""
     record = pb.QueryReply.FromString(reply)
     place = WatchPosition(record.place.memory, record.place.seen, record.place.index)
     if record.forgotten:

@@ -12,8 +12,10 @@ from geraft.kv.sorting import sorted_parts
 from geraft.replicated.background_work import BackgroundWork
 
 CHANGES_LEAST = 100_000
-"""An index records up to this many changes, or as many changes as it has keys if that is more. After further changes it
-has to be rebuilt."""
+"""Minimum number of changes that a KeyIndex records before it has to be rebuilt.
+
+An index with more keys than this records as many changes as it has keys.
+"""
 
 
 class KeyIndex:
@@ -27,7 +29,8 @@ class KeyIndex:
         self._changes_max = max(keys_count, CHANGES_LEAST)
         self._bounds: list[str] = []
         self._parts: list[SortedList] = []
-        """The keys below the first bound, those from it to the second one, and so on."""
+        """The keys, split into consecutive sorted ranges: the keys below the first bound, the keys from the first to
+        the second bound, and so on."""
 
     def record(self, key: str) -> None:
         """Record that a key was added or deleted."""

@@ -11,11 +11,13 @@ from geraft.kv.commands import Readable, decode_page, list_pairs
 PAGE_KEYS = 1000
 PAGE_BYTES = 1024 * 1024
 KEYS_FIRST = 25
-"""Number of keys in the first query. Members of earlier releases do not limit the bytes of an answer."""
+"""Number of keys that the first query requests. The number is small because members of earlier releases do not limit
+the size of an answer."""
 
 
 class PairPage(NamedTuple):
-    """Keys and values, and the key after which the next page begins; None: there are no more."""
+    """One page of keys with their values, and the key after which the next page begins. That key is None on the last
+    page."""
 
     pairs: list[tuple[str, bytes]]
     next: str | None
@@ -24,9 +26,10 @@ class PairPage(NamedTuple):
 def read_page(
     read: Callable[[bytes], bytes], prefix: str = "", after: str | None = None, limit: int = PAGE_KEYS
 ) -> PairPage:
-    """Return the first keys with the prefix that follow `after`: at most limit, and fewer if they are large.
+    """Return one page of the keys with the prefix that follow `after`, with their values.
 
-    read: sends a query to the store, as Client.read does.
+    read: a function that sends a query to the store, such as Client.read.
+    limit: the maximum number of keys. The page has fewer keys if their values are large.
     """
     pairs: list[tuple[str, bytes]] = []
     size_bytes, keys_max = 0, KEYS_FIRST
@@ -54,8 +57,12 @@ def read_pairs(
         for key, value in read_pairs(client, "users/"): ...
 
     A key that exists during the whole iteration is returned exactly once. Keys that are added or deleted meanwhile may
-    or may not be returned. cluster: a node or client. after: begin after this key. limit: the maximum number of keys; 0
-    for all. options: for each query, as in Client.read.
+    or may not be returned.
+
+    cluster: a node or client.
+    after: the key after which the iteration begins.
+    limit: the maximum number of keys; 0 for all.
+    options: keyword arguments of Client.read(), which apply to each query.
     """
     read = partial(cluster.read, **options)
     count = 0

@@ -15,7 +15,8 @@ from geraft.replicated.background_work import BackgroundWork
 
 ENCODED_AT_A_TIME = 250
 ENCODED_BYTES_MAX = 64 * 1024
-"""Limits for one piece of a snapshot, in keys and bytes; a single value may exceed the latter."""
+"""Maximum number of keys and of bytes in one encoded piece of a snapshot. A single large value may exceed the byte
+limit."""
 DECODED_BYTES = 16 * 1024
 """Approximate size of a piece that is decoded in one step."""
 PAIR = b"\x0a"[0]
@@ -23,11 +24,13 @@ PAIR = b"\x0a"[0]
 
 
 class FrozenValues:
-    """The values after one entry, which a snapshot encodes while later commands change a layer above them.
+    """The values after one log entry, which a snapshot encodes while later commands write to an overlay.
 
-    values: must not change as long as this object exists and is_over is False. hash_of: returns the hash of a key and
-    its value. expected_hash: computes the sum of these hashes, as the commands update it; None if it is not known.
-    differs: called if the actual sum differs from the expected one.
+    values: the keys and values. They must not change as long as this object exists and is_over is False.
+    hash_of: a function that takes a key and returns the hash of the key and its value.
+    expected_hash: a function that returns the sum of these hashes as the commands have maintained it; None if the sum
+    is not known.
+    differs: a function that is called if the actual sum differs from the expected sum.
     """
 
     def __init__(
@@ -64,7 +67,8 @@ class FrozenValues:
 
 
 def decode_pairs(snapshot: bytes) -> Iterator[pb.Pair]:
-    """Decode a pb.Snapshot in pieces, as a million pairs at once take much memory and block the interpreter.
+    """Decode a pb.Snapshot in pieces. Decoding a million pairs at once would take much memory and block the
+    interpreter.
 
     Raises DecodeError.
     """

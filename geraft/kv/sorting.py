@@ -9,17 +9,22 @@ from itertools import chain, islice
 from geraft.replicated.background_work import BackgroundWork
 
 SORTED_AT_A_TIME = 2_000
-"""Average number of keys in a part. To sort a million in one step would block the interpreter for a second."""
+"""Average number of keys that are sorted at once. Sorting a million keys at once would block the interpreter for a
+second."""
 KEYS_PER_SAMPLE = 100
-"""One in this many keys is taken as a sample. The samples determine where the parts begin."""
+"""Number of keys for each sampled key. The sampled keys determine the boundaries of the parts that are sorted
+separately."""
 KEYS_IN_A_TUPLE = 250
-"""Size of the tuples that hold the keys until they are sorted. The garbage collector visits a tuple of strings only
-once, but the items of a list in every collection, which blocks all threads for 12 ms per million. Smaller tuples would
-be so many that they cause a collection of all objects of the process."""
+"""Size of the tuples that hold the keys until they are sorted.
+
+Tuples are used because the garbage collector visits a tuple of strings only once. It would visit the items of a list in
+every collection, which blocks all threads for 12 ms per million items. Smaller tuples would be so numerous that they
+trigger a full garbage collection.
+"""
 
 
 def sorted_parts(keys: Collection[str], work: BackgroundWork) -> Iterator[list[str]]:
-    """Iterate over the sorted keys in parts, none of which is empty. Nothing may change the keys meanwhile."""
+    """Yield the keys in sorted order, as a series of non-empty lists. The keys must not change during the iteration."""
     bounds = _choose_bounds(keys, work)
     tuples: list[list[tuple[str, ...]]] = [[] for _ in range(len(bounds) + 1)]
     tails: list[list[str]] = [[] for _ in tuples]
@@ -38,7 +43,8 @@ def sorted_parts(keys: Collection[str], work: BackgroundWork) -> Iterator[list[s
 
 
 def _choose_bounds(keys: Collection[str], work: BackgroundWork) -> list[str]:
-    """Return the first key of each part but the first."""
+    """Return the boundaries between the parts that are sorted separately: the first key of every part except the
+    first part."""
     if len(keys) <= SORTED_AT_A_TIME:
         return []
     samples = [key for some in _in_steps(keys, work) for key in some[::KEYS_PER_SAMPLE]]

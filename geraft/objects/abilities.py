@@ -1,5 +1,6 @@
-"""Abilities: names for the methods and types that a process supports. The processes of a directory compare them to
-decide which one runs the node.
+"""Abilities: strings that name the methods and types which a process supports.
+
+Processes that have opened the same directory compare their abilities to decide which process runs the node.
 """
 
 from __future__ import annotations
@@ -12,12 +13,13 @@ from geraft.objects.registry import by_name
 
 
 def ability_for(method: Method[..., Any], count: int) -> str:
-    """Return the name of the ability to run the method with this many arguments."""
+    """Return the ability string for running the method with `count` arguments."""
     return f"{method.noun} {method.name} {method.version} {count}"
 
 
 def abilities_of(kind: Any) -> Iterator[str]:
-    """Yield a name for each call of a replicated class, and for each field or member of a registered type."""
+    """Yield the ability strings of a replicated class: one for each method and allowed number of arguments, one for
+    each registered type, and one for each field or enum member of such a type."""
     if kind is None:
         return
     for method in kind._geraft_methods.values():

@@ -68,37 +68,43 @@ from geraft.threads.signal_handlers import raised_by_signal_handler
 log = Logger(__name__)
 
 LOCAL_ERRORS = (OSError, MemoryError, RecursionError, ImportError, GeraftError, ClassMismatch)
-"""Errors that a method may raise on this node only. The entry is retried until the node can apply it."""
+"""Errors that may occur on this node only. If a method raises one, the node retries the entry until it can apply it."""
 
 REPLAYED_BYTES = 64 * 1024
-"""The state is copied after this many bytes of commands, or after twice the size of the last copy if that is more.
-Undoing a failed command replays the commands since the copy.
+"""Minimum total size of the commands between two in-memory copies of the state.
+
+The next copy is made after this many bytes of commands, or after twice the size of the last copy if that is more. To
+undo a failed command, the node restores the copy and replays the commands since.
 """
 COMMAND_OVERHEAD_BYTES = 64
 """Memory that a stored command needs in addition to its own bytes."""
 CHANGES_AT_ONCE = 2000
-"""Changes or commands that are merged or dropped in one step, which takes less than a millisecond."""
+"""Maximum number of changes that are merged, or of stored commands that are dropped, at once. This amount takes less
+than a millisecond."""
 REST_SECONDS = 4 * STEP_SECONDS
-"""Time between two steps of a copy that is made between commands."""
+"""Pause between two steps of an incremental copy of the state. The steps run between commands."""
 ERROR_CHARACTERS_MAX = 1000
 ANSWERS_BYTES_MAX = 64 * 1024 * 1024
-"""Maximum size of the results of a batch. Each result may be as large as a value of the state."""
+"""Maximum total size of the results of a batch of calls. The limit is needed because each result may be as large as
+a value in the state."""
 MANY_LOST = f"but what it returned is lost: the answers of calls made at once may have {ANSWERS_BYTES_MAX:,} bytes"
 WORK_MAX = 500_000_000
-"""Work limit of one batch, in the units of Context.work; this much takes a few seconds. The remaining calls of the
-batch are refused.
+"""Maximum work of one batch of calls, in the units of Context.work. This amount takes a few seconds.
+
+Once a batch has reached the limit, its remaining calls are refused.
 """
 LEVEL_CHANGE = -1
-"""The index in `_since` that marks a change of the feature level."""
+"""The pseudo log index that marks an item of `_since` as a change of the feature level."""
 UNKNOWN: tuple[Any, int] = None, 0
 UNPACK_ERRORS = (*DECODE_ERRORS, LookupError, Malformed)
 """The exceptions that Python and msgpack raise for invalid bytes."""
 
 
 class GradualCopy:
-    """A copy of the state that is encoded while later commands change it. level: the feature level at its entry.
+    """A copy of the state that is encoded incrementally while later commands change the state.
 
-    since_bytes: total size of the commands between the previous copy and this one.
+    level: the feature level at the time of the copy.
+    since_bytes: the total size of the commands between the previous copy and this one.
     """
 
     def __init__(self, snapshot: GradualSnapshot, context: bytes, level: int, since_bytes: int) -> None:
@@ -111,12 +117,13 @@ class GradualCopy:
 class ObjectApp(SimpleRaftApp):
     """Runs a replicated object on a node that you create yourself: RaftNode(to_raft_app(ObjectApp(Bank)), ...).
 
-    geraft.open does this for you. make: the class, or a function that returns the initial object, the same on every
-    node.
+    geraft.open does this for you.
 
-    A command is applied completely or not at all. If a method raises Refused, it states that it has changed nothing.
-    After any other exception, the state is rebuilt from its last copy and the commands since. That takes time, and
-    memory for the copy; while no method fails, it costs nothing.
+    make: the class, or a function that returns the initial object. The initial object must be the same on every node.
+
+    A command is applied completely or not at all. By raising Refused, a method declares that it has changed nothing.
+    After any other exception, the node restores its last copy of the state and replays the commands since. The copy
+    takes memory, but the rebuild takes time only when a method fails.
     """
 
     def __init__(self, make: Callable[[], ReplicatedObject]) -> None:
@@ -138,9 +145,10 @@ class ObjectApp(SimpleRaftApp):
             ) from None
         methods = kind._geraft_methods.values()
         self._methods = {seal_method(self._name, one): (one, 1 + len(one.parameters)) for one in methods}
-        """Each method and the number of items in its encoded calls, by the method's sealed names."""
+        """Maps each method's identifier in the log (see seal_method) to the method and the number of items in its
+        encoded calls."""
         self._commands = {sealed: known for sealed, known in self._methods.items() if known[0].noun == "command"}
-        """The part of `_methods` that has only commands, for the fast path."""
+        """The entries of `_methods` that are commands, for the fast path."""
         self._checks = kind._geraft_check is not ReplicatedObject._geraft_check
         self._fit: set[tuple[Any, ...]] = set()
         """The combinations of command and argument types that have passed the checks, and need no further check."""
@@ -155,8 +163,9 @@ class ObjectApp(SimpleRaftApp):
         self._user_code = UserCode(make, state)
         self._geraft_has_user_code = bool(self._user_code.unrecorded)
         self._geraft_lacked_a_method = False
-        """Set by a read that needs a newer class. The OpenedNode resets it, and looks for a process that has such a
-        class.
+        """Whether a read has called a method that only a newer version of the class has.
+
+        OpenedNode resets this flag, and looks for a process that has the newer class.
         """
         self._unrecorded = self._user_code.unrecorded
         self._left_out = UnknownCommandGuard(log)
@@ -178,16 +187,19 @@ class ObjectApp(SimpleRaftApp):
         self._copy: Sequence[bytes] | None = None if copy is None else [copy]
         """The serialised state before the commands in `_older` and `_since`; None: the initial state."""
         self._since: list[tuple[int, bytes | LogTime | int]] = []
-        """The commands and log times applied since the copy, each with the index of its entry.
+        """The commands and log times that were applied since the last copy of the state, each with the index of its
+        entry.
 
-        The index is 0 for a log time that was not passed to the object's time_passed.
+        The index is 0 for a log time that was not passed to the object's time_passed().
         """
         self._older: list[tuple[int, bytes | LogTime | int]] = []
-        """The items of `_since` that precede the copy in progress. They are dropped when that copy is complete."""
+        """Former items of `_since` that were applied before the copy in progress began. They are dropped when that
+        copy is complete."""
         self._copying: ref[GradualCopy] | None = None
-        """The copy that is being made; it ends when nothing refers to it."""
+        """A weak reference to the copy of the state that is being made. The copy ends when it is garbage collected."""
         self._renewal: Iterator[None] | None = None
-        """The steps of a copy that is made between commands."""
+        """An iterator that performs one step of the incremental copy of the state each time it is advanced; None if
+        no such copy is in progress."""
         self._renew_at = 0.0
         """The time at which the next step of `_renewal` is due."""
         self._since_bytes = 0
@@ -277,8 +289,10 @@ class ObjectApp(SimpleRaftApp):
         return omit_instructions(*self._newest)
 
     def _leave_out(self, error: Malformed) -> None:
-        """Record an unknown command. Callers check that a command exists before they write it, so most often the class
-        was renamed.
+        """Report that an unknown command in the log is skipped.
+
+        Callers check that a command exists before they write it, so the most likely cause is that the class was
+        renamed.
         """
         name = self._name
         self._left_out.report(
@@ -291,7 +305,8 @@ class ObjectApp(SimpleRaftApp):
     def _read_batch(
         self, calls: list[Any], reader: BoundedReader | None = None
     ) -> list[tuple[Method[..., Any], list[Any]]]:
-        """Decode all calls of a batch before the first one runs: if one can't run here, none does."""
+        """Decode all calls of a batch before the first call runs, so that no call runs if this node can't run all of
+        them."""
         read = [read_call(call, reader.unpack) if reader else read_call(call) for call in calls[1:]]
         return [(self._find("command", call), call) for call in read]
 
@@ -376,10 +391,13 @@ class ObjectApp(SimpleRaftApp):
         return keys
 
     def _why_not(self, sealed: Any) -> str:
-        """Return why callers must not write a call of this method; "" if this node can run it.
+        """Return the reason why callers must not write a call of this method to the log; "" if this node can run the
+        method.
 
-        The feature level is checked here, and never when an entry is applied: release 0.2.0 wrote commands of level 2
-        at level 1, and acknowledged them.
+        sealed: the method's identifier in the log (see seal_method).
+
+        The feature level is checked here, and never when an entry is applied. The reason is that release 0.2.0 wrote
+        and acknowledged commands of level 2 while the cluster was at level 1.
         """
         try:
             method, length = self._methods.get(sealed) or self._look_up(sealed)
@@ -389,7 +407,12 @@ class ObjectApp(SimpleRaftApp):
         return why_level_too_low(needed, level) if needed > level else ""
 
     def _find(self, noun: str, call: list[Any]) -> Method[..., Any]:
-        """Return the called method. Raises Malformed, and ClassMismatch if a newer or older class would have it."""
+        """Return the method that the decoded call refers to.
+
+        noun: the expected kind of method, "command" or "query".
+
+        Raises Malformed, or ClassMismatch if a newer or older version of the class would have the method.
+        """
         known = self._methods.get(call[0])
         if known is None:
             known = self._methods[call[0]] = self._look_up(call[0])
@@ -504,7 +527,8 @@ class ObjectApp(SimpleRaftApp):
     # Edits of the class; see UserClassApp
 
     def _record(self, method: object, index: int, *, has_failed: bool = False) -> None:
-        """Record the code that has run for this entry. If that fails, the entry is undone and retried."""
+        """Record in the CodeRecord that the method has run for the entry at `index`. If recording fails, the entry
+        is undone and retried."""
         if has_failed or method in self._unrecorded:
             self._half_changed = True
             self._user_code.note(method, index, has_failed=has_failed)
@@ -554,9 +578,9 @@ class ObjectApp(SimpleRaftApp):
         return pack_failure(FAILED, message, place)
 
     def _undo_failure(self, attribute: str, error: BaseException) -> tuple[str, float]:
-        """Undo a method that raised; return a description of the error, and the duration in seconds.
+        """Undo a method that raised. Return a description of the error, and how long the undo took in seconds.
 
-        Raises the error itself if the method may succeed when it is called again.
+        Re-raises the error if the method may succeed when it is called again.
         """
         self._half_changed = True
         if not isinstance(error, Exception) or isinstance(error, LOCAL_ERRORS) or raised_by_signal_handler(error):
@@ -601,16 +625,18 @@ class ObjectApp(SimpleRaftApp):
         return time.perf_counter() - started
 
     def _keep_for_replay(self, index: int, done: bytes | LogTime) -> None:
-        """Keep the command or log time for a replay from the last copy of the state. Renews the copy if that is due."""
+        """Store the applied command or log time, so that it can be replayed on the last copy of the state. Makes a
+        new copy if one is due."""
         self._since.append((index, done))
         self._since_bytes += len(done) + COMMAND_OVERHEAD_BYTES
         if self._since_bytes > self._copy_at_bytes:
             self._renew_copy()
 
     def _renew_copy(self) -> None:
-        """Copy the state. The first copy follows the first command, so that unserialisable state is reported early.
+        """Make a new in-memory copy of the state, or continue the copy in progress.
 
-        A copy that takes long is made in steps, between this command and later ones.
+        The first copy is made right after the first command, so that unserialisable state is reported early. A copy
+        that takes long is made in steps, which run between this command and later commands.
         """
         try:
             if self._renewal is None:
@@ -655,7 +681,7 @@ class ObjectApp(SimpleRaftApp):
         self._copy_at_bytes = max(min(2 * since_bytes + 1000, REPLAYED_BYTES), 2 * size_bytes)
 
     def _begin_copy(self, *, check_hashes: bool) -> GradualCopy | None:
-        """Begin a copy of the present state; None if the object can only be copied at once."""
+        """Begin an incremental copy of the present state. Returns None if the object can only be copied in one go."""
         self._renewal = None  # this ends an earlier copy of this kind
         snapshot = self._state._geraft_begin_snapshot(check_hashes)
         if snapshot is None:
@@ -668,8 +694,9 @@ class ObjectApp(SimpleRaftApp):
         return copying
 
     def _make_copy(self, copying: GradualCopy, guard: AbstractContextManager[Any]) -> Iterator[None]:
-        """Complete a copy in steps of about a millisecond. guard: the lock that commands run under, or a null context
-        if the caller holds it.
+        """Complete a copy of the state in steps of about a millisecond, yielding between the steps.
+
+        guard: the lock that commands run under, or a null context if the caller already holds that lock.
         """
         snapshot, encoded = copying.snapshot, []
         for piece in snapshot.pieces(guard):
@@ -702,8 +729,10 @@ class ObjectApp(SimpleRaftApp):
             return self._save()
 
     def _geraft_prepare_snapshot(self) -> bool:
-        """Return whether a snapshot can begin without delaying commands. If not, continue the copy that is
-        in progress.
+        """Return whether a snapshot can begin without delaying commands.
+
+        If an incremental copy of the state is in progress, this first continues the copy, and returns whether it is
+        complete.
         """
         with self._lock:
             if self._renewal is None or self._half_changed:
@@ -749,5 +778,5 @@ class ObjectApp(SimpleRaftApp):
 
 
 def _shorten(message: str) -> str:
-    """Limit the length, and replace characters that can't be encoded."""
+    """Return the error message cut to ERROR_CHARACTERS_MAX, with characters that can't be encoded replaced."""
     return message[:ERROR_CHARACTERS_MAX].encode(errors="replace").decode()

@@ -16,11 +16,16 @@ BATCH_BYTES = 256 * 1024
 """Maximum size of the calls that are sent as one log entry."""
 BATCH_CALLS_MAX = 1000
 WAITING_BYTES_MAX = 16 * 1024 * 1024
-"""A caller blocks while the pending calls exceed this size, until some of them are answered."""
+"""Maximum total size of the pending calls. Above this size, a caller blocks until some of the calls have been
+answered."""
 
 
 class _QueuedCall(NamedTuple):
-    """A pending call. confirm: returns the call in a version that the cluster can run, and raises if there is none."""
+    """A call that waits to be sent.
+
+    confirm: a function that returns the encoded call in a version that the cluster can run, or raises if there is no
+    such version.
+    """
 
     call: bytes
     confirm: Callable[[], bytes]
@@ -42,7 +47,7 @@ class BatchSender:
         self._lock = native_lock()
         self._at_work = False
         self._work: CommandFuture[None] = CommandFuture()
-        """Done when no call is pending; replaced each time the thread starts."""
+        """A future that completes when no call is pending. It is replaced each time the sending thread starts."""
         self.pid = os.getpid()
         """The id of the process that created the sender. A forked child can't use it: the thread is missing there, and
         the lock may be held.
@@ -84,7 +89,7 @@ class BatchSender:
                         waiting.later.end(None, error)
 
     def _take(self) -> list[_QueuedCall]:
-        """Return the next batch; an empty one ends the thread."""
+        """Remove and return the next batch of pending calls. An empty batch makes the sending thread exit."""
         taken: list[_QueuedCall] = []
         size_bytes = 0
         with self._lock:

@@ -1,10 +1,11 @@
 """Decodes MessagePack from untrusted clients, at a cost that is bounded by its size.
 
-A call is stored in the log, so every node decodes it, also after each restart. Without limits, a few megabytes could
-take hours or tens of gigabytes: by keys with equal hashes, integers of millions of digits, announced lengths of lists
-that do not follow, or millions of empty containers. BoundedReader refuses these, with the same result on every node.
+A call is stored in the log, so every node decodes it, also after each restart. Without limits, decoding a few megabytes
+could take hours, or tens of gigabytes of memory. The possible causes are keys with equal hashes, integers of millions
+of digits, list headers that declare more items than follow, and millions of empty containers. BoundedReader refuses
+such input, with the same result on every node.
 
-For keys with different hashes that have the same effect, see probing.py.
+Keys with different hashes can also make a dict slow; see probing.py.
 """
 
 from __future__ import annotations
@@ -35,26 +36,30 @@ from geraft.objects.values import (
 )
 
 UNCHECKED_BYTES_MAX = 2048
-"""Messages up to this size are harmless, and decoded without checks."""
+"""Maximum size of a message that is decoded without checks. Such a small message can't be costly to decode."""
 INTEGER_BYTES_MAX = UNCHECKED_BYTES_MAX
-"""About 4,900 decimal digits. Comparing longer integers with Decimals takes time that grows quadratically."""
+"""Maximum size of an integer in a call: about 4,900 decimal digits.
+
+The limit exists because comparing an integer with a Decimal takes time that grows quadratically with its length.
+"""
 EQUAL_HASHES_MAX = 100
-"""Maximum number of different keys with the same hash, as each new one is compared with all of them."""
+"""Maximum number of different keys with the same hash. The limit exists because each new key is compared with all
+earlier keys of that hash."""
 CONTAINERS_MAX = 2_000_000
 """Maximum number of containers (lists, dicts, sets and the like) in a call. An empty one takes one byte in the call,
 but about a hundred in memory.
 """
 _OF_TEXT = frozenset({2, 3, 4})
-"""Extensions whose hashes are randomised like those of text: dates and times."""
+"""The codes of the MessagePack extensions for dates and times. Python randomises the hashes of these types, as it
+does for text."""
 LARGE_CONTAINERS = {deque: 10}
-"""Container types that count as several containers towards CONTAINERS_MAX, because of their size in memory."""
+"""Container types that use much memory, each with the number of containers that it counts as towards CONTAINERS_MAX."""
 
 _BEGINS_NO_CONTAINER = bytes(byte for byte in range(256) if not (0x80 <= byte < 0xA0 or 0xDC <= byte < 0xE0))
 _BEGINS_EXTENSION = bytes([*range(0xC7, 0xCA), *range(0xD4, 0xD9)])
 _BEGINS_CHOSEN_KEY = bytes([*range(0xC7, 0xD9)])
-"""The first bytes of encoded numbers and extensions. An attacker can choose keys of these types that make a hash table
-slow.
-"""
+"""The byte values with which numbers and extensions begin in MessagePack. An attacker can choose keys of these types
+so that a hash table becomes slow."""
 PLAIN_INTEGERS = range(-(2**63), 2**64)
 """The integers that MessagePack supports natively."""
 _SEEDED = (str, bytes)
@@ -86,9 +91,8 @@ class BoundedReader:
         self._level = 0
         self._containers = CONTAINERS_MAX
         self._hashed: dict[int, bytes | set[bytes]] = {}
-        """The packed values that may become keys, by their hashes. Several values with the same hash are stored as a
-        set.
-        """
+        """The packed values that may become keys, by their Python hash. If several values have the same hash, they
+        are stored as a set."""
 
     def unpack(self, packed: bytes) -> Any:
         """Decode a part of the call, like values.unpack."""
@@ -184,8 +188,10 @@ def check_keys(keys: Iterable[Any]) -> None:
 
 
 def check_parts(packed: bytes, parts: Any) -> None:
-    """Raises TooCostly for a value that nodes would refuse to decode because of its keys. packed: the same value as
-    bytes.
+    """Raise TooCostly if a value contains a dict or set that nodes would refuse to decode because of its keys.
+
+    packed: the encoded value.
+    parts: the same value as a Python object.
     """
     if len(packed) - len(packed.translate(None, _BEGINS_EXTENSION)) <= EQUAL_HASHES_MAX:
         return  # all other types have distinct or randomised hashes

@@ -1,7 +1,8 @@
 """Encoding of method calls as log entries, and of their results.
 
-A call is a list: the sealed names of its method (the names with a checksum, see values.seal), then the arguments. A
-batch is a list of such calls as bytes. A result starts with a byte for its kind, followed by a value.
+A call is a list: the identifier of its method, then the arguments. The identifier consists of names with a checksum,
+and is called the sealed names (see values.seal). A batch is a list of such calls as bytes. A result starts with a byte
+for its kind, followed by a value.
 """
 
 from __future__ import annotations
@@ -27,32 +28,37 @@ from geraft.objects.values import (
 )
 
 BATCH = seal("at once")
-"""The first item of a batch, in place of the sealed names of a method."""
+"""The marker at the start of a batch of calls. A single call has its method's identifier in this place."""
 
 CHECK_METHODS = seal("what is known")
 """Starts a read request that asks whether the node's class has the given methods."""
 
 CLUSTER_LEVEL = seal("feature level")
-"""A pseudo-method in a CHECK_METHODS request. Nodes answer it with the feature level; releases before 0.3.0 answer with
-text.
+"""A pseudo-method in a CHECK_METHODS request, which asks for the cluster's feature level.
+
+Nodes answer it with the level as a number. Releases before 0.3.0 answer with text instead.
 """
 
 NEWEST_VERSION_USED = seal("what is used")
-"""Starts a read request for the newest version of a command that was ever called. The answer is 0 if it was never
-called.
-"""
+"""The marker at the start of a read request that asks for the newest version of a command that was ever called. The
+answer is 0 if the command was never called."""
 
 SCALAR_TYPES = frozenset(PLAIN)
-"""Types without parts. Calls with only these need no check for nesting."""
+"""The types that contain no other values. A call whose arguments have only these types needs no check of its nesting
+depth."""
 
 RESULT, FAILED, LOST, BATCH_RESULT, REFUSED = range(5)
-"""The first byte of a result."""
+"""The values of the first byte of an encoded result, which gives its kind."""
 _RESULT = bytes([RESULT])
 NONE_RESULT = _RESULT + pack(None)
 
 
 def seal_method(owner: str, method: Method[..., Any]) -> bytes:
-    """Return the sealed names with which calls of the method begin. owner: the name of its class."""
+    """Return the method's identifier in the log, with which each encoded call begins: its names with a checksum
+    (values.seal).
+
+    owner: the name of the method's class.
+    """
     return seal(method.noun, owner, method.name, method.version, len(method.parameters))
 
 
@@ -89,8 +95,11 @@ def pack_batch(calls: Iterable[bytes]) -> bytes:
 
 
 def pack_method_check(sealed: Iterable[bytes]) -> bytes:
-    """Encode a request that asks whether a node can run these methods. For each method, the answer has "" or the reason
-    why it can't.
+    """Encode a request that asks whether a node can run these methods.
+
+    sealed: the identifiers of the methods, from seal_method().
+
+    The answer has one text for each method: "" if the node can run it, otherwise the reason why not.
     """
     return pack([CHECK_METHODS, *sealed])
 
@@ -100,9 +109,12 @@ def pack_version_query(name: str) -> bytes:
 
 
 def read_call(packed: bytes, unpack: Callable[[bytes], Any] = unpack) -> list[Any]:
-    """Decode a call into its sealed names and arguments, or a batch into BATCH and its calls.
+    """Decode a call into a list of its method's identifier and its arguments, or a batch into a list of BATCH and
+    its calls.
 
-    unpack: for data from clients, pass BoundedReader.unpack. Raises Malformed and ClassMismatch.
+    unpack: the decoding function. For data from clients, pass BoundedReader.unpack.
+
+    Raises Malformed and ClassMismatch.
     """
     parts = unpack(packed)
     if type(parts) is not list or not parts or type(parts[0]) is not bytes:
@@ -136,7 +148,7 @@ def describe_call(command: bytes) -> str | None:
 
 
 def pack_result(method: Method[..., Any], result: Any) -> bytes:
-    """Encode the result of a method. Never raises, as the command has been applied."""
+    """Encode the result of a method. Never raises, because the command has already been applied."""
     if result is None:
         return NONE_RESULT
     try:

@@ -1,16 +1,17 @@
-"""CodeRecord: which code of a user's class has applied the entries of a node's log.
+"""CodeRecord: records which code of a user's class has applied the entries of a node's log.
 
-A restarted node applies the entries after its newest snapshot again. Edited code could give them other results than
-their callers got: a call that failed would take effect. So the node stores the fingerprint of each method when it first
-runs after a snapshot, before the caller gets the answer, and compares the fingerprints at its next start.
+A restarted node applies the entries after its newest snapshot again. If the code was edited meanwhile, these entries
+could have different results than their callers got; for example, a call that failed could now take effect. So the node
+stores a fingerprint of each method when the method first runs after a snapshot, before the caller gets the answer. At
+its next start, the node compares the stored fingerprints with the present code.
 
 The record is a JSON file beside the snapshots:
 
 store     the identity of the log store; the record of another store is ignored
 bytecode  the version of Python that computed the fingerprints
-used      three items for each method: the index of its first entry after the snapshot that was then the newest, the
-          index of its first such entry that raised an exception (0 if none did), and its fingerprint
-edited    for each edited method, the index of a snapshot that covers all entries which its earlier code has applied
+used      three items for each method: the index of the first entry that used the method after a snapshot, the index of
+          the first such entry that raised an exception (0 if none did), and the method's fingerprint
+edited    for each edited method, the index of a snapshot that covers all entries applied by the method's earlier code
 """
 
 from __future__ import annotations
@@ -41,9 +42,11 @@ class _Use(NamedTuple):
 
 
 class CodeRecord:
-    """The code record of one node. Only the applier's thread may use it. It stores nothing until it is opened.
+    """A node's record of the code that has applied its log. Only the applier's thread may use it.
 
-    methods: for each method, by a name such as "Bank.deposit", a function that computes its fingerprint.
+    Nothing is stored until open() is called.
+
+    methods: maps each method's name, such as "Bank.deposit", to a function that computes the method's fingerprint.
     """
 
     def __init__(self, methods: Mapping[str, Callable[[], Fingerprint]], sources: SourceFiles) -> None:
@@ -56,13 +59,13 @@ class CodeRecord:
         self._edited: dict[str, int] = {}
         self._foreign_index = 0
         self.last_index = 0
-        """The highest index that was recorded or confirmed since the start."""
+        """The highest log index that this record has stored or confirmed since the node started."""
 
     def open(self, directory: str, store_id: str, snapshot_index: int) -> int:
         """Check that the present code may apply the entries after the snapshot, and begin to record.
 
-        Returns an index up to which earlier code may have applied entries, 0 if no edit is known. Raises ClassEdited,
-        StorageCorrupt and StorageFailed.
+        Returns the log index up to which an earlier version of the code may have applied entries, or 0 if no edit is
+        known. Raises ClassEdited, StorageCorrupt and StorageFailed.
         """
         self._path, self._store_id = os.path.join(directory, FILE_NAME), store_id
         is_comparable = self._read() == BYTECODE
@@ -95,8 +98,9 @@ class CodeRecord:
         return edited_parts(self._used[name].fingerprint, self._methods[name](), self._sources, has_failed=has_failed)
 
     def _check_accepted(self, blocking: Mapping[str, list[str]], snapshot_index: int) -> None:
-        """Raise ClassEdited unless the operator has accepted exactly these edits. blocking: the names of the edited
-        parts, by method.
+        """Raise ClassEdited unless the operator has accepted exactly these edits.
+
+        blocking: maps the name of each edited method to the names of its edited parts.
         """
         present = [self._methods[name]() for name in sorted(blocking) if name in self._methods]
         stable = [blocking, [(one.code, sorted(digest for _, digest in one.files.values())) for one in present]]
@@ -136,14 +140,17 @@ class CodeRecord:
         self.last_index = max(self.last_index, index)
 
     def expect_snapshot(self, index: int) -> None:
-        """Record later calls with an index above `index`, the last entry of a snapshot that the leader is sending.
+        """Note that the leader is sending a snapshot that ends at `index`. From now on, each use of a method is
+        recorded with a higher index.
 
-        The node may store that snapshot without installing it, and then continue with its own state.
+        This is needed because the node may store that snapshot without installing it, and then continue with its own
+        state.
         """
         self._foreign_index = index
 
     def _read(self) -> str:
-        """Load the file, if it belongs to this store. Returns the version of its bytecode."""
+        """Load the record from its file, if the file belongs to this node's log store. Returns the bytecode version
+        that the file names."""
         try:
             with os.fdopen(open_file(self._path, os.O_RDONLY), "rb") as file:
                 stored = json.loads(wait_for_disk(file.read))

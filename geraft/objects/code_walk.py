@@ -22,12 +22,13 @@ class CodeWalk:
     """Collects the code and values that a method refers to, by following the names in its bytecode. Libraries are
     skipped.
 
-    The types of values are unknown, so each name counts as an attribute of the class, of the registered types, and of
-    all classes and modules that were found.
+    The bytecode does not show the type of the object on which an attribute is accessed. Each name is therefore looked
+    up in the replicated class, in the registered types, and in all classes and modules that were found.
 
-    code: the functions by name; the methods of the class are named "self.name". values: the global variables and the
-    attributes of classes by name. settings: defaults of parameters and fields, and variables of closures, by name.
-    modules: the modules that define any of these.
+    code: the code of the functions found, by name. The methods of the class are named "self.name".
+    values: the values of global variables and class attributes, by name.
+    settings: the defaults of parameters and fields, and the variables of closures, by name.
+    modules: the names of the modules that define any of the above.
     """
 
     def __init__(self, kind: type, function: Any) -> None:

@@ -29,8 +29,11 @@ class CommandFuture(Generic[R_co]):
     def get(self, timeout_seconds: float | None = None) -> R_co:
         """Block until the command is applied, and return its result, or raise the error of the call.
 
-        Ends at the latest when the time limit of the call has passed. timeout_seconds: wait no longer than this; then
-        it raises OutcomeUnknown, and can be called again. Any thread may call it, any number of times.
+        The wait ends at the latest when the call's own time limit has passed. Any thread may call get(), any number of
+        times.
+
+        timeout_seconds: a shorter limit for this wait. When it passes, get() raises OutcomeUnknown, and may be called
+        again.
         """
         if not self.wait(timeout_seconds):
             raise OutcomeUnknown(f"no answer after {timeout_seconds} s: call get() again")

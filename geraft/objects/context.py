@@ -18,11 +18,11 @@ class Context:
 
     All values are derived from the log, so they are the same on every node, and when an entry is applied again.
 
-    time: log time of the entry that is being applied; in a query, of the last applied one. index: the index of that
-    entry. Calls made with `many` share one entry.
+    time: the log time of the entry that is being applied. In a query, it is the log time of the last applied entry.
+    index: the log index of the same entry. Calls made with many() share one entry.
 
-    A plain object, as in a test, has its own time and index: each command is the next entry, and time advances only
-    through pass_time.
+    An object that is created directly and not on a node, as in a test, has its own time and index: each command is the
+    next entry, and time advances only through pass_time.
     """
 
     __slots__ = (
@@ -36,13 +36,12 @@ class Context:
         self.feature_level = 1
         """The feature level of the cluster; geraft's structures process commands by its rules."""
         self.omitted: set[str] = set()
-        """Entries that were omitted on every node; see OmittedEntries."""
+        """The names of the log entries that an operator has made every node skip; see OmittedEntries."""
         self.work = 0
         """Approximate number of items that geraft's structures have read or moved for this entry."""
         self.versions: dict[str, int] = {}
-        """The newest version in which each command was called, by name. Commands that were only called in version 1 are
-        left out.
-        """
+        """Maps each command's name to the newest version of it that was called. Commands that were only called in
+        version 1 are left out."""
         self._of = of
         self._on_node = False
         self._within = False  # whether an entry has begun, which later commands belong to
@@ -64,19 +63,20 @@ class Context:
         return self.time.generation
 
     def now(self) -> datetime:
-        """Return date and time in UTC, by the clocks of a majority of the nodes.
+        """Return the date and time in UTC, according to the clocks of a majority of the nodes.
 
-        They may go back when wrong clocks are corrected. For durations use elapsed_seconds.
+        The result may go backwards when wrong clocks are corrected. For durations use elapsed_seconds.
         """
         return datetime.fromtimestamp(self.time.wall_seconds, UTC)
 
     @property
     def random(self) -> Random:
-        """A random number generator, with a new seed for each entry. Read this property in each command; do not store
+        """A random number generator, with a new seed for each entry. Read this property in each command; do not
+        store
         its value.
 
-        The numbers are not secret: they can be computed from the log. All nodes need the same version of Python for
-        them.
+        The numbers are not secret: they can be computed from the log. To get the same numbers, all nodes need the same
+        version of Python.
         """
         if self._random is None:
             from random import Random
@@ -112,7 +112,10 @@ class Context:
     # Called by the app that runs the object
 
     def begin(self, index: int, purpose: str = "") -> None:
-        """Start the entry at index: the next method call belongs to it."""
+        """Set the context to the log entry at `index`, before a method is called for that entry.
+
+        purpose: TIME or QUERY if the method is not a command.
+        """
         self.index = index
         self.work = 0
         self._purpose = purpose
@@ -143,4 +146,4 @@ class Context:
 
 
 TIME, QUERY = "time", "query"
-"""The purpose of a method call that is not a command."""
+"""The values of `purpose` for method calls that are not commands: a call of time_passed(), and a query."""

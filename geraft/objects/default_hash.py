@@ -1,7 +1,8 @@
-"""The hash of a plain object whose class has no state_hash.
+"""The default state hash, for an object whose class does not define state_hash().
 
-A rolling upgrade that adds or removes an attribute or a field must not be reported as a divergence. So the version of
-the hash is derived from the names of the initial attributes, and fields that have their default values are left out.
+A rolling upgrade that adds or removes an attribute or a dataclass field must not be reported as a divergence. So the
+version number of the hash is derived from the names of the initial attributes, and fields that have their default
+values are not hashed.
 """
 
 from __future__ import annotations
@@ -20,9 +21,12 @@ from geraft.objects.values import Unserializable, pack
 
 
 def hash_attributes(state: Any, make: Callable[[], Any]) -> bytes | None:
-    """Return four bytes of version and the hash; None if the attributes are not serialisable. make: creates an object.
+    """Return a four-byte version followed by the hash of the object's attributes; None if they are not serialisable.
 
-    The version begins with 0xFF, so that it differs from every version of a state_hash that the class may get later.
+    make: a function that creates a new object of the same class.
+
+    The version begins with 0xFF, so that it differs from the version of any state_hash() that the class may define
+    later.
     """
     new = make()
     version = b"\xff" + blake2b(repr(sorted(vars(new))).encode(), digest_size=3).digest()

@@ -28,8 +28,8 @@ def app_from_factory(factory: Callable[[], Any]) -> Any:
 
 
 def open_empty(app: RaftApp) -> Callable[[], None]:
-    """Open an app that keeps its state on disk, for use outside of a node; return a function that closes it. Other apps
-    need no opening.
+    """Open an app for use outside of a node, and return a function that closes it. Only an app that keeps its state
+    on disk is actually opened.
 
     Raises ConfigError if the app's files hold the state of a node, which would be lost.
     """
@@ -47,7 +47,8 @@ def open_empty(app: RaftApp) -> Callable[[], None]:
 
 
 def object_on_node(node: OpenedNode, kind: type[ReplicatedObject]) -> ReplicatedObject:
-    """Return a stand-in for the node's object of this class. Leaving a with block on the stand-in stops the node."""
+    """Return a proxy for the node's replicated object, which has the class `kind`. Leaving a `with` block on the
+    proxy stops the node."""
     from geraft.objects.link import ClusterLink
 
     made: ReplicatedObject = make_stand_in(kind, ClusterLink.to(node, kind, owned=True))

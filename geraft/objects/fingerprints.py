@@ -1,8 +1,8 @@
 """Fingerprints of a user's methods, by which a node detects that they were edited.
 
-Code is compared by the bytecode that runs, as source files may be newer or absent. Docstrings, line numbers, and the
-names of the method and its variables are ignored. A changed value counts as an edit only if a source file has changed
-too, as an unedited program may compute other values at each start.
+Code is compared by the bytecode that runs, because source files may be newer or absent. Docstrings, line numbers, and
+the names of the method and its variables are ignored. A changed constant or default counts as an edit only if a source
+file has changed too, because an unedited program may compute different values at each start.
 """
 
 from __future__ import annotations
@@ -27,10 +27,12 @@ CONTAINERS = (list, dict, set, deque)
 
 
 class Fingerprint(NamedTuple):
-    """Digests of the parts of a method, by the names of the parts.
+    """Digests of a method and of the functions and values that it refers to.
 
-    code: the digests of all functions with each name. values: the digests of constants and defaults. files: the path
-    and the digest of the source file of each module that has such parts; both are "" for a module without a file.
+    code: maps each function name to the digests of all functions with that name.
+    values: maps the name of each constant and default to its digest.
+    files: maps each module that defines any of these to the path and the digest of its source file. Both are "" for a
+    module without a file.
     """
 
     code: dict[str, list[str]]
@@ -39,7 +41,7 @@ class Fingerprint(NamedTuple):
 
 
 class SourceFiles:
-    """A cache of the digests of source files. Each file is read once, as a deployment may replace it later."""
+    """A cache of the digests of source files. Each file is read once, because a deployment may replace it later."""
 
     def __init__(self) -> None:
         self._digests: dict[str, str] = {}
@@ -58,8 +60,9 @@ class SourceFiles:
 
 
 def is_user_code(function: Callable[..., Any]) -> bool:
-    """Return whether the function belongs to the user. The behaviour of geraft's own functions changes only with the
-    feature level.
+    """Return whether the function is user code, and not part of geraft.
+
+    geraft's own functions need no fingerprints, because their behaviour changes only with the feature level.
     """
     return not str(getattr(function, "__module__", "")).startswith("geraft.")
 
@@ -80,7 +83,10 @@ def fingerprint_method(kind: type, function: Callable[..., Any], sources: Source
 
 
 def fingerprint_attributes(first: dict[str, Any], second: dict[str, Any]) -> dict[str, str]:
-    """Return Fingerprint.values for the initial attributes that are equal in two new objects."""
+    """Return the digests of the initial attributes by name, for Fingerprint.values.
+
+    first, second: the attributes of two newly created objects. Only attributes that are equal in both get a digest.
+    """
     described = {name: _describe_value(value) for name, value in first.items() if name in second}
     return {f"self.{name}": _digest(text) for name, text in described.items() if text == _describe_value(second[name])}
 
@@ -96,11 +102,12 @@ def digest_outer_containers(kind: type, functions: Iterable[Callable[..., Any]])
 
 
 def edited_parts(earlier: Fingerprint, present: Fingerprint, sources: SourceFiles, *, has_failed: bool) -> list[str]:
-    """Return the names of the parts that were edited.
+    """Return the names of the functions, values or files that were edited between two fingerprints.
 
-    A part that only one of the two fingerprints has does not count as edited, as its module may be loaded later.
-    has_failed: a call of the earlier code has raised, perhaps for a missing name. Then every change of its source files
-    counts.
+    A name that occurs in only one of the fingerprints does not count as edited, because its module may be loaded later.
+
+    has_failed: whether a call of the earlier code has raised, perhaps because a name was missing. If so, every change
+    of that code's source files counts as an edit.
     """
     edited = set()
     for name in earlier.code.keys() & present.code.keys():

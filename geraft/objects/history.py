@@ -13,9 +13,11 @@ from geraft.objects.values import ClassMismatch, Malformed, unpack, unseal
 class MethodCall(NamedTuple):
     """A call of a command, as it is stored in the log.
 
-    owner: the name of its class. name: the name of the command. arguments: all arguments that were passed, in order.
-    is_known: whether the outcome is known; then `returned` is the result of the method, or `error` the error of its
-    caller.
+    owner: the name of the replicated class.
+    name: the name of the command.
+    arguments: all arguments that were passed, in order.
+    is_known: whether the outcome of the call is known. If so, `returned` is the method's result, or `error` is the
+    error that the caller got.
     """
 
     owner: str
@@ -27,13 +29,16 @@ class MethodCall(NamedTuple):
 
 
 def method_calls(command: bytes, result: bytes | GeraftError | None = None) -> list[MethodCall]:
-    """Return the calls that a command from the log contains: one, or a batch. An empty list if it is not a call.
+    """Return the method calls in a command from the log: one call, or several for a batch. Returns an empty list if
+    the command is not a method call.
 
         for item in bank.node.feed("search"):
             for call in method_calls(item.command, item.result):
 
-    result: from the feed. A call with an error has changed nothing. The class of the object is not needed, but the
-    types that were registered for its arguments are.
+    result: the command's result, as the feed returns it.
+
+    A call with an error has changed nothing. Decoding does not need the class of the object, but the types of the
+    arguments must be registered.
     """
     try:
         parts = read_call(command, unpack_bounded)  # the log contains refused calls, too

@@ -1,4 +1,5 @@
-"""ClusterLink, which connects a stand-in to the cluster; RemoteCommand and RemoteQuery, the methods of a stand-in."""
+"""ClusterLink, which connects the proxy of a replicated object to the cluster; RemoteCommand and RemoteQuery, the
+methods of such a proxy."""
 
 from __future__ import annotations
 
@@ -36,16 +37,16 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 MEMBER_ANSWER_SECONDS = 0.25
-"""How long a first call waits for the capabilities of the members. A member that does not answer is assumed to support
-all commands.
-"""
+"""How long the first call waits for the members to report which commands they support. A member that does not answer
+in time is assumed to support all commands."""
 DEFAULT_CALL_SECONDS = 5.0
 """Default time limit of a background call. It equals the default of a node."""
 CONSISTENCIES = ("linearizable", "lease", "stale")
 
 
 class Cluster(Protocol):
-    """The interface through which a stand-in reaches the cluster. RaftNode and Client implement it."""
+    """The interface through which the proxy of a replicated object reaches the cluster. RaftNode and Client
+    implement it."""
 
     def apply(self, command: bytes, /) -> bytes: ...
 
@@ -64,7 +65,7 @@ def is_node(cluster: Any) -> bool:
 class _SharedLink:
     """The cluster and the session that all objects from the same open() or over() share.
 
-    owned: stop the node when the object is closed.
+    owned: whether to stop the node when the object is closed.
     """
 
     def __init__(self, cluster: Any, owned: bool) -> None:
@@ -74,14 +75,17 @@ class _SharedLink:
         known = capabilities_of(cluster)
         self.known, self.shorter = known.commands, known.shorter
         self.required_until: dict[Method[..., Any], float] = {}
-        """For each command, the time until which no process with a newer class is searched for."""
+        """For each command, the time until which calls skip ClusterLink.require(), which looks for a process that
+        supports the command."""
         self.kept: dict[str, Any] = {}
         self.versions: dict[type, VersionSelector] = {}
         self.senders: WeakSet[BatchSender] = WeakSet()
         self._session: Any = None
 
     def session(self) -> Any:
-        """Return the session for exactly-once writes. For a node, it is opened at the first use; a client is its own
+        """Return the session for exactly-once writes.
+
+        If the cluster is reached through a node, the session is opened on first use. A client serves as its own
         session.
         """
         if not is_node(self.cluster):
@@ -106,7 +110,7 @@ class _SharedLink:
 
 
 class ClusterLink:
-    """The connection of a stand-in to the cluster, with its call options."""
+    """The connection from the proxy of a replicated object to the cluster, with the proxy's call options."""
 
     def __init__(
         self,
@@ -151,8 +155,9 @@ class ClusterLink:
         *,
         owned: bool = False,
     ) -> Self:
-        """Return the link through which objects of the class reach the cluster. owned: stop the node when the link is
-        closed.
+        """Return the link through which objects of the class `kind` reach the cluster.
+
+        owned: whether to stop the node when the link is closed.
         """
         if not all(callable(getattr(cluster, name, None)) for name in ("apply", "commit", "read")):
             raise ConfigError(f"{kind.__name__}.over takes a RaftNode or a Client, not {cluster!r}")
@@ -230,7 +235,10 @@ class ClusterLink:
         self._shared.close()
 
     def send(self, call: bytes, confirm: Callable[[], bytes]) -> CommandFuture[Any]:
-        """Send the call in the background."""
+        """Send the encoded call in the background, and return a future for its result.
+
+        confirm: a function that returns the encoded call in a version that the cluster can run.
+        """
         with fork_lock():
             sender = self._sender
             if sender is None or sender.pid != os.getpid():
@@ -240,7 +248,8 @@ class ClusterLink:
         return sender.send(call, confirm)
 
     def seal(self, method: Method[..., Any]) -> bytes:
-        """Return the sealed names of the method, cached for all objects that share this link."""
+        """Return the method's identifier in the log (see seal_method). It is cached for all objects that share this
+        link."""
         sealed = self._shared.sealed.get(method)
         if sealed is None:
             sealed = self._shared.sealed[method] = seal_method(self._kind._geraft_name, method)
@@ -249,8 +258,9 @@ class ClusterLink:
     def choose(self, method: Method[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Method[..., Any]:
         """Return the version of a command that the cluster can run now. Raises Refused if there is none.
 
-        An entry that the nodes' class lacks would block all of them, as no node may skip it. So a caller with a newer
-        class must not write one by mistake. If several first calls run concurrently, only one of them asks the members.
+        The check keeps a caller with a newer class from writing a command that the nodes' class lacks. Such an entry
+        would block all nodes, because no node may skip it. If several threads make their first call concurrently, only
+        one thread asks the members.
         """
         if monotonic() < self._shared.required_until.get(method, 0.0):
             return self._choose_form(method, args, kwargs)
@@ -260,8 +270,9 @@ class ClusterLink:
         return chosen
 
     def require(self, method: Method[..., Any], count: int) -> bool:
-        """Call OpenedNode.require_ability for a call with `count` arguments. Returns False if the cluster is not
-        reached through an OpenedNode.
+        """Call OpenedNode.require_ability() for a call of the method with `count` arguments, and return its result.
+
+        Returns False if the cluster is not reached through an OpenedNode.
         """
         require = getattr(self._shared.cluster, "require_ability", None)
         return require is not None and bool(require(ability_for(method, count), self.call_seconds))
@@ -283,9 +294,11 @@ class ClusterLink:
         return chosen[0]
 
     def _choose_by_level(self, method: Method[..., Any], count: int) -> Method[..., Any]:
-        """Return the command with as many parameters as the cluster's feature level allows, at least `count`.
+        """Return a form of the command with as many of its parameters as the cluster's feature level allows.
 
-        Only one node is asked, as every member that gets entries supports the level. Raises FeatureLevelTooLow.
+        count: the number of parameters that the call needs. Raises FeatureLevelTooLow if the level allows fewer.
+
+        It is enough to ask one node, because every member that receives log entries supports the cluster's level.
         """
         shorter, until = self._shared.shorter.get(method, (method, 0.0))
         if monotonic() < until and len(shorter.parameters) >= count:
@@ -341,9 +354,10 @@ class ClusterLink:
         return sorted((one for one in same if one.version < method.version), key=lambda one: -one.version)
 
     def _confirmed(self, method: Method[..., Any]) -> Method[..., Any]:
-        """Return the command in a form that all members can run: without the parameters that some members lack.
+        """Return the command in a form that all members can run, by dropping trailing parameters that some members
+        lack.
 
-        The members are asked once for all commands. Raises Refused if the leader lacks the command.
+        One request to the members checks all commands of the class. Raises Refused if the leader lacks the command.
         """
         shorter, until = self._shared.shorter.get(method, (method, 0.0))
         if monotonic() < until:
@@ -368,10 +382,11 @@ class ClusterLink:
         return method  # a new command: members that lack it wait at the entry for the newer class
 
     def _why_not(self, methods: Sequence[Method[..., Any]]) -> tuple[dict[Any, str], dict[Any, str]]:
-        """Return two dicts by method: why the leader can't run it, and why another member can't. A reason is "" if
-        there is none.
+        """Ask the members whether they can run the methods, and return two dicts from method to reason.
 
-        Members that do not answer within MEMBER_ANSWER_SECONDS are ignored.
+        The first dict has the reasons why the leader can't run a method, the second the reasons why another member
+        can't. The reason is "" if the method can be run. Members that do not answer within MEMBER_ANSWER_SECONDS are
+        ignored.
         """
         request = pack_method_check([self.seal(one) for one in methods])
         try:

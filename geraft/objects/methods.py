@@ -21,7 +21,8 @@ R_co = TypeVar("R_co", covariant=True)
 F = TypeVar("F", bound=Callable[..., Any])
 
 LINK = "_geraft_link"
-"""The attribute that stand-ins have, and plain objects lack."""
+"""Name of the attribute that holds the ClusterLink. Proxies of replicated objects have it; objects with the actual
+state do not."""
 
 Arguments = tuple[Any, ...] | Mapping[str, Any]
 """The arguments of one call: in order, or by name."""
@@ -53,16 +54,17 @@ class CommandCall(Generic[P, R_co]):
             bank.deposit.many([("ann", 500), ("bob", 20)])
 
         Costs one write, however many calls there are, and no other command comes between them. Returns the results in
-        order. Raises PartlyApplied if some calls were refused, with the outcome of each; CommandFailed if one raised
-        anything else: then none is applied.
+        order. If some calls were refused, raises PartlyApplied, which has the outcome of each call. If a call raised
+        anything else, raises CommandFailed, and no call is applied.
         """
 
     @abstractmethod
     def later(self, *args: P.args, **kwargs: P.kwargs) -> CommandFuture[R_co]:
-        """Send the command in the background. Returns a future at once, whose get() blocks until the result is there.
+        """Send the command in the background. Returns a future at once, whose get() blocks until the result is
+        there.
 
-        Pending calls are sent in batches, in the order in which they were made. Blocks only if a very large number is
-        pending. The end of a with block over the object waits for all of them.
+        Pending calls are sent in batches, in the order in which they were made. This method blocks only if very many
+        calls are pending. Leaving a `with` block on the object waits for all pending calls.
         """
 
 
@@ -77,7 +79,8 @@ class QueryCall(Generic[P, R_co]):
 class Method(Generic[P, R]):
     """A method that the cluster runs.
 
-    name, version: identify it in log entries. attribute: its name in the class.
+    name: the name that identifies the method in log entries, together with `version`.
+    attribute: the method's name in the Python class.
     """
 
     noun = "method"
@@ -112,10 +115,12 @@ class Method(Generic[P, R]):
         self.required = sum(one.default is one.empty for one in parameters)
         self.by_name = tuple(one.name for one in parameters if one.kind is one.KEYWORD_ONLY)
         self.positional = -1 if self.by_name else len(self.parameters)
-        """The number of arguments of a call with positional arguments only; -1 if the method has keyword-only ones."""
+        """The number of arguments in a call that passes all arguments by position; -1 if the method has keyword-only
+        parameters."""
         self.run: Callable[..., R] = self._run_by_name if self.by_name else self.function
-        """Calls the method on a state with the arguments that `bind` returns. It also accepts the shorter arguments of
-        an older class.
+        """A function that calls the method on a state, with the arguments that bind() returns.
+
+        It also accepts fewer arguments, as sent by callers with an older version of the class.
         """
 
     def __set_name__(self, owner: type, attribute: str) -> None:
@@ -125,7 +130,8 @@ class Method(Generic[P, R]):
         return f"<{self.noun} {self.function.__qualname__}, version {self.version}>"
 
     def before(self, count: int) -> Self:
-        """Return the method as it was with only its first `count` parameters."""
+        """Return a variant of this method that has only the first `count` parameters, as in an older version of the
+        class."""
         if count == len(self.parameters):
             return self
         older = self._before.get(count)
@@ -156,7 +162,8 @@ class Method(Generic[P, R]):
         return dict(self.signature.bind(*args, **kwargs).arguments)
 
     def count_given(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> int:
-        """Return the number of parameters that a call needs, without trailing ones that are left to their defaults."""
+        """Return the number of parameters that a call uses, not counting trailing parameters that are left at their
+        defaults."""
         given = self.given(args, kwargs)
         return max([self.required, *(place + 1 for place, name in enumerate(self.parameters) if name in given)])
 
@@ -193,7 +200,8 @@ class Query(Method[P, R]):
 
     noun = "query"
     of_node = False
-    """Whether a node answers from its own memory, so that other nodes may give different answers."""
+    """Whether the answer comes from the answering node's own memory rather than from the replicated state, so that
+    it may differ between nodes."""
 
     @overload
     def __get__(self, instance: None, owner: type) -> Self: ...
@@ -226,8 +234,8 @@ def command(method: Any = None, /, *, version: int = 1, name: str = "") -> Any:
     numbers or the order of a set. self.context supplies a time, random numbers and new ids that are the same on every
     node. To reject a call, raise geraft.Refused("why") before you change anything.
 
-    version, name: identify the command in the log. To change what a call does, raise the version, and keep the old
-    method for existing log entries: see docs/objects.md.
+    `version` and `name` identify the command in the log. To change what a call does, raise the version, and keep the
+    old method for existing log entries: see docs/objects.md.
 
     During a rolling restart, callers use the old version until all members have the new one; a member that does not
     answer counts as old. Every node refuses an entry that is not a call of the class.
@@ -254,7 +262,10 @@ ON_CALLER = "_geraft_on_caller"
 
 
 def on_caller(function: F) -> F:
-    """Let a method run in the caller's process, also on a stand-in. It can call commands and queries only."""
+    """Mark a method to run in the caller's process, so that it also works on a proxy of the object.
+
+    Such a method has no access to the state, and can only call commands and queries.
+    """
     setattr(function, ON_CALLER, True)
     return function
 
@@ -263,7 +274,10 @@ def on_caller(function: F) -> F:
 
 
 class DirectCommand(CommandCall[P, R]):
-    """A command of a plain object: an ordinary method call. So commands can call each other, also in tests."""
+    """A command of an object that is not a proxy, which runs as an ordinary method call.
+
+    This lets commands call each other, and lets tests call commands without a cluster.
+    """
 
     __slots__ = ("_method", "_state")
 
@@ -315,7 +329,7 @@ class DirectCommand(CommandCall[P, R]):
 
 
 class DirectQuery(QueryCall[P, R]):
-    """A query of a plain object: an ordinary method call."""
+    """A query of an object that is not a proxy, which runs as an ordinary method call."""
 
     __slots__ = ("_method", "_state")
 
@@ -329,7 +343,7 @@ class DirectQuery(QueryCall[P, R]):
 
 
 def all_or_raise(outcomes: list[Any]) -> list[Any]:
-    """Return the results of a batch of calls. Raises PartlyApplied if any call has none."""
+    """Return the results of a batch of calls. Raises PartlyApplied if any call was refused or its answer was lost."""
     errors = [(place, one) for place, one in enumerate(outcomes) if isinstance(one, Refused | AnswerLost)]
     if not errors:
         return outcomes

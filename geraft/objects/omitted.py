@@ -4,18 +4,21 @@ The limits for entries change only with the feature level, so an entry of an ear
 node has. Then all nodes wait at this entry. Omitting it is safe if every node does so:
 
 1. A node that is configured to omit an entry does so even if it could apply it. The caller gets a refusal.
-2. The state records the omitted entries, and so do snapshots. A node that is past such an entry without this record has
-   applied it: it applies no further entry, and reports that it needs the state of another node.
+2. The state records the omitted entries, and so do snapshots. If a configured node is past such an entry and lacks the
+   record, it has applied the entry. It then applies no further entry, and reports that it needs another node's state.
 3. A node that is not configured waits at the entry, as before. If it can apply the entry after all, its state differs
    from that of the others, and the comparison of state hashes detects that.
 
-Nodes do not decide this by themselves, except about costly commands (replicated/costly_commands.py): a node with enough
-memory applies the entry, and may have answered reads from the resulting state. All members would first have to confirm
-that they have not applied it and never will, restarts included, and the leader could confirm no read until the decision
-is committed. An operator who stops all nodes achieves just that.
+So no two nodes continue with different states unnoticed.
 
-So no two nodes continue with different states unnoticed. An entry is identified by its index and a checksum of the
-command: after a recovery, which reuses indexes, the setting has no effect.
+Nodes do not omit entries automatically, except for costly commands (replicated/costly_commands.py). The reason is that
+a node with enough memory applies the entry, and may already have answered reads from the resulting state. For an
+automatic decision, all members would first have to confirm that they have not applied the entry and never will, even
+after a restart. The leader could also confirm no read until the decision is committed. An operator gets the same
+guarantees by stopping all nodes.
+
+An entry is identified by its index and a checksum of its command. So the setting has no effect after a recovery, which
+reuses indexes.
 """
 
 from __future__ import annotations
@@ -36,10 +39,10 @@ def mark_of(index: int, command: bytes) -> str:
 
 
 class OmittedEntries:
-    """The entries listed in GERAFT_LEAVE_OUT, separated by commas. The object is false if the list is empty, so that
-    callers can skip all checks.
+    """The log entries to skip, which the environment variable GERAFT_LEAVE_OUT lists, separated by commas.
 
-    Raises ConfigError for an invalid name.
+    The object is falsy if the list is empty, so that callers can skip all checks. Raises ConfigError for an invalid
+    entry name.
     """
 
     def __init__(self) -> None:
@@ -57,8 +60,8 @@ class OmittedEntries:
         return bool(self._wanted)
 
     def check(self, index: int, command: bytes, done: set[str]) -> None:
-        """Raise Refused if this entry must be omitted, and StateDiverged if this node has already applied such an
-        entry.
+        """Raise Refused if this entry must be omitted, and StateDiverged if this node has applied an earlier entry
+        that should have been omitted.
 
         done: the names of the entries omitted so far. This set is part of the state and of its snapshots.
         """
@@ -75,7 +78,7 @@ class OmittedEntries:
 
 
 def add_omit_hint(error: BaseException, index: int, command: bytes) -> None:
-    """Add a note to a MemoryError that explains what to do if every node fails at this entry."""
+    """Add a note to a MemoryError. The note tells the operator what to do if every node fails at this entry."""
     if isinstance(error, MemoryError | RecursionError):
         error.add_note(omit_instructions(index, command))
 

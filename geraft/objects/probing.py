@@ -2,7 +2,7 @@
 
 Each key probes a sequence of slots that follows from its hash, and takes the first free one. The hashes of numbers are
 known, so a client can choose keys whose sequences lead through occupied slots: adding 700,000 such 64-bit integers
-takes hours, on each replay of the log. The hashes of text are randomised.
+takes hours, on each replay of the log. Text keys can't be exploited, because their hashes are randomised.
 
 This module simulates the probing for keys whose hashes are the same in all processes. So the result is the same on
 every node, and is known before the table is created.
@@ -16,12 +16,16 @@ from typing import Any
 from uuid import UUID
 
 UNCHECKED_KEYS_MAX = 10_000
-"""Up to this many keys need no check: inserting any such keys takes at most half a second."""
+"""Maximum number of keys that are accepted without a check. Even in the worst case, inserting them takes at most
+half a second."""
 PROBES_MAX = 30
-"""Maximum average number of occupied slots per key. Ordinary keys probe about one, multiples of 2^47 about ten."""
+"""Maximum average number of occupied slots that a key may probe when it is inserted.
+
+Ordinary keys probe about one occupied slot, and multiples of 2^47 about ten.
+"""
 DICT_SIZES = tuple(1 << power for power in range(4, 40))
 SET_SIZES = (*(1 << power for power in range(5, 17, 2)), *(1 << power for power in range(17, 40)))
-"""The sizes that Python's tables go through while they grow."""
+"""The sizes that the hash tables of Python's dicts and sets go through while they grow."""
 
 _WORD = 2**64
 _FORESEEN = frozenset({int, float, bool, Decimal, UUID})

@@ -13,9 +13,10 @@ Kind = TypeVar("Kind", bound=type)
 
 
 class Registered(NamedTuple):
-    """A registered class.
+    """A class that was registered with register_type().
 
-    name: its name in the log. fields: those of a dataclass, in order; None for an enum.
+    name: the name of the class in the log.
+    fields: the field names of a dataclass, in order; None for an enum.
     """
 
     kind: type[Any]
@@ -27,9 +28,9 @@ by_kind: dict[type, Registered] = {}
 by_name: dict[str, Registered] = {}
 
 decoded_schemas: dict[bytes, tuple[type[Any], tuple[str, ...]]] = {}
-"""Cache of the decoder, by sealed schema: the dataclass, and the names of the stored fields."""
+"""A cache for the decoder. Maps an encoded dataclass schema to the dataclass and the names of the stored fields."""
 decoded_members: dict[bytes, Enum] = {}
-"""Cache of the decoder: the members of enums by their sealed names."""
+"""A cache for the decoder. Maps the encoded name of an enum member to the member."""
 
 
 @overload
@@ -43,11 +44,13 @@ def register_type(kind: Any = None, /, *, name: str = "") -> Any:
         @dataclass
         class Account: ...
 
-    name: the name in log and snapshots, by default that of the class; keep the old one when you rename the class. Each
-    process that uses the object has to register the class. A dataclass is stored as its fields, and restored without
-    calling __init__ or __post_init__; a field that is added later needs a default.
+    name: the name of the type in the log and in snapshots; the default is the class name. Pass the old name when you
+    rename the class.
 
-    Raises ConfigError for other classes, and for a name that another class has.
+    Each process that uses the object has to register the class. A dataclass is stored as its fields, and restored
+    without calling __init__ or __post_init__; a field that is added later needs a default.
+
+    Raises ConfigError for other classes, and for a name under which another class is already registered.
     """
     if kind is None:
         return lambda kind: _register(kind, name)

@@ -98,9 +98,10 @@ class ReplicatedObject:
     _geraft_context: Context
     _geraft_name: ClassVar[str] = ""
     _geraft_methods: ClassVar[Mapping[str, Method[..., Any]]] = {}
-    """The commands and queries by attribute."""
+    """The commands and queries of the class, by attribute name."""
     _geraft_make_adapter: ClassVar[Callable[..., Any] | None] = None
-    """Creates the RaftApp for to_raft_app, from the ObjectApp and the repository; None for the usual one."""
+    """A function that to_raft_app() calls with the ObjectApp and the repository to create the RaftApp; None to use
+    the default adapter."""
 
     def __init_subclass__(cls, *, name: str = "", **others: Any) -> None:
         super().__init_subclass__(**others)
@@ -147,16 +148,19 @@ class ReplicatedObject:
         min_index: int | None = None,
         max_age_seconds: float | None = None,
     ) -> Self:
-        """Return the same object with other call options: bank.with_options(timeout_seconds=2.0).deposit("ann", 500).
+        """Return the same object with other call options: bank.with_options(timeout_seconds=2.0).deposit("ann",
+        500).
 
-        timeout_seconds: the time limit of a call; by default that of the node or client. consistency: of queries,
-        "linearizable", "lease" or "stale", as in RaftNode.read. exactly_once: repeat commands whose outcome is unknown,
-        and apply them once nevertheless, with a session of the node; for a Client, set this when you create it.
-        min_index: let the asked node answer queries itself once it has applied this entry; with the result of
-        deposit.commit, queries see that command on any node. max_age_seconds: let the asked node answer queries itself,
-        including all commands that were answered at least this long ago.
+        timeout_seconds: the time limit of a call. The default is the time limit of the node or client.
+        consistency: the consistency of queries: "linearizable", "lease" or "stale", as in RaftNode.read().
+        exactly_once: whether to retry commands whose outcome is unknown. A session of the node ensures that each is
+        applied only once. For a Client, set this option when you create the client.
+        min_index: let the contacted node answer queries from its own state, once it has applied the entry at this
+        index. Pass the result of deposit.commit() to see that command on any node.
+        max_age_seconds: let the contacted node answer queries from its own state, which must include all commands that
+        were answered at least max_age_seconds ago.
 
-        Omitted options keep their values. On a plain object this has no effect.
+        Omitted options keep their values. On an object that is not a proxy, this method has no effect.
         """
         link = self._geraft_link_or_none()
         if link is None:
@@ -165,19 +169,23 @@ class ReplicatedObject:
         return cast(Self, make_stand_in(type(self), changed))
 
     def wait_until_applied(self, index: int, timeout_seconds: float | None = None) -> int:
-        """Block until the node has applied the entry at index, as returned by deposit.commit; return its last applied
+        """Block until the node has applied the entry at index, as returned by deposit.commit; return its last
+        applied
         index.
 
-        timeout_seconds: by default that of the calls. Raises NothingHappened errors, such as ReadTimeout. On a plain
-        object this returns at once.
+        timeout_seconds: the longest wait. The default is this object's time limit for calls.
+
+        Raises NothingHappened errors, such as ReadTimeout. On an object that is not a proxy, this method returns at
+        once.
         """
         link = self._geraft_link_or_none()
         return self.context.index if link is None else link.wait_until_applied(index, timeout_seconds)
 
     @classmethod
     def _geraft_keys_of(cls, method: Method[..., Any], arguments: Sequence[Any]) -> list[Key] | None:
-        """Return the keys that a call accesses, for the rules of geraft.rights. Returns None if they are unknown, as
-        for all classes of users.
+        """Return the keys that a call accesses, for the access rules of geraft.rights.
+
+        Returns None if the keys are unknown, which is the case for all user-defined classes.
         """
         return None
 
@@ -187,10 +195,10 @@ class ReplicatedObject:
         return 1
 
     def _geraft_check(self, method: Method[..., Any], arguments: Sequence[Any]) -> bool:
-        """Raise Refused for a call that must not run on this state. Classes of users make such checks in their commands
-        instead.
+        """Raise Refused for a call that must not run on this state.
 
-        Returns True if every call with plain arguments of the same types would pass too.
+        This hook is for geraft's own classes; user-defined classes make such checks in their commands. Returns True if
+        every call with plain arguments of the same types would pass too.
         """
         return True
 
@@ -209,7 +217,7 @@ class ReplicatedObject:
     def context(self) -> Context:
         """Log time, log index, random numbers and new ids for the methods of the class: the same on every node.
 
-        Only the state has a context; a stand-in does not.
+        Only the object that holds the state has a context; a proxy does not.
         """
         context = getattr(self, "_geraft_context", None)
         if not isinstance(context, Context):
@@ -244,8 +252,9 @@ class ReplicatedObject:
             link.close()
 
     def _geraft_kept(self) -> dict[str, Any]:
-        """Return a dict for data that callers keep in their process; shared by all objects from the same open() or
-        over().
+        """Return a dict in which callers can keep data that is local to their process.
+
+        All objects from the same open() or over() share the dict.
         """
         link = self._geraft_link_or_none()
         kept: dict[str, Any] = vars(self).setdefault("_geraft_beside", {}) if link is None else link.kept
@@ -284,8 +293,9 @@ def _methods_of(kind: type) -> dict[str, Method[..., Any]]:
 
 
 class _StateAttribute:
-    """A descriptor that hides a state attribute in a stand-in. Without it, a read would return the class's default
-    instead of the replicated value.
+    """A descriptor that hides a state attribute on the proxy of a replicated object.
+
+    Without it, reading the attribute would return the class's default instead of the replicated value.
     """
 
     def __init__(self, owner: str, attribute: str) -> None:
@@ -332,13 +342,14 @@ STAND_IN_METHODS: dict[str, Any] = {
     "__hash__": object.__hash__,
     "__bool__": lambda self: True,
 }
-"""Replacements for the methods that Python, a prompt or a debugger calls on any object. The class's own versions, as in
-a dataclass, would read the state.
+"""A proxy's replacements for the special methods that Python, a REPL or a debugger calls on any object.
+
+The class's own versions, such as those of a dataclass, would read the state, which a proxy does not have.
 """
 
 
 def _runs_on_caller(kind: type[Any], name: str) -> bool:
-    """Return whether the class has a method of this name that a stand-in can run without the state."""
+    """Return whether the class has a method of this name that can run on a proxy, without the state."""
     found = getattr_static(kind, name, None)
     return isinstance(found, Method) or hasattr(found, ON_CALLER)
 
@@ -347,7 +358,7 @@ _stand_ins: dict[type, type] = {}
 
 
 def make_stand_in(kind: type[Any], link: ClusterLink) -> Any:
-    """Return an object of the class that has its commands and queries, and no state."""
+    """Return a proxy: an object of the class that has no state, and sends its commands and queries through `link`."""
     of_calls = _stand_ins.get(kind)
     if of_calls is None:
         of_calls = _stand_ins[kind] = kind if LINK in vars(kind) else _without_state(kind)

@@ -29,20 +29,27 @@ SET, ADD, DELETE, OWN = "set", "add", "delete", "own"
 TIME = "log time"
 VERSIONS = "versions in use"
 OMITTED = "entries left out"
-"""Names of the records with the data of the context. No attribute can have such a name."""
+"""Names of the snapshot records that store the Context. They contain spaces, so they can't collide with attribute
+names."""
 CONTEXT_RECORDS_MAX = 4
-"""Maximum number of context records: one with format and class, and TIME, VERSIONS and OMITTED."""
+"""Maximum number of records at the start of a snapshot that store the Context: a header with the format and the
+class name, and the records TIME, VERSIONS and OMITTED."""
 CHECKED_PARTS_MAX = 100_000
-"""Visiting this many parts of a state takes at most a tenth of a second."""
+"""Maximum number of values that check_unshared() visits for each snapshot after the first. Visiting them takes at
+most a tenth of a second."""
 LARGE_OWN_BYTES = 2**16
-"""From this size on, the result of a class's own snapshot method always has a header of the same length."""
+"""Size from which the result of a class's own snapshot() method counts as large. All large results have a
+MessagePack header of the same length."""
 
 
 class GradualSnapshot(Protocol):
     """A snapshot that an object encodes itself, in steps of a millisecond, while commands continue to change it."""
 
     def pieces(self, guard: AbstractContextManager[Any]) -> Iterator[bytes]:
-        """Encode the state as it was at the beginning. guard: the lock that commands run under."""
+        """Yield the encoded state, as it was when the snapshot began, in pieces.
+
+        guard: the lock that commands run under.
+        """
 
     def end(self) -> None:
         """Mark the snapshot as completely read. Like merge, it must be called between two commands."""
@@ -57,13 +64,20 @@ class GradualStateHash(Protocol):
     """The hash of an object's state at one moment, computed while commands change it."""
 
     def complete(self, guard: AbstractContextManager[Any], pause: Callable[[], None]) -> bytes:
-        """Return the hash. guard: the lock that commands run under. pause: called between two steps."""
+        """Compute and return the hash, in short steps.
+
+        guard: the lock that commands run under.
+        pause: a function that is called between two steps.
+        """
 
 
 def save(state: Any, name: str, initial: frozenset[str]) -> bytes:
     """Return the snapshot of an object and its context.
 
-    name: the name of its class. initial: the attributes of a new object. Raises Unserializable, naming the attribute.
+    name: the name of the object's class.
+    initial: the names of the attributes that a newly created object has.
+
+    Raises Unserializable with a message that names the attribute.
     """
     return b"".join(_pieces(state, name, initial))
 
@@ -97,10 +111,11 @@ def encode_context(state: Any, name: str) -> bytes:
 
 
 def own_record_head(size_bytes: int) -> bytes:
-    """Return the bytes of the record [OWN, "", result] that precede `result`, the output of a class's own snapshot
-    method.
+    """Return the header of the snapshot record [OWN, "", result]: all bytes that precede `result`.
 
-    Raises Unserializable if MessagePack can't hold that many bytes.
+    size_bytes: the size of `result`, which is the output of a class's own snapshot() method.
+
+    Raises Unserializable if that size exceeds the limit of MessagePack.
     """
     if size_bytes >= 2**32:
         raise Unserializable(f"its snapshot has {size_bytes:,} bytes, and the limit is {2**32 - 1:,}")
@@ -129,7 +144,10 @@ def pieces_of(attributes: Mapping[str, Any], pack: Callable[[Any], bytes] = pack
 
 
 def apply_piece(attributes: dict[str, Any], kind: str, attribute: str, value: Any) -> None:
-    """Apply one piece of pieces_of. Raises Malformed, and the errors of Python for wrong types."""
+    """Apply one piece that pieces_of() has encoded to `attributes`.
+
+    Raises Malformed, or one of Python's built-in exceptions if the piece has wrong types.
+    """
     if kind == SET:
         attributes[attribute] = value
     elif kind == ADD and type(attributes[attribute]) is list:
@@ -182,7 +200,8 @@ def _split_large_own(snapshot: bytes) -> tuple[bytes, bytes | None]:
     """Split a snapshot into its leading records and the large result of the class's own snapshot method. Returns
     (snapshot, None) if it has no such result.
 
-    msgpack would copy the result several times, and block the interpreter for over a second if it has 350 MB.
+    The split avoids decoding the result with msgpack, which would copy it several times. For 350 MB, that would block
+    the interpreter for over a second.
     """
     head_bytes = len(own_record_head(LARGE_OWN_BYTES))
     unpacker = msgpack.Unpacker(BytesIO(snapshot), max_buffer_size=0)
@@ -213,7 +232,8 @@ def has_snapshot_methods(kind: type) -> bool:
 
 
 def items_of(snapshot: bytes) -> dict[str, Any]:
-    """Return the state by attribute, and by key of each dict, for a comparison of two snapshots."""
+    """Return the state in a snapshot as a flat dict, for comparing two snapshots. The dict has an item for each
+    attribute, and for each key of a dict attribute."""
     items: dict[str, Any] = {}
     records = unpack_stream(BytesIO(snapshot))
     next(records, None)
@@ -245,8 +265,12 @@ def check_round_trip(state: Any) -> None:
 
 
 def check_unshared(state: Any, parts_max: int | None) -> None:
-    """Raise Unserializable if a mutable value is referenced twice, as it would be restored as two values, or if a value
-    would be restored as another type. Visits at most parts_max parts; None: all.
+    """Raise Unserializable if a snapshot would not restore the state faithfully.
+
+    That is the case if a mutable value is referenced twice, because it would be restored as two separate values, or if
+    a value would be restored as another type.
+
+    parts_max: the maximum number of values to visit; None to visit all.
     """
     seen: set[int] = set()
     left = parts_max or sys.maxsize

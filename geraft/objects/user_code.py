@@ -21,10 +21,12 @@ from geraft.objects.values import Unserializable
 
 
 class UserCode:
-    """Tracks the user's commands and time_passed, and records their first use after each snapshot.
+    """Tracks the user's commands and time_passed(), and records their first use after each snapshot.
 
-    make: creates the object. state: a new object. unrecorded: the methods that have not run since the last snapshot
-    began; this set is changed in place. is_initial: whether the state began as a new object, and not from a snapshot.
+    make: the function that creates the replicated object.
+    state: a newly created object.
+    unrecorded: the methods that have not run since the last snapshot began. This set is changed in place.
+    is_initial: whether the state began as a new object, rather than being restored from a snapshot.
     """
 
     def __init__(self, make: Callable[[], Any], state: Any) -> None:
@@ -58,24 +60,26 @@ class UserCode:
         return self.record.open(directory, store_id, snapshot_index)
 
     def reset_uses(self) -> None:
-        """Record each method again at its next use. Call it when a snapshot begins, which may cover the
-        earlier calls.
-        """
+        """Record each method again at its next use. Call this when a snapshot begins, because the snapshot may cover
+        the uses that were recorded so far."""
         self.unrecorded.update(self._names)
         self.record.reset_uses()
         self.is_initial &= not self.record.last_index  # else its first entry is recorded already
 
     def note(self, method: object, index: int, *, has_failed: bool = False) -> None:
-        """Record durably that the method has run for the entry at index, if it is the user's. Raises StorageFailed."""
+        """Record durably that the method has run for the entry at `index`. Methods that are not user code are
+        ignored.
+
+        Raises StorageFailed.
+        """
         if method in self.unrecorded or (has_failed and method in self._names):
             names = [self._names[method], self._init_name] if self.is_initial else [self._names[method]]
             self.record.note(names, index, has_failed=has_failed)
             self.unrecorded.discard(method)
 
     def check_restorable(self, state: Any, *, is_first_snapshot: bool) -> None:
-        """Raise Unserializable if restoring a snapshot would not reproduce this state, although a replay of the log
-        might.
-        """
+        """Raise Unserializable if restoring a snapshot would not reproduce this state. In such cases a replay of the
+        log may still reproduce it."""
         if late := sorted(by_name.keys() - self._known_types):
             raise Unserializable(f"the type {late[0]} was registered after the object was opened: register it before")
         for name, digest in digest_outer_containers(self._kind, self._functions).items():

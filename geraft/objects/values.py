@@ -24,21 +24,24 @@ from geraft.common.this_process import describe_this_process
 from geraft.objects.registry import Registered, by_kind, by_name, decoded_members, decoded_schemas
 
 LEVELS_MAX = 32
-"""Maximum nesting of extensions."""
+"""Maximum nesting depth of values that are encoded as MessagePack extensions, such as tuples, sets and dataclasses."""
 CALL_LEVELS_MAX = LEVELS_MAX - 2
-"""Maximum nesting of extensions in a call from feature level 2 on, as the state may wrap the arguments."""
+"""Maximum nesting depth of MessagePack extensions in a call, from feature level 2 on.
+
+It is lower than LEVELS_MAX because the state may store an argument inside further containers.
+"""
 DEPTH_MAX = 64
 """Maximum nesting of containers in a call, so that a state that holds them can be serialised."""
 KEPT_BYTES_MAX = 64 * 1024
-"""A packer whose buffer has grown beyond this size is not reused."""
+"""Maximum buffer size of a packer that is kept for reuse."""
 
 
 class Unserializable(Exception):
-    """The value can't be serialised; the message names the part, and says what to do."""
+    """The value can't be serialised. The message names the offending part of the value, and says what to do."""
 
 
 class Malformed(Exception):
-    """The bytes were not written by geraft. The result is the same on every node."""
+    """The bytes were not written by geraft. Every node raises this error for the same bytes."""
 
 
 class ClassMismatch(Exception):
@@ -52,13 +55,16 @@ class ClassMismatch(Exception):
 
 
 def seal(*names: str | int) -> bytes:
-    """Encode names with a checksum, which distinguishes an unknown class from corrupt bytes."""
+    """Encode the names together with a checksum.
+
+    The checksum lets the decoder tell the name of an unknown class from corrupt bytes.
+    """
     packed: bytes = msgpack.packb(names)
     return zlib.crc32(packed).to_bytes(4, "big") + packed
 
 
 def unseal(sealed: object) -> list[Any]:
-    """Return the sealed names. Raises Malformed."""
+    """Verify the checksum of bytes from seal(), and return the names in them. Raises Malformed."""
     if type(sealed) is not bytes or zlib.crc32(sealed[4:]).to_bytes(4, "big") != sealed[:4]:
         raise Malformed("a name without its checksum")
     names = unpack(sealed[4:])
@@ -77,9 +83,8 @@ _DELTA = struct.Struct(">iII")
 
 
 def _offset_of(moment: datetime | time) -> bytes:
-    """Return the UTC offset of an aware time. The name of the zone is not stored, as other machines may define it
-    differently.
-    """
+    """Return the UTC offset of an aware time. The name of the zone is not stored, because other machines may define
+    it differently."""
     offset = moment.utcoffset()
     return b"" if offset is None else _OFFSET.pack(offset // timedelta(microseconds=1))
 
@@ -140,7 +145,8 @@ _FLAT: dict[type, tuple[int, Callable[[Any], bytes], Callable[[bytes], Any]]] = 
     Decimal: (6, _pack_decimal, _unpack_decimal),
     UUID: (7, lambda name: name.bytes, lambda packed: UUID(bytes=packed)),
 }
-"""Types without parts: code, encoder and decoder."""
+"""The scalar types that are encoded as MessagePack extensions. Maps each type to its extension code, encoder and
+decoder."""
 
 
 def _deque_of(parts: list[Any]) -> deque[Any]:
@@ -162,7 +168,8 @@ constructor.
 
 INTEGER, ENUM, _DATACLASS = 1, 32, 33
 SETS = frozenset(_CONTAINERS[kind][0] for kind in (set, frozenset))
-"""Codes of the extensions whose parts become hash keys. In an OrderedDict, the first part of each pair is the key."""
+"""The MessagePack extension codes of the containers whose items become hash keys. In an OrderedDict, the key is the
+first item of each pair."""
 ORDERED_DICT = _CONTAINERS[OrderedDict][0]
 
 flat_by_code = {code: back for code, _, back in _FLAT.values()}
@@ -278,7 +285,8 @@ def _add_defaults(made: Any, fields: Iterable[str]) -> None:
 
 
 def make_container(code: int, parts: Any) -> Any:
-    """Return the value with these parts. Raises Malformed for an unknown extension."""
+    """Build the container that has this MessagePack extension code from its decoded items. Raises Malformed for an
+    unknown code."""
     container = _make if code == _DATACLASS else _container_by_code.get(code)
     if container is None or type(parts) is not list:
         raise Malformed("an extension that geraft does not write")
@@ -289,9 +297,11 @@ def make_container(code: int, parts: Any) -> Any:
 
 
 class _Level:
-    """Encodes and decodes values at one level of nesting; the parts of extensions belong to the next level.
+    """Encodes and decodes values at one nesting level. The contents of a MessagePack extension are handled by the
+    next level.
 
-    So recursion is bounded, for malicious bytes too, and independent of the caller's stack depth.
+    The number of levels is fixed, so recursion is bounded even for malicious bytes, and the bound does not depend on
+    the caller's stack depth.
     """
 
     def __init__(self, inner: _Level | None) -> None:
@@ -377,10 +387,11 @@ _idle_plain: list[Callable[[Any], bytes]] = []
 
 
 def pack_plain(values: list[Any]) -> bytes:
-    """Serialise a list of PLAIN types, faster than pack.
+    """Serialise a list of values of the PLAIN types, faster than pack().
 
-    Each call uses its own packer, because other threads can run during packing: an unserialisable value raises an
-    exception, which may start the garbage collector and its finalizers.
+    Each call creates its own packer, because a shared one would not be thread-safe. Other threads can run during
+    packing if an unserialisable value raises an exception, since that may start the garbage collector and its
+    finalizers.
     """
     try:
         packer = _idle_plain.pop()
@@ -396,13 +407,15 @@ def pack_plain(values: list[Any]) -> bytes:
 
 
 def new_packer() -> Callable[[Any], bytes]:
-    """Return a pack function for frequent use, in one thread at a time, and only for serialisable values."""
+    """Return a fast pack function for repeated use. Only one thread may use it at a time, and only for values that
+    are known to be serialisable."""
     packer: Callable[[Any], bytes] = msgpack.Packer(default=_outermost._extend, strict_types=True, buf_size=1024).pack
     return packer
 
 
 def unpack(packed: bytes) -> Any:
-    """Decode a value. Raises Malformed, and ClassMismatch if only a class is missing here."""
+    """Decode a value. Raises Malformed for invalid bytes, and ClassMismatch if the bytes are valid but this process
+    lacks a class that they refer to."""
     try:
         return msgpack.unpackb(packed, strict_map_key=False, timestamp=3, ext_hook=_read_extension)
     except DECODE_ERRORS as error:
@@ -455,8 +468,9 @@ _BEGINS_NOTHING = bytes(byte for byte in range(256) if byte not in _BEGINS)
 
 
 def may_be_deep(packed: bytes) -> bool:
-    """Quickly check whether the value may be nested too deeply. Returns False if at most DEPTH_MAX of its bytes could
-    begin a container.
+    """Return whether the encoded value may be nested too deeply, as a quick check without decoding.
+
+    Returns False if at most DEPTH_MAX of its bytes could be the start of a container.
     """
     return len(packed.translate(None, _BEGINS_NOTHING)) > DEPTH_MAX
 
@@ -485,7 +499,8 @@ def parts_of(value: Any) -> Iterable[Any]:
 
 
 def has_part(value: Any, is_wanted: Callable[[Any], bool]) -> bool:
-    """Return whether `wanted` is true for the value or for any of its parts. Visits each container once."""
+    """Return whether `is_wanted` returns True for the value or for any value nested in it. Visits each container
+    once."""
     waiting, seen = [value], set()
     while waiting:
         part = waiting.pop()

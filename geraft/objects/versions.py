@@ -13,7 +13,8 @@ from geraft.objects.methods import Method
 from geraft.threads.native import fork_lock, monotonic
 
 AGAIN_SECONDS = 5.0
-"""How often the members are asked while the newest version can't be used yet."""
+"""Interval at which the members are asked again for their capabilities, while the newest version of a command can't
+be used yet."""
 
 AnyMethod = Method[..., Any]
 
@@ -25,11 +26,10 @@ class MemberCapabilities:
 
     def __init__(self) -> None:
         self.commands: set[bytes] = set()
-        """Sealed names of the commands that all members can run."""
+        """The identifiers (see calls.seal_method) of the commands that all members can run."""
         self.shorter: dict[AnyMethod, tuple[AnyMethod, float]] = {}
-        """For each command with parameters that some members lack: the shorter form to call instead, and the time at
-        which this entry expires.
-        """
+        """For each command with parameters that some members lack: the form without these parameters, to be called
+        instead, and the time at which this cache entry expires."""
 
 
 _known: WeakKeyDictionary[Any, MemberCapabilities] = WeakKeyDictionary()
@@ -46,7 +46,8 @@ class ParameterMissing(Refused):
 
 
 def why_level_too_low(needed: int, level: int) -> str:
-    """Return why a call must not be written at this feature level, and the remedy."""
+    """Return the error text for a call that needs feature level `needed` while the cluster is at `level`, including
+    the remedy."""
     return (
         f"it needs feature level {needed}, and the cluster has level {level}. The level rises once every member runs"
         f" geraft {FEATURE_LEVELS[needed].release} or later and no feature_level_max holds it; see geraft status"
@@ -54,11 +55,12 @@ def why_level_too_low(needed: int, level: int) -> str:
 
 
 class VersionSelector:
-    """Selects the newest version of a command that every member has, but never an older one than the cluster has
-    already used. Safe in any thread.
+    """Selects the newest version of a command that every member has. Safe in any thread.
 
-    seal: returns the sealed names of a method. ask_members: returns each member's answer to a request, or its error, by
-    id.
+    It never selects a version older than one that the cluster has already used.
+
+    seal: a function that returns a method's identifier in the log.
+    ask_members: a function that sends a request to all members, and returns a dict from member id to answer or error.
     """
 
     def __init__(
@@ -67,15 +69,16 @@ class VersionSelector:
         self._seal = seal
         self._ask_members = ask_members
         self._chosen: dict[AnyMethod, tuple[AnyMethod, float]] = {}
-        """For the newest version of each command: the version to call instead, and the time at which this entry
-        expires.
-        """
+        """A cache that maps the newest version of each command to the version to call instead, and the time at which
+        this choice expires."""
 
     def choose(self, versions: Sequence[AnyMethod], in_use: Callable[[], int]) -> AnyMethod:
-        """Return the version to call now.
+        """Return the version of a command to call now.
 
-        versions: all versions of one command, the newest first. in_use: asks the leader for the newest version that was
-        ever called. Raises Refused if there is none, and the errors of these requests.
+        versions: all versions of the command, the newest first.
+        in_use: a function that asks the leader for the newest version that was ever called.
+
+        Raises Refused if no version can be used. Errors of the requests to the leader and the members are passed on.
         """
         newest = versions[0]
         chosen, until = self._chosen.get(newest, (newest, 0.0))
@@ -89,9 +92,8 @@ class VersionSelector:
         return chosen
 
     def _known_to_all(self, versions: Sequence[AnyMethod]) -> AnyMethod:
-        """Return the newest version that all members know. A member that does not answer may still have the older
-        class.
-        """
+        """Return the newest version that all members support. A member that does not answer is assumed to have the
+        older class."""
         answers = self._ask_members(pack_method_check([self._seal(one) for one in versions]))
         why_not = {id: answer for id, answer in answers.items() if isinstance(answer, GeraftError)}
         replies = {id: read_answer(answer) for id, answer in answers.items() if not isinstance(answer, GeraftError)}
@@ -104,7 +106,8 @@ class VersionSelector:
 
 
 def call_as(older: AnyMethod, newer: AnyMethod, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> tuple[Any, ...]:
-    """Convert the arguments of a call to an older version. Raises ParameterMissing if that lacks one of them."""
+    """Convert the arguments of a call of `newer` for the version `older`. Raises ParameterMissing if the call passes
+    a parameter that `older` lacks."""
     given = newer.given(args, kwargs)
     for name in given:
         if name not in older.parameters:

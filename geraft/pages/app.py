@@ -45,14 +45,15 @@ class DatabasesApp(TimedAppAdapter):
     """Applies the commands of databases, and passes all others to the structures. to_raft_app creates it.
 
     The effect of a command depends only on the replicated state, never on the content of pages. A command changes the
-    page store before that state, so an error of the disk leaves the state as it was, and the entry can be retried.
+    page store first and the replicated state second, so a disk error leaves the state unchanged, and the entry can be
+    retried.
 
     The replicated state of each database is its version and a FIFO queue of writers with leases in log time. The first
     writer holds the write lease. All replicas have equal pages.
 
-    After a restart the structures begin at a snapshot, but the page stores are usually ahead of it. The node applies
-    the log again, and skips the pages of commits that a file already has. It makes no snapshot and no state hash until
-    it has caught up with the files.
+    After a restart, the structures are restored from a snapshot, but the page stores are usually ahead of that
+    snapshot. The node applies the log again, and skips the pages of commits that a page store already has. It makes no
+    snapshot and no state hash until it has caught up with the page stores.
     """
 
     app: ObjectApp
@@ -64,8 +65,10 @@ class DatabasesApp(TimedAppAdapter):
         self._files = PageStores()
         self._read_entry: ReadEntry | None = None
         self._databases: dict[str, DatabaseState] = {}
-        """The state of each database, by name. Other threads read it without a lock, as a signal handler could delay
-        them while they hold one.
+        """The state of each database, by name.
+
+        Other threads read this dict without a lock, because a signal handler could delay a thread while it holds the
+        lock.
         """
 
     # The files
@@ -177,7 +180,8 @@ class DatabasesApp(TimedAppAdapter):
             self._acquire(name, token, database.writers[token].description)
 
     def _remove_writers(self, name: str, tokens: list[bytes]) -> None:
-        """Take writers out of the queue, and pass the lease on if its holder is among them."""
+        """Remove the writers with these tokens from the queue. If one of them holds the write lease, the next writer
+        gets it."""
         database = self._databases.get(name)
         if database is None:
             return
@@ -225,7 +229,11 @@ class DatabasesApp(TimedAppAdapter):
         return True
 
     def _commit(self, name: str, head: Head, base_token: bytes, deltas: list[Delta], staged_count: int) -> bool:
-        """Make the next version if the transaction may commit. Its lease ends in any case."""
+        """Commit the transaction as the next version of the database, if it may commit; return whether it was
+        committed.
+
+        The transaction's write lease ends in either case.
+        """
         database = self._databases.get(name)
         if database is None:
             return False
@@ -245,7 +253,8 @@ class DatabasesApp(TimedAppAdapter):
     # The hash of the state
 
     def _hash_state(self, entry_index: int, anew: bool) -> bytes | Callable[[], bytes] | None:
-        """Hash the structures, and the version, writers and sum of page checksums of each database.
+        """Hash the structures and the databases. The hash covers each database's version, writers and sum of page
+        checksums.
 
         A cluster without databases has the hash of its structures.
         """

@@ -1,10 +1,11 @@
 """Checkpoints: moves the WAL of a page store into its file, without a long pause of the applier.
 
-A reader holds checkpoints back, so a snapshot or a long query leaves a large backlog. SQLite's automatic checkpoint
-would copy all of it within the next commit.
+An open reader blocks checkpoints, so a snapshot or a long query leaves a large backlog in the WAL. SQLite's automatic
+checkpoint would copy the whole backlog during the next commit.
 
-SQLite before 3.51.3 can lose pages if a write starts the WAL again while another connection begins a checkpoint. The
-WAL starts again only when all of it is copied. So a checkpoint begins only after a write, and only one runs at a time.
+SQLite before 3.51.3 can lose pages if a write resets the WAL while another connection begins a checkpoint. A write
+resets the WAL only if the WAL has been copied completely. To avoid this race, a checkpoint begins only after a write,
+and only one checkpoint runs at a time.
 """
 
 from __future__ import annotations
@@ -16,9 +17,11 @@ from geraft.pages.file import StoreFile
 from geraft.threads.native import native_lock, start_native_thread
 
 INTERVAL_ROWS = 1000
-"""Changed rows between two attempts. A row adds about one page to the WAL."""
+"""Number of changed rows between two checkpoint attempts. Each changed row adds about one page to the WAL."""
 BACKLOG_ROWS_MAX = 4 * INTERVAL_ROWS
-"""A backlog of more rows is copied in the background. The applier copies the remainder itself, as the WAL can restart
+"""Largest WAL backlog, in changed rows, that the applier checkpoints in its own thread.
+
+A larger backlog is copied in the background. The applier then copies the remainder itself, because the WAL can be reset
 only after a complete checkpoint.
 """
 END_SECONDS = 60.0
@@ -29,15 +32,13 @@ class Checkpoints:
 
     def __init__(self) -> None:
         self._tried_at = self._copied = 0
-        """The writer's count of changed rows at the last attempt, and the count up to which rows were copied to the
-        file.
-        """
+        """Two values of the writing connection's counter of changed rows: its value at the last checkpoint attempt,
+        and the value up to which the changes were copied to the file."""
         self._in_background = native_lock()
 
     def after_write(self, writer: StoreFile) -> None:
-        """Begin a checkpoint on the writing connection, if one is due. A failure is ignored, as the WAL keeps the
-        pages.
-        """
+        """Begin a checkpoint on the writing connection, if one is due. A failure is ignored, because the WAL keeps
+        the pages."""
         changed = writer.connection.total_changes
         if changed < self._tried_at + INTERVAL_ROWS or self._in_background.locked():
             return

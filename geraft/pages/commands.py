@@ -1,7 +1,7 @@
 """The bytes of the commands, the query and the reply of databases.
 
 A request is MARK, its kind, the length of the database's name, the name, the writer's token and a body. No call of a
-replicated object begins with MARK, as MessagePack does not use its first byte.
+replicated object begins with MARK, because MessagePack never uses the first byte of MARK.
 
 kind     body
 QUERY    none; the only read
@@ -25,15 +25,15 @@ MARK = b"\xc1db"
 DATABASES_LEVEL = 3
 """The feature level from which nodes apply these commands."""
 LEASE_SECONDS = 4.0
-"""A writer loses its place in the queue after this much log time without a command."""
+"""Duration of a writer's lease, in log time. A writer that sends no command within this time loses its place in the
+queue."""
 TOKEN_BYTES = 16
 NO_TOKEN = bytes(TOKEN_BYTES)
 DESCRIPTION_BYTES_MAX = 100
 NAME = re.compile(r"[A-Za-z0-9_-]{1,64}")
 COMMIT_HEAD = struct.Struct(f">Q{TOKEN_BYTES}sII")
-"""The header of a COMMIT: version and token of the base commit, the new number of pages, and the number of staged
-pages.
-"""
+"""The header of a COMMIT command. Its fields are the version that the transaction is based on, the token of that
+version's commit, the database's new number of pages, and the number of staged pages."""
 REPLY = struct.Struct(f">{len(MARK)}sIQQQB?")
 
 
@@ -55,7 +55,11 @@ class QueuePlace(IntEnum):
 
 
 class Request(NamedTuple):
-    """A decoded request. token: random, and used for one transaction. body_at: the offset of the body."""
+    """A decoded request.
+
+    token: the random id of the writer's transaction.
+    body_at: the offset at which the body begins in the encoded request.
+    """
 
     kind: Kind
     name: str
@@ -66,8 +70,9 @@ class Request(NamedTuple):
 class Reply(NamedTuple):
     """The state of a database after a request.
 
-    generation: as in LogTime. entry_index: of the commit that made this version. is_accepted: whether the pages of the
-    request were taken.
+    generation: the cluster's generation, which rises with each recovery or restore (see LogTime).
+    entry_index: the log index of the commit that made the database's present version.
+    is_accepted: whether the pages that the request carried were accepted.
     """
 
     feature_level: int
@@ -90,7 +95,7 @@ class Reply(NamedTuple):
 
 
 def check_name(name: str) -> str:
-    """Return the name. Raises ConfigError unless a database may have it."""
+    """Return the name. Raises ConfigError if it is not a valid database name."""
     if not isinstance(name, str) or not NAME.fullmatch(name):
         raise ConfigError(f"the name of a database must be 1 to 64 ASCII letters, digits, _ or -, not {name!r}")
     return name

@@ -1,8 +1,9 @@
 """The bytes of changed pages in a command.
 
-Each page is its number (32 bits), a mask (64 bits) and one block of 64 bytes for each bit of the mask, lowest first.
-The other blocks are those of the committed page, or zeros if there is none. This is compact, as a small transaction
-changes few blocks. It needs no compression library, on which the validity of a command would then depend.
+Each page is its number (32 bits), a mask (64 bits) and one block of 64 bytes for each set bit of the mask, the lowest
+bit first. The remaining blocks are taken from the committed page, or are zeros if there is no such page. This format is
+compact, because a small transaction changes few blocks. It avoids a compression library, because the validity of a
+command would then depend on that library.
 """
 
 from __future__ import annotations
@@ -13,15 +14,19 @@ from typing import NamedTuple
 PAGE_BYTES = 4096
 BLOCK_BYTES = 64
 GROUP_BYTES = 512
-"""Pages are compared in pieces of this size first."""
+"""Size of the pieces in which two pages are compared first. Only pieces that differ are then compared block by
+block."""
 EMPTY_PAGE = bytes(PAGE_BYTES)
 WHOLE = 2**64 - 1
-"""The mask of a page that replaces the committed one."""
+"""The mask with all bits set, which means that the delta replaces the whole committed page."""
 HEAD = struct.Struct(">IQ")
 
 
 class Delta(NamedTuple):
-    """The change of one page. number: from 1, as in SQLite."""
+    """The change of one page.
+
+    number: the page number, starting at 1 as in SQLite.
+    """
 
     number: int
     mask: int

@@ -1,8 +1,8 @@
 """PageStores: the files of all databases of a node, at its start and when it installs a snapshot.
 
-Structures restart from a snapshot, and apply the log after it again. A page store is kept if it belongs to that
-history, so it may be ahead of the replicated state for a while. The node then skips the commits that the page store
-already has.
+A restarted node restores the structures from a snapshot, and applies the later log entries again. It keeps a page store
+if the store's version comes from that snapshot or from one of those entries. So a page store may be ahead of the
+replicated state for a while. The node then skips the commits that the page store already has.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class PageStores:
 
     @property
     def path(self) -> str:
-        """The directory, which exists from the first commit on. Any thread."""
+        """The directory of the page stores. It exists only from the first commit on. Safe in any thread."""
         with self._making:
             if not self._path:
                 self._temporary = tempfile.TemporaryDirectory(prefix="geraft-db-")
@@ -65,13 +65,16 @@ class PageStores:
                 self.stores.pop(name).remove()
 
     def install(self, snapshot: DecodedSnapshot, index: int, read_entry: ReadEntry | None) -> None:
-        """Install the pages of a snapshot for each database. The index is that of the snapshot's last entry.
+        """Install the pages of a snapshot for each database.
 
-        read_entry is passed at the start of a node. A file is then kept if it has the version of the snapshot, or if
-        its last commit is in the log after the snapshot. Otherwise the node builds a file with the next number.
+        index: the log index of the snapshot's last entry.
+        read_entry: a function that reads the log, passed only when the node starts.
 
-        If read_entry is None, as for a snapshot of the leader, all files are rebuilt: a damaged file may be the reason
-        why the node needs the snapshot.
+        With read_entry, an existing page store is kept if it has the snapshot's version, or if its last commit is in
+        the log after the snapshot. Otherwise the node builds a new file with the next file number.
+
+        Without read_entry, as for a snapshot from the leader, all files are rebuilt, because a damaged file may be the
+        reason why the node needs the snapshot.
         """
         with self._errors(), contextlib.ExitStack() as stack:
             if not self.stores and self._path:
@@ -138,7 +141,8 @@ class PageStores:
 
 
 def _is_of_history(name: str, head: Head, snapshot: DecodedSnapshot, index: int, read_entry: ReadEntry) -> bool:
-    """Return whether a version is that of the snapshot, or was made by an entry that follows it in the log."""
+    """Return whether the database version `head` is the snapshot's version, or was made by a log entry after the
+    snapshot."""
     if head.entry_index > index:
         return encode_request(Kind.COMMIT, name, head.token) in read_entry(head.entry_index)
     return name in snapshot.databases and head == snapshot.databases[name].head

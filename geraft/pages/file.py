@@ -31,13 +31,17 @@ CREATE TABLE slots (slot INTEGER PRIMARY KEY, data);
 """
 """The tables of a page store, in format 1.
 
-`head` has one row with the version, the id and log index of its commit, the number of pages and the sum of their
-checksums. `pages` has the slot and the CRC-32 of each page of 4,096 bytes. `staged` has the same for a large
-transaction that has not committed yet. The data is kept in slots, so that committing staged pages moves no data.
+- `head` has one row: the database's version, the token and log index of its last commit, the number of pages, and the
+  sum of their checksums.
+- `pages` has one row for each page of 4,096 bytes: the slot that holds the page's data, and the page's CRC-32.
+- `staged` has the same rows for the pages of a large transaction that has not committed yet.
+
+The page data is stored separately, in slots, so that committing staged pages moves no data.
 """
 FILE_NAME = re.compile(r"((?:[a-z0-9_-]|\+[a-z])+)\.(\d+)\.pages")
 DAMAGED = "-damaged"
-"""Suffix of an empty file that marks a page store for the next start of the node, which rebuilds it."""
+"""Suffix of an empty marker file that flags a page store as damaged. The node rebuilds such a page store at its next
+start."""
 SUFFIXES = ("", "-wal", "-shm", "-journal", DAMAGED)
 BUSY_SECONDS = 5.0
 """How long SQLite waits while another process recovers the WAL."""
@@ -46,17 +50,21 @@ FORK_SECONDS = 10.0
 
 
 def databases_path(snapshots_path: str) -> str:
-    """Return the directory of the page stores that belong to the log with this directory of snapshots."""
+    """Return the directory of a node's page stores, given the node's snapshot directory."""
     return snapshots_path.removesuffix("snapshots") + "databases"
 
 
 def store_path(directory: str, name: str, number: int) -> str:
-    """Return the path of a page store. Capitals are spelt with a plus, as some file systems ignore the case."""
+    """Return the path of a page store. Capital letters in the name are escaped with a plus sign, because some file
+    systems ignore case."""
     return os.path.join(directory, re.sub("[A-Z]", lambda found: f"+{found[0].lower()}", name) + f".{number}.pages")
 
 
 class FoundStore(NamedTuple):
-    """The file of a database. number: rises with each rebuild, as readers may still have the earlier file open."""
+    """The file of a database's page store, as found in the directory.
+
+    number: the file number. Each rebuild uses a higher number, because readers may still have the earlier file open.
+    """
 
     name: str
     number: int
@@ -89,7 +97,7 @@ class StoreFile:
     """A connection to a page store. Each use must hold `lock`, and must not switch to another greenlet.
 
     A forked child closes the connections of its parent. Otherwise its SQLite would rely on the parent's file locks,
-    also for new connections, and a checkpoint could overwrite the pages that it reads.
+    also for new connections, and a checkpoint could overwrite pages that the child is reading.
     """
 
     is_open = False
@@ -161,7 +169,7 @@ class StoreFile:
 
 _files: dict[int, weakref.ref[StoreFile]] = {}
 _locked_for_fork: dict[int, list[StoreFile]] = {}
-"""The files that each forking thread has locked."""
+"""The StoreFiles that were locked for a fork, by the id of the forking thread."""
 
 
 def _all_files() -> list[StoreFile]:

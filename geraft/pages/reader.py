@@ -59,14 +59,15 @@ class PageReader(StoreFile):
         return _inode_of(self.path) != self._inode or not self._inode
 
     def end(self) -> None:
-        """Release the version. Until then the WAL of the file grows with each commit."""
+        """End the read transaction that begin() has started. Until then, the file's WAL grows with each commit."""
         with self.lock:
             if self.is_open and self.connection.in_transaction:
                 self._query("ROLLBACK")
 
     def page(self, number: int) -> bytes:
-        """Return a page whose number is within the version's page count. Writers send every new page, so a missing page
-        means that the file is damaged.
+        """Return the page with this number, which must be within the version's page count.
+
+        A missing page means that the file is damaged, because writers send every new page.
         """
         rows = self._query(READ_PAGE, number)
         if not rows:
@@ -91,7 +92,7 @@ class PageReader(StoreFile):
             raise StorageFailed(f"{self.path} does not have the staged pages of this entry", path=self.path)
 
     def sum_checksums(self) -> int:
-        """Compute the sum of the checksums from the pages as they are on the disk, also from damaged ones."""
+        """Return the sum of the page checksums, recomputed from the data on disk. Damaged pages are included."""
         pages = (row for rows in self._rows("pages") for row in rows)
         return sum(checksum_of(number, page) for number, page, _ in pages if type(page) is bytes)
 

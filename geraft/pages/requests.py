@@ -11,9 +11,8 @@ from contextvars import ContextVar
 
 
 class WebRequest:
-    """The state of one web request's use of the databases. Tasks and threads with a copy of its context share this
-    object.
-    """
+    """How one web request has used the databases so far. Tasks and threads that have a copy of the request's context
+    share this object."""
 
     def __init__(self, *, is_block: bool = False) -> None:
         self.asked_at: dict[object, float] = {}
@@ -21,7 +20,7 @@ class WebRequest:
         self.commits: set[bytes] = set()
         """The tokens of the transactions that the request has committed, or may have committed."""
         self.is_block = is_block
-        """Whether request_block has begun this request."""
+        """Whether this request was begun by request_block()."""
         self.has_ended = False
         """Whether the request has ended. A task may outlive the request, and still have this object in its context."""
 
@@ -30,7 +29,7 @@ _request: ContextVar[WebRequest | None] = ContextVar("geraft_web_request", defau
 
 
 def present_request() -> WebRequest:
-    """Return the request of this context. Outside of one, each call counts as a request of its own."""
+    """Return the web request of the current context. Outside of a request, each call returns a new WebRequest."""
     request = _request.get()
     return WebRequest() if request is None or request.has_ended else request
 
@@ -38,8 +37,9 @@ def present_request() -> WebRequest:
 def begin_request() -> None:
     """Begin a request in this thread, greenlet or task. The plugins for Django and Flask do that themselves.
 
-    Only the first read of a request asks for the newest version. The request asks again after a second, and after it
-    has acquired a lock. A transaction with the write lease always reads the newest version.
+    Only the first read of a request asks the cluster for the database's newest version. A later read asks again if a
+    second has passed, or if the request has acquired a lock meanwhile. A transaction with the write lease always reads
+    the newest version.
     """
     _request.set(WebRequest())
 
@@ -51,7 +51,10 @@ def end_request() -> None:
 
 @contextmanager
 def request_block() -> Iterator[None]:
-    """Run the block as one request. It shares its commits with a request that has begun before the block."""
+    """Run the `with` block as one web request.
+
+    If another request is already active, both share the record of committed transactions (`WebRequest.commits`).
+    """
     outer, request = _request.get(), WebRequest(is_block=True)
     request.commits = present_request().commits
     try:
@@ -63,8 +66,9 @@ def request_block() -> Iterator[None]:
 
 
 def ask_again() -> None:
-    """Make the next read of the request ask for the newest version again. A caller that has acquired a lock must see
-    the writes of the last holder.
+    """Make the request's next read ask the cluster for the newest version again.
+
+    This is needed after acquiring a lock, because the new holder must see the writes of the previous holder.
     """
     present_request().asked_at.clear()
 

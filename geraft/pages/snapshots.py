@@ -39,7 +39,7 @@ class Record(IntEnum):
 
 
 class SnapshotPages(NamedTuple):
-    """Some pages of the database of this name."""
+    """A batch of pages from a snapshot, with the name of the database that they belong to."""
 
     name: str
     is_staged: bool
@@ -60,8 +60,11 @@ def encode_state(databases: Mapping[str, DatabaseState]) -> bytes:
 
 
 def encode_snapshot(state: bytes, structures: Iterable[bytes], readers: Mapping[str, PageReader]) -> Iterator[bytes]:
-    """Yield the bytes of a snapshot. state: the result of encode_state. readers: a PageReader for each database, at its
-    version in that state.
+    """Yield the bytes of a snapshot.
+
+    state: the state of the databases, as returned by encode_state().
+    structures: the snapshot of the structures, in pieces.
+    readers: a PageReader for each database, by name. Each must read the version that `state` has for its database.
     """
     yield MAGIC + _record(Record.STATE, state)
     for piece in structures:
@@ -76,7 +79,10 @@ def encode_snapshot(state: bytes, structures: Iterable[bytes], readers: Mapping[
 
 
 def decode_snapshot(chunks: Iterable[bytes]) -> DecodedSnapshot:
-    """Read a snapshot up to its pages. Raises StorageCorrupt, also while the pages are read."""
+    """Read a snapshot up to the point where its pages begin.
+
+    Raises StorageCorrupt. Iterating over the pages of the result may raise it too.
+    """
     chunks, start = iter(chunks), b""
     while len(start) < len(MAGIC) and (chunk := next(chunks, None)) is not None:
         start += chunk

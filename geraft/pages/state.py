@@ -9,7 +9,12 @@ from geraft.pages.commands import NO_TOKEN, QueuePlace
 
 
 class Head(NamedTuple):
-    """One version of a database. version: the number of commits. token, entry_index: identify the last commit."""
+    """One version of a database.
+
+    version: the number of commits so far.
+    token: the random id of the transaction that made this version.
+    entry_index: the log index of that transaction's commit.
+    """
 
     version: int = 0
     token: bytes = NO_TOKEN
@@ -17,12 +22,15 @@ class Head(NamedTuple):
     page_count: int = 0
 
     def follows(self, other: Head) -> bool:
-        """Return whether this may be a later version of the same history."""
+        """Return whether this version may be a successor of `other` in the same history of commits."""
         return self.version > other.version and self.entry_index > other.entry_index
 
 
 class Writer(NamedTuple):
-    """A transaction in the queue. until: the log time at which it loses its place."""
+    """A transaction in the queue for the write lease.
+
+    until: the log time at which the transaction loses its place in the queue.
+    """
 
     description: bytes
     until: float
@@ -54,9 +62,9 @@ class DatabaseState:
     def may_commit(self, token: bytes, base_version: int, base_token: bytes, staged_count: int) -> bool:
         """Return whether the pages of a transaction may become the next version.
 
-        Pages apply only to the version from which they were made. This alone makes transactions serializable; the lease
-        turns conflicts into waiting. The token of the base version is compared too, as version numbers can recur after
-        a recovery.
+        A transaction may commit only if the version that it is based on is still the newest. This rule alone makes
+        transactions serializable; the write lease only makes writers wait instead of conflicting. The token of the base
+        version is compared too, because version numbers can recur after a recovery.
         """
         is_current = (base_version, base_token) == (self.head.version, self.head.token)
         return is_current and self.holder in (token, None) and staged_count == self.staged_count

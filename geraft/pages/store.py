@@ -1,7 +1,7 @@
 """PageStore: the file with the pages of one database, which only the applier writes.
 
-It holds committed transactions, and staged pages that no reader sees. It is not synced at each commit: after a power
-failure it has an earlier version, and the log has the rest.
+It holds committed transactions, and staged pages that no reader sees. The file is not synced at each commit. After a
+power failure it may hold an earlier version, and the node applies the missing commits from the log.
 """
 
 from __future__ import annotations
@@ -24,14 +24,17 @@ DELETED_AT_ONCE = 4096
 UNFINISHED = "-new"
 """Suffix of a page store that is being built."""
 UNSYNCED_PAGES_MAX = 2048
-"""A new file is synced each time it has grown by this many pages, as one large sync would delay those of the log."""
+"""Number of pages after which a page store that is being built is synced. One large sync at the end would delay the
+syncs of the log."""
 
 
 class PageStore(StoreFile):
     """The writer's connection to a page store.
 
     Each method that writes is one transaction, and may be repeated after an error. All methods raise StorageError.
-    head: the version in the file. checksum: the sum of the checksums of its pages.
+
+    head: the database version that the file holds.
+    checksum: the sum of the checksums of that version's pages.
     """
 
     def __init__(self, path: str) -> None:
@@ -77,7 +80,8 @@ class PageStore(StoreFile):
         return result
 
     def stage(self, deltas: Sequence[Delta]) -> None:
-        """Store pages of the next commit, which have higher numbers than those staged before."""
+        """Store pages for the next commit as staged pages. Their page numbers must be higher than those of the pages
+        staged before."""
 
         def change() -> None:
             self._delete("staged", "number >= ?", deltas[0].number)  # left by an attempt that failed after its commit
@@ -92,7 +96,7 @@ class PageStore(StoreFile):
             pass
 
     def commit(self, head: Head, deltas: Sequence[Delta], staged_count: int) -> None:
-        """Make the next version from these pages, or from the staged ones."""
+        """Commit the next version, `head`, which consists of the changes in `deltas` or of the staged pages."""
         self.checksum = self._write(self._commit, head, deltas, staged_count)
         self.head = head
 
@@ -125,7 +129,7 @@ class PageStore(StoreFile):
         return delta.apply_to(self.verified(delta.number, *rows[0]) if rows else EMPTY_PAGE)
 
     def _put(self, number: int, page: bytes) -> int:
-        """Write a page in place; return the change of the sum of checksums."""
+        """Overwrite a page in place; return the amount by which the sum of the page checksums changes."""
         execute = self.connection.execute
         rows = execute("SELECT slot, checksum FROM pages WHERE number = ?", (number,)).fetchall()
         if not rows:
@@ -141,7 +145,8 @@ class PageStore(StoreFile):
         return rows[0][0] or 0
 
     def _delete(self, table: str, where: str, *parameters: int) -> int:
-        """Delete pages with their slots; return how many."""
+        """Delete the matching pages from the table, together with the slots that hold their data; return the number
+        of deleted pages."""
         self.connection.execute(f"DELETE FROM slots WHERE slot IN (SELECT slot FROM {table} WHERE {where})", parameters)
         return self.connection.execute(f"DELETE FROM {table} WHERE {where}", parameters).rowcount
 

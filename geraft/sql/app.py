@@ -1,9 +1,10 @@
 """DatabaseApp: the state machine behind a Database. It executes the statements of the log on a file of this node.
 
-The file is in WAL mode with synchronous=NORMAL, so a commit does not wait for the disk: a majority of the nodes has the
-entries, synced, in the log. After a power failure SQLite returns to an earlier commit, together with the records of
-that commit, and the node applies the later entries again. The log still has them, as it is truncated only behind
-snapshots, and the file is synced before a snapshot counts.
+The file is in WAL mode with synchronous=NORMAL, so a commit does not wait for the disk. This is safe because a majority
+of the nodes has already synced the entries to its log. After a power failure, SQLite returns to an earlier commit,
+which includes the node's own records at that time, and the node applies the later entries again. The log still has
+these entries, because it is truncated only up to a snapshot, and the file is synced before a snapshot is considered
+complete.
 
 writer.py executes the entries, many of them in one transaction.
 """
@@ -58,7 +59,8 @@ SETTINGS = (
 TIME_RECORD = "app/time"
 """Key of the record with the log time."""
 LONGEST_CALL_RECORD = "app/longest call"
-"""Key of the record with the size of the longest call. It is stored once that size raises the limit for values."""
+"""Key of the record with the size of the largest call so far. The record is stored only once that size raises the
+size limit for values (limits.VALUE_BYTES_MAX)."""
 OMITTED_RECORD = "app/left out"
 """Key of the record with the entries that every node has omitted; see OmittedEntries."""
 UNKNOWN_COMMAND_RECORD = "left-out"

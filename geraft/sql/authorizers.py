@@ -3,9 +3,9 @@
 WriteAuthorizer denies actions whose effect may differ between nodes. QueryAuthorizer denies actions that read outside
 this database or change the process.
 
-On feature level 1 writes are checked against lists of refused names. From level 2 on writes are checked against lists
-of allowed names, as queries always are. The texts of refused writes are results of log entries, the same on all nodes,
-so the texts of a released level never change.
+At feature level 1, writes are checked against denylists of names. From level 2 on, writes are checked against
+allowlists. Queries are always checked against allowlists. The error text of a refused write is the result of a log
+entry and must be the same on all nodes, so the texts of a released level never change.
 """
 
 from __future__ import annotations
@@ -56,7 +56,8 @@ DETERMINISTIC_FUNCTIONS = (
         geopoly_overlap geopoly_regular geopoly_svg geopoly_within geopoly_xform"""
     )
 )
-"""Functions with the same result on every node, partly because geraft replaces them (functions.py)."""
+"""SQL functions that have the same result on every node. Some of them are deterministic only because geraft replaces
+them (functions.py)."""
 
 QUERY_ONLY_FUNCTIONS = _names(
     """fts5_source_id regexp sqlite_compileoption_get sqlite_compileoption_used sqlite_offset sqlite_source_id
@@ -76,12 +77,13 @@ REFUSED_FUNCTIONS = {
         DEPENDS_ON_NODE,
     ),
 }
-"""Refused in writes on every feature level, with the reason."""
+"""SQL functions that writes may not call at any feature level. Maps each name to the reason."""
 
 # Virtual tables and PRAGMAs ------------------------------------------------------------------------------------------
 
 MODULES = frozenset({"fts3", "fts4", "fts5", "fts5vocab", "geopoly", "rtree", "rtree_i32"})
-"""Modules whose virtual tables keep their content in the database. Others read files or the state of the process."""
+"""The SQLite modules whose virtual tables keep their content in the database. Other modules read files or the state
+of the process."""
 EPONYMOUS_MODULES = frozenset({"bytecode", "dbstat", "json_each", "json_tree", "tables_used"})
 """Modules whose virtual tables exist without CREATE, and that queries may read."""
 R_TREES = frozenset({"geopoly", "rtree", "rtree_i32"})
@@ -99,7 +101,8 @@ QUERY_ONLY_PRAGMAS = frozenset(
 
 
 def foreign_modules(connection: sqlite3.Connection) -> frozenset[str]:
-    """Modules of this SQLite whose tables show more than the database, such as statements, raw pages or files."""
+    """Return the names of this SQLite library's modules whose virtual tables expose more than the database's
+    content, such as statements, raw pages or files."""
     found = {name.lower() for (name,) in connection.execute("PRAGMA module_list")}
     return frozenset(found - MODULES - EPONYMOUS_MODULES)
 
@@ -110,10 +113,11 @@ LISTS_OF_CONNECTION = frozenset({"pragma_table_list", "sqlite_temp_master", "sql
 
 
 class WriteAuthorizer:
-    """Authorizer of the connection that executes the log.
+    """The SQLite authorizer of the connection that executes the statements of the log.
 
-    SQLite calls it only when it prepares a statement, and reuses prepared statements, so it costs little. After a
-    change of the feature level, install it again: SQLite then prepares all statements again.
+    The authorizer costs little, because SQLite calls it only while preparing a statement, and reuses prepared
+    statements. Install the authorizer again after a change of the feature level, so that SQLite prepares all statements
+    again.
     """
 
     def __init__(self, connection: sqlite3.Connection, schema: SchemaRules) -> None:
@@ -121,19 +125,20 @@ class WriteAuthorizer:
         self.refusal = ""
         """Why the last denied statement was denied."""
         self.creates_tables = False
-        """Whether a statement has created tables. Virtual tables also create some while they are written to."""
+        """Whether a statement has created tables. A write to a virtual table may also create tables."""
         self.level = 1
         self._sql: str | None = None
         self._foreign_modules = foreign_modules(connection) | {"bytecode", "dbstat", "tables_used"}
 
     def begin(self, sql: str | None) -> None:
-        """Apply the rules to this statement from now on. None: allow everything, for the node's own statements."""
+        """Apply the rules to the statement `sql` from now on. Pass None for the node's internal statements, which
+        may do anything."""
         self._sql = sql
         self.refusal = ""
 
     @property
     def is_active(self) -> bool:
-        """Whether a replicated statement runs, and not one of the node itself."""
+        """Whether the running statement comes from the log, rather than being an internal statement of the node."""
         return self._sql is not None
 
     def __call__(self, action: int, first: str | None, second: str | None, database: str | None, by: str | None) -> int:
@@ -157,8 +162,10 @@ class WriteAuthorizer:
         return sqlite3.SQLITE_DENY
 
     def _is_denial_ignored(self, action: int, first: str) -> bool:
-        """Whether this denial is harmless: FTS3 and FTS4 ask for the page size when a node first uses a table, and
-        continue without it.
+        """Return whether SQLite continues without an error if this action is denied.
+
+        That is the case when FTS3 or FTS4 reads PRAGMA page_size, which they do when a node first uses one of their
+        tables.
         """
         if action != sqlite3.SQLITE_PRAGMA or first != "page_size":
             return False
@@ -190,9 +197,8 @@ class WriteAuthorizer:
         return ""
 
     def _is_exempt(self, action: int, first: str, second: str, database: str) -> bool:
-        """Whether the action is allowed although the lists deny it, because SQLite performs it internally or it is
-        harmless.
-        """
+        """Return whether the action is allowed although the lists of names deny it. Such an action is harmless, or
+        SQLite performs it internally."""
         if self.level > 2:
             if action == sqlite3.SQLITE_READ and self._is_table_of_user(first.lower()):
                 return True
@@ -208,9 +214,9 @@ class WriteAuthorizer:
         return is_temporary and self._only_sqlite_reads_schema
 
     def _is_table_of_user(self, table: str) -> bool:
-        """Whether the name refers to a user's table that has the same name as a built-in virtual table.
+        """Return whether `table` refers to a user's table, although a built-in virtual table has the same name.
 
-        A name that is qualified with a schema does not count as the user's table.
+        If the statement qualifies the name with a schema, it does not count as the user's table.
         """
         if table not in self._schema.table_names or not (table in self._foreign_modules or table.startswith("pragma_")):
             return False
@@ -218,9 +224,8 @@ class WriteAuthorizer:
 
     @property
     def _only_sqlite_reads_schema(self) -> bool:
-        """Whether the statement is an ALTER or DROP. These can't contain a query, so each read of the schema comes from
-        SQLite itself.
-        """
+        """Return whether the statement is an ALTER or DROP. Such a statement can't contain a query, so any read of
+        the schema comes from SQLite itself."""
         return keyword_of(self._sql or "") in ("ALTER", "DROP")
 
     def _deny_unlisted(self, action: int, first: str, second: str, by: str) -> str:

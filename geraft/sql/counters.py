@@ -1,7 +1,7 @@
 """The counters of a connection that statements can read: last_insert_rowid() and changes().
 
-The writer's internal statements change these counters, and differ between nodes. SQLite has no call that sets
-changes(), so both are set by writes to a temporary table.
+A node's internal statements change these counters, and those statements differ between nodes, so the counters have to
+be reset. SQLite has no call that sets changes(), so both counters are set by writes to a temporary table.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import sqlite3
 from geraft.sql.statements import INTERNAL_PREFIX
 
 SCRATCH_TABLE = f"{INTERNAL_PREFIX}_nothing"
-"""The temporary table. Its only column is the row id."""
+"""Name of the temporary table that is written to set the counters. Its only column is the rowid."""
 
 RESET_LAST_ID = f"INSERT OR REPLACE INTO temp.{SCRATCH_TABLE} VALUES (0)"
 """Sets last_insert_rowid() to 0, as on a new connection, so that it does not depend on earlier entries."""
@@ -23,7 +23,7 @@ _CLEAR = f"DELETE FROM temp.{SCRATCH_TABLE}"
 
 
 def may_read(sql: str) -> bool:
-    """Whether the statement or definition may call one of the two functions."""
+    """Return whether the statement or schema definition may call last_insert_rowid() or changes()."""
     lowered = sql.lower()
     return "changes" in lowered or "last_insert_rowid" in lowered
 
@@ -35,8 +35,9 @@ def read(cursor: sqlite3.Cursor) -> tuple[int, int]:
 
 
 def restore(cursor: sqlite3.Cursor, last_id: int, changes: int) -> None:
-    """Set the counters to values that read() has returned. If changes() has to be set, the time is proportional to its
-    value.
+    """Set last_insert_rowid() and changes() to values that read() has returned.
+
+    Setting changes() takes time proportional to the value.
     """
     if read(cursor) == (last_id, changes):
         return

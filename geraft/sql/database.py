@@ -115,8 +115,10 @@ class Database(AppHandle):
     ) -> Self:
         """Open the database of a cluster whose nodes run a DatabaseApp, through a RaftNode or a Client.
 
-        path: database file of that RaftNode, for connect(). The other arguments are those of with_options. The cluster
-        object stays open when the database is closed. Sends nothing yet. Raises ConfigError.
+        path: the database file of the RaftNode, which connect() opens.
+
+        The other arguments are the same as for with_options(). Closing the database does not close the node or client.
+        This method sends no request. Raises ConfigError.
         """
         if path and not is_node(cluster):
             raise ConfigError("path is for a RaftNode: a client has no database file, and may read from any node")
@@ -153,10 +155,10 @@ class Database(AppHandle):
         return self._write([statement])[0]
 
     def executemany(self, sql: str, parameters: Iterable[Parameters]) -> Result:
-        """Execute a statement once for each item of parameters, all or none of them. The result has their total
+        """Execute a statement once for each item of `parameters`, in one transaction. The result has the total
         rowcount.
 
-        All of them are one log entry, whose size is limited by Config.message_bytes_max: pass thousands of rows, not
+        The whole call is one log entry, whose size is limited by Config.message_bytes_max: pass thousands of rows, not
         millions.
         """
         return self._write([make_statement(sql, parameters, many=True)])[0]
@@ -197,7 +199,7 @@ class Database(AppHandle):
                 ("update accounts set cents = cents + ? where name = ?", [500, "bob"]),
             ])
 
-        To make it depend on the data, use a CHECK constraint or a trigger with RAISE(ABORT, ...).
+        To make the transaction conditional on the data, use a CHECK constraint or a trigger with RAISE(ABORT, ...).
         """
         if isinstance(statements, str):
             raise ArgumentRefused("statements must be a list: write [sql], or call executescript")
@@ -231,10 +233,13 @@ class Database(AppHandle):
     def connect(self, *, stale: bool = False) -> sqlite3.Connection:
         """Open a read-only connection to the database file of the node in this process.
 
-        It has all writes that were answered before this call, and sees later ones as the node executes them; catch_up()
-        waits for the writes answered so far. stale: don't wait, open the file as it is. End transactions soon: SQLite
-        can't reuse the space of its WAL while one is open, and from 256 MB of WAL on, the process logs a warning.
-        Raises ConfigError if this process has no database file.
+        The connection sees all writes that were answered before this call, and sees later writes once the node has
+        executed them. catch_up() waits for the writes answered so far.
+
+        stale: whether to open the file as it is, without waiting for earlier writes.
+
+        End transactions soon, because SQLite can't reuse the space of its WAL while a transaction is open. The process
+        logs a warning once the WAL reaches 256 MB. Raises ConfigError if this process has no database file.
         """
         if not self.path:
             raise ConfigError("this database is reached through a client, which has no file: use query(), or pass path")

@@ -16,7 +16,8 @@ from geraft.app import LogTime
 from geraft.errors import Refused
 
 BLOB_BYTES_MAX = 1_000_000
-"""Size limit of randomblob(). No other thread of the process runs while the bytes are drawn."""
+"""Maximum size of a result of randomblob(). The limit exists because no other thread of the process runs while the
+bytes are generated."""
 TIME_FUNCTIONS = ("date", "time", "datetime", "julianday", "unixepoch", "strftime", "timediff")
 TIME_ZONE_MODIFIERS = ("localtime", "utc")
 """Modifiers that use the time zone of the machine."""
@@ -24,8 +25,10 @@ NODE_FUNCTIONS = {
     **dict.fromkeys(("fts5_source_id", "sqlite_source_id", "sqlite_version", "total_changes"), 0),
     **dict.fromkeys(("sqlite_compileoption_get", "sqlite_compileoption_used"), 1),
 }
-"""Functions whose results depend on the node, with their numbers of arguments. They are replaced, because SQLite does
-not call the authorizer for a function in a DEFAULT.
+"""SQL functions whose results differ between nodes, each with its number of arguments.
+
+They are replaced by functions that fail. The authorizer is not enough, because SQLite does not call it for a function
+in a DEFAULT clause.
 """
 
 
@@ -40,7 +43,7 @@ class DeterministicFunctions:
         self.used_now = False
         """Whether a time function was called with 'now' in the running statement."""
         self.built_in = sqlite3.connect(":memory:", isolation_level=None, check_same_thread=False)
-        """A connection on which the built-in functions stay callable."""
+        """A separate connection without replacements, on which SQLite's built-in functions can still be called."""
         self._index = 0
         self._time = LogTime()
         self._level = 1

@@ -1,11 +1,11 @@
 """Hashes of a database, by which nodes find out whether their states differ.
 
 SQLite does not report which rows a statement changes, so no hash can be updated per write. Most checks therefore hash
-the results of the statements and a sample of the rows; the sample moves from check to check, so that it covers all rows
-in time. The whole database is hashed only after a difference, while writes continue.
+the results of the statements and a sample of the rows; the sample moves from check to check, so that it eventually
+covers all rows. The whole database is hashed only after a difference, while writes continue.
 
 Nodes with different versions of SQLite are compared too. So the hashes cover the content of search indexes and R-trees,
-and not the shadow tables in which each version arranges it in its own way.
+and not their shadow tables, whose layout depends on the version.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _TERMS = {
     "fts4": "fts4aux(main, {})",
     "fts5": "fts5vocab(main, {}, 'row')",
 }
-"""Virtual tables that list the terms of a search index with their frequencies, for each module."""
+"""For each full-text search module, the virtual table that lists the terms of an index with their frequencies."""
 
 
 def hash_database(database: sqlite3.Connection) -> bytes:
@@ -61,7 +61,8 @@ def _hash_virtual_table(database: sqlite3.Connection, table: str, module: str) -
 
 
 def hash_sample(database: sqlite3.Connection, entry_index: int) -> int:
-    """Hash the schema and a few rows. The index of the log entry selects the same rows on every node."""
+    """Hash the schema and a sample of the rows. The sample is derived from `entry_index`, so it is the same on every
+    node."""
     total, tables, _ = _read_schema(database)
     given, database.text_factory = database.text_factory, bytes
     try:
@@ -74,7 +75,10 @@ def hash_sample(database: sqlite3.Connection, entry_index: int) -> int:
 
 
 def _sample(database: sqlite3.Connection, table: str, place: int) -> Iterable[tuple[object, ...]]:
-    """Read SAMPLE_ROWS successive rows. place: where they begin, from 0 for the first row to 2**32 for the last."""
+    """Read SAMPLE_ROWS consecutive rows of the table.
+
+    place: the relative position at which the sample begins, from 0 for the first row to 2**32 for the last.
+    """
     select = _select_stored(database, table)
     ends = f"SELECT (SELECT min(rowid) FROM {table}), (SELECT max(rowid) FROM {table})"
     with contextlib.suppress(sqlite3.OperationalError, TypeError):  # no row id, or another column has its name
@@ -87,8 +91,10 @@ def _sample(database: sqlite3.Connection, table: str, place: int) -> Iterable[tu
 
 
 def _select_stored(database: sqlite3.Connection, table: str) -> str:
-    """Build a query for the rows of a table. It omits virtual generated columns, as computing them may fail.
-    text_factory must be bytes.
+    """Return a query for the rows of a table.
+
+    The query omits virtual generated columns, because computing them may fail. The connection's text_factory must be
+    bytes.
     """
     columns = database.execute(f"PRAGMA main.table_xinfo({table})")
     names = [quoted(name.decode()) for _, name, *_, hidden in columns if hidden != VIRTUAL_COLUMN]
@@ -96,8 +102,12 @@ def _select_stored(database: sqlite3.Connection, table: str) -> str:
 
 
 def _read_schema(database: sqlite3.Connection) -> tuple[int, list[str], list[tuple[str, str]]]:
-    """Return the hash of the schema, the quoted names of the tables with rows to hash, and those of the virtual tables
-    with their modules."""
+    """Read the schema, and return three values:
+
+    - the hash of the schema
+    - the quoted names of the tables whose rows are to be hashed
+    - the name and the module of each virtual table
+    """
     shadows = shadow_tables(database)
     schema = database.execute(f"{SCHEMA} ORDER BY name", (INTERNAL_PREFIX,)).fetchall()
     tables, virtual_tables = [], []

@@ -1,14 +1,22 @@
-"""Guards that only entries of feature level 2 have. They stay as they are, so that stored logs keep their outcomes.
+"""Safeguards that apply only to log entries of feature level 2. Do not change them: stored logs must keep their
+outcomes.
 
-Both can change what a statement computes, which is why level 3 has neither:
+There are two safeguards. Both can change what a statement computes, which is why level 3 has neither:
 
-- Statements read temporary views without the node's internal table in place of SQLite's lists of tables.
+- Statements that read SQLite's lists of tables are redirected to temporary views that hide the node's internal table.
 - Functions that search in texts are replaced by ones that take linear time, but fail for text that is not UTF-8.
 
-Level 2 also refuses defer_foreign_keys, an ADD COLUMN for which SQLite checks the stored rows, values of more than 128
-MiB, sqlite_master in a view or trigger, rowid beside sqlite_sequence, and text that is not UTF-8 in instr, replace and
-trim. It treats the names dbstat and sqlite_master as SQLite's tables wherever they appear. Below level 2, the step
-limit applies to each statement of a write, and otherwise only SQLite's own limits apply.
+Level 2 also refuses:
+
+- defer_foreign_keys
+- an ADD COLUMN for which SQLite checks the stored rows
+- values of more than 128 MiB
+- sqlite_master in a view or trigger
+- rowid in a statement that also names sqlite_sequence
+- text that is not UTF-8 in instr, replace and trim
+
+Level 2 treats the names dbstat and sqlite_master as SQLite's tables wherever they appear. Below level 2, the step limit
+applies to each statement of a write, and otherwise only SQLite's own limits apply.
 """
 
 from __future__ import annotations
@@ -34,7 +42,7 @@ _VIEW_OF = {
 }
 SCHEMA_TABLES = frozenset({"sqlite_master", "sqlite_schema"})
 LISTS_OF_TABLES = frozenset(_VIEW_OF) | {"sqlite_temp_master", "sqlite_temp_schema"}
-"""Tables of SQLite that would list the internal table."""
+"""The names of SQLite's catalog tables that would reveal the node's internal table."""
 _DEFINITIONS = {
     SCHEMA_VIEW: f"SELECT * FROM main.sqlite_master WHERE tbl_name <> '{INTERNAL_PREFIX}'",
     TABLES_VIEW: (
@@ -53,16 +61,21 @@ _SCHEMA_NAMES = re.compile(
     """,
     re.I | re.S | re.X,
 )
-"""Matches the names of SQLite's lists of tables, unless arguments follow. It also matches strings and comments, so that
-the rewrite can skip them.
+"""Matches the names of SQLite's catalog tables, such as sqlite_master, unless an argument list follows the name.
+
+It also matches strings and comments, so that rewrite_schema_names() can skip them.
 """
 
 _STORES_DEFINITION = re.compile(rf"{BLANK}(?:alter|drop|create{BLANK}(?!table\b))", re.I | re.S)
-"""Statements that store SQL without running it. A stored view or trigger can't name a temporary view."""
+"""Matches statements that store SQL without running it. They are not rewritten, because a stored view or trigger
+can't refer to a temporary view."""
 
 
 def hide_internal_table(connection: sqlite3.Connection) -> None:
-    """Create the temporary views that hide the internal table. Lists that this version of SQLite lacks get no view."""
+    """Create the temporary views of SQLite's catalog tables that hide the node's internal table.
+
+    No view is created for a catalog table that this version of SQLite lacks.
+    """
     for view, query in _DEFINITIONS.items():
         connection.execute(f"CREATE TEMP VIEW IF NOT EXISTS {view} AS {query}")
         try:
@@ -104,17 +117,22 @@ def _replacement(found: re.Match[str]) -> str:
 # Functions that search in texts --------------------------------------------------------------------------------------
 
 TEXT_FUNCTIONS = {"instr": (2,), "replace": (3,), "trim": (1, 2), "ltrim": (1, 2), "rtrim": (1, 2)}
-"""Replaced functions, with the numbers of arguments that SQLite has them for."""
+"""The names of the replaced SQL functions, each with the numbers of arguments that SQLite accepts for it."""
 BUILT_IN_COST_MAX = 1_000_000
-"""The built-in function is used while the product of the sizes of the value and the searched text, in bytes, is at most
-this.
+"""Maximum cost up to which SQLite's built-in function is used instead of the linear-time replacement.
+
+The cost is the size of the value times the size of the text to search for, both in bytes.
 """
 STRIP_CHARACTERS_MAX = 50
-"""str.strip compares each of the characters to remove, so a longer list is looked up in a set instead."""
+"""Maximum number of characters to remove for which str.strip() is used.
+
+str.strip() compares the text with each of these characters in turn, so a longer list is looked up in a set instead.
+"""
 
 
 class LinearTextFunctions:
-    """Replacements that take linear time. They can't be removed from a connection."""
+    """Linear-time replacements for SQLite's instr(), replace() and trim functions. Once installed on a connection,
+    they can't be removed."""
 
     def __init__(self, connection: sqlite3.Connection, built_in: sqlite3.Connection) -> None:
         """Install the functions on the connection. built_in: a connection that keeps the built-in functions."""

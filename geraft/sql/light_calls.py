@@ -1,11 +1,11 @@
 """Classifies calls as light or costly. The leader executes a costly call before the other nodes do
 (replicated/costly_commands.py).
 
-A statement takes time and memory for each step of SQLite's virtual machine and for the length of the values, so a light
-call may take many steps with short values or few steps with long ones.
+The time and memory that a statement needs grow with the number of steps of SQLite's virtual machine and with the length
+of the values. So a light call may take many steps with short values or few steps with long ones.
 
 A budget limits the steps and lowers SQLite's limit for the length of values. It must never change a result. SQLite
-raises an error at that limit, with two exceptions, which the program of a statement shows (see Program):
+raises an error at that limit, with two exceptions, which can be recognised in the compiled statement (see Program):
 
 - printf() returns NULL instead. A call that uses it is costly.
 - Search indexes store NULL in place of a long part of the index. A call that uses a virtual table runs under a budget
@@ -34,28 +34,34 @@ class Budget(NamedTuple):
 LIGHT_BUDGETS = tuple(Budget(16 * 1024 << 3 * n, 250_000 >> 3 * n) for n in range(5))
 """A call is light if it stays within one of these budgets. In each of them, value size times steps is about 4 GB."""
 LEVEL_3_BUDGETS = 3
-"""Number of LIGHT_BUDGETS that apply from feature level 3 on. With the longer values of the other budgets, a single
-call of instr(), replace() or trim() may take hours.
+"""Number of LIGHT_BUDGETS that are used from feature level 3 on.
+
+The remaining budgets allow such long values that a single call of instr(), replace() or trim() may take hours.
 """
 CHECKS = 8
-"""How often each statement of a call checks its steps within a budget. SQLite's count for a statement may be off by one
-check.
+"""Number of times that the progress handler checks a statement's step count over the course of one budget.
+
+SQLite's count for a statement may be off by one check interval.
 """
 LEADER_MARGIN = 2
-"""The leader classifies a call as costly only if it exceeds the budget by this factor, so that all other nodes agree.
-"""
+"""Factor by which a call must exceed the budget before the leader classifies it as costly. The margin ensures that
+all other nodes also classify the call as costly."""
 CONFIRMED_PART = 2
-"""The leader appends a verdict for a call that uses at least 1 / CONFIRMED_PART of a budget, because another node may
-classify it as costly.
+"""Divisor for the share of a budget from which the leader logs its decision about a call.
+
+If a call uses at least 1 / CONFIRMED_PART of a budget, another node may classify it as costly and wait for the leader's
+verdict. The leader therefore appends a verdict to the log.
 """
 
 ATTEMPT_SECONDS = 50.0
 """Time limit for a costly call on the leader. All later writes wait meanwhile."""
 INTERRUPT_SECONDS = 0.01
-"""Interval at which an overdue statement is interrupted: SQLite ignores an interrupt between two statements."""
+"""Interval at which the interrupt of an overdue statement is repeated. Repeating is needed because SQLite ignores an
+interrupt that arrives between two statements."""
 STUCK_SECONDS = 1.0
-"""Interval at which the leader proposes to refuse an overdue statement that keeps running. SQLite can't interrupt a
-single function call.
+"""Interval at which the leader proposes to refuse an overdue statement that keeps running despite interrupts.
+
+A statement can keep running because SQLite can't interrupt it inside a single function call.
 """
 
 LIGHT_KEYWORDS = frozenset({"DELETE", "INSERT", "REPLACE", "SELECT", "UPDATE", "VALUES", "WITH"})
@@ -69,11 +75,15 @@ REFUSED_ANSWER = pack_error(
         " values or fewer rows at a time"
     )
 )
-"""The result of a refused costly call. It is part of the log format, as every node returns it."""
+"""The encoded result of a costly call that the leader has refused. Never change it: every node returns it as the
+result of the log entry."""
 
 
 class CostlyCall(Exception):
-    """The call is costly. It has had no effect. is_certain: whether every node is certain to classify it as costly."""
+    """The call exceeds all budgets for light calls, and has had no effect.
+
+    is_certain: whether every node is certain to classify the call as costly too.
+    """
 
     def __init__(self, is_certain: bool) -> None:
         super().__init__()
@@ -92,7 +102,8 @@ class OverBudget(Exception):
 
 
 class TrialEnded(Exception):
-    """The call is light, but the budget may have changed its outcome. It has had no effect."""
+    """A trial run has shown that the call is light. The run was undone, because the limits of the budget may have
+    changed its outcome."""
 
 
 class Program(NamedTuple):
@@ -118,7 +129,8 @@ def read_program(connection: sqlite3.Connection, sql: str, parameters: Parameter
 class Deadline:
     """Interrupts the statements of a connection once a time limit has passed.
 
-    has_passed: whether the interrupts have begun. on_stuck: called repeatedly while a statement ignores them.
+    has_passed: whether the time limit has passed and the interrupts have begun.
+    on_stuck: a function that is called repeatedly while a statement keeps running despite the interrupts.
     """
 
     def __init__(self, connection: sqlite3.Connection, seconds: float, on_stuck: Callable[[], None]) -> None:

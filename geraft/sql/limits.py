@@ -1,9 +1,10 @@
 """Limits for the data that one call may read, return and add, and for the memory of SQLite.
 
-A refused call is a result of its log entry, so the limits of writes are the same on every node. They hold for writes
-from feature level 2 on, and for queries always. Changing one for writes needs a new feature level.
+The refusal of a write is the result of its log entry, so the limits for writes must be the same on every node. The
+limits apply to writes from feature level 2 on, and always to queries. Changing a limit for writes needs a new feature
+level.
 
-The memory limit differs between nodes. It never refuses an entry: a node that reaches it retries the entry.
+The memory limit differs between nodes. It never causes a refusal: a node that reaches this limit retries the entry.
 """
 
 from __future__ import annotations
@@ -26,18 +27,20 @@ creates.
 The limit rises to twice the size of the longest call so far, so that all stored values can be read and changed.
 """
 GROWTH_BYTES_MAX = 512 * MIB
-"""Size that a call may add to the database. Changed pages stay in memory until the commit."""
+"""Maximum number of bytes that one call may add to the database. The limit exists because changed pages stay in
+memory until the commit."""
 PATTERN_BYTES_MAX = 1000
-"""Size limit of patterns for LIKE and GLOB. SQLite compares them at each position, and can't be interrupted there."""
+"""Maximum size of a LIKE or GLOB pattern. SQLite compares the pattern at each position of the text, and can't be
+interrupted while it does so."""
 
 TOO_BIG = f"a value or row may have {VALUE_BYTES_MAX:,} bytes: keep it in parts"
 TOO_MUCH_ADDED = f"a call may add {GROWTH_BYTES_MAX:,} bytes to the database: do it in parts"
 TOO_MUCH_ANSWERED = f"the results of a call may have {VALUE_BYTES_MAX:,} bytes: ask for them in parts"
 
 SQLITE_VALUE_BYTES_MAX = 1_000_000_000
-"""Limit of SQLite in its default build."""
+"""Maximum size of a value in SQLite's default build."""
 SQLITE_PATTERN_BYTES_MAX = 50_000
-"""Limit of SQLite in its default build."""
+"""Maximum size of a LIKE or GLOB pattern in SQLite's default build."""
 
 
 def value_limit_bytes(longest_call_bytes: int) -> int:
@@ -52,7 +55,8 @@ def apply_limits(connection: sqlite3.Connection, value_bytes_max: int) -> None:
 
 
 def lift_limits(connection: sqlite3.Connection) -> None:
-    """Restore the limits of SQLite, for the node's own statements and those of feature level 1."""
+    """Restore SQLite's default limits. They apply to the node's internal statements, and to all statements at
+    feature level 1."""
     connection.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, SQLITE_VALUE_BYTES_MAX)
     connection.setlimit(sqlite3.SQLITE_LIMIT_LIKE_PATTERN_LENGTH, SQLITE_PATTERN_BYTES_MAX)
 
@@ -72,8 +76,8 @@ def memory_bytes() -> int:
 def limit_memory(connection: sqlite3.Connection) -> None:
     """Limit the memory of SQLite in this process, so that a statement raises MemoryError before the system runs out.
 
-    The system would kill the process, and the node would start the same entry again after each restart without logging
-    which one it is.
+    Without the limit, the system would kill the process. After each restart the node would then run the same entry
+    again, and never log which entry is the cause.
     """
     connection.execute(f"PRAGMA hard_heap_limit = {memory_bytes() * 3 // 4}")
 
@@ -82,10 +86,11 @@ def limit_memory(connection: sqlite3.Connection) -> None:
 
 PAGE_BYTES = 4096
 SQLITE_PAGES_MAX = 1_073_741_823
-"""Limit of SQLite in its default build."""
+"""Maximum number of pages of a database in SQLite's default build."""
 COUNT_INTERVAL_SECONDS = 0.01
-"""Interval between two counts of the pages. It is so short that calls can't free a quarter of GROWTH_BYTES_MAX within
-it.
+"""Interval at which the database's pages are counted again.
+
+The interval is short enough that calls can't free a quarter of GROWTH_BYTES_MAX between two counts.
 """
 _COLUMN_INDEX = re.compile(rf"{BLANK}create{BLANK}(?:unique{BLANK})?index\b[^(|]*+\([^(|]*+", re.I | re.S)
 
@@ -99,12 +104,12 @@ def creates_column_index(sql: str) -> bool:
 
 
 class GrowthLimit:
-    """Limits the growth of the pages in use to GROWTH_BYTES_MAX for each call.
+    """Limits the growth of the database's used pages to GROWTH_BYTES_MAX for each call.
 
-    The number of pages in use is the same on every node, but not the size of the file, which also has free pages.
-    SQLite can limit the file only. Most calls therefore run under a coarse limit of the file size, which allows for the
-    free pages. A call reaches that limit only after it has added at least half of GROWTH_BYTES_MAX, and then runs again
-    under the exact limit.
+    The number of used pages is the same on every node. The file size is not, because the file also has free pages.
+    SQLite, however, can limit only the file size. Most calls therefore run under a coarse limit of the file size, which
+    takes the free pages into account. A call reaches the coarse limit only after it has added at least half of
+    GROWTH_BYTES_MAX. It then runs again under the exact limit.
     """
 
     def __init__(self, connection: sqlite3.Connection) -> None:
@@ -146,7 +151,7 @@ class GrowthLimit:
         return was_set
 
     def _count(self) -> tuple[int, int]:
-        """Pages of the file, and how many of them are free."""
+        """Return the number of pages in the file, and how many of them are free."""
         (pages,) = self._connection.execute("PRAGMA page_count").fetchone()
         (free,) = self._connection.execute("PRAGMA freelist_count").fetchone()
         return pages, free

@@ -39,7 +39,7 @@ IDLE_CONNECTIONS_MAX = 8
 TOO_MANY_ROWS = f"an answer has {ROWS_MAX:,} rows at most: add a LIMIT, or read the file of a node (Database.connect)"
 
 _LISTS_OF_TABLES = {"sqlite_master": "tbl_name", "sqlite_schema": "tbl_name", "pragma_table_list": "name"}
-"""Tables of SQLite that list the node's internal table, with the column that names it."""
+"""SQLite's catalog tables that list the node's internal table. Maps each catalog table to its column of table names."""
 _WITH = re.compile(rf"{BLANK}with\b(?:{BLANK}recursive\b)?", re.I | re.S)
 
 
@@ -55,7 +55,8 @@ def fetch_result(cursor: sqlite3.Cursor, bytes_max: int | None = None) -> Result
 
 
 def _fetch(cursor: sqlite3.Cursor, bytes_left: int, rows: list[Row] | None = None) -> list[bytes]:
-    """Return the encoded rows, and append them to `rows`. Fetches one row at a time, as a row may have a gigabyte."""
+    """Return the encoded rows, and append them to `rows`. Fetches one row at a time, because a single row may be a
+    gigabyte in size."""
     parts: list[bytes] = []
     pack = msgpack.Packer(buf_size=4096).pack  # allocating the default buffer takes longer than a small answer
     try:
@@ -77,10 +78,11 @@ def _fetch(cursor: sqlite3.Cursor, bytes_left: int, rows: list[Row] | None = Non
 
 
 def _execute(connection: sqlite3.Connection, sql: str, parameters: Parameters) -> sqlite3.Cursor:
-    """Start a query, with the internal table hidden from SQLite's lists of tables.
+    """Start a query, with the node's internal table hidden from SQLite's catalog tables, such as sqlite_master.
 
-    Common table expressions shadow the names of those lists, so the text of the query is unchanged. A query that needs
-    more than the rows of a list, for example its arguments, reads the real list.
+    The query is prefixed with common table expressions that shadow the catalog tables, so the rest of its text is
+    unchanged. If that fails, for example because the query passes arguments to a catalog table, the query runs on the
+    real catalog tables.
     """
     lowered = sql.lower()
     if "sqlite_" in lowered or "table_list" in lowered:
@@ -117,7 +119,10 @@ class QueryRunner:
     """
 
     def __init__(self, path: str, longest_call_bytes: Callable[[], int]) -> None:
-        """longest_call_bytes: returns the size of the longest call so far, for limits.value_limit_bytes."""
+        """Create a runner for the database file at `path`.
+
+        longest_call_bytes: a function that returns the size of the largest call so far, for limits.value_limit_bytes().
+        """
         self._path = path
         self._longest_call_bytes = longest_call_bytes
         self._idle: list[tuple[sqlite3.Connection, QueryAuthorizer]] = []
@@ -171,7 +176,7 @@ class QueryRunner:
         return connection, authorizer
 
     def close(self) -> None:
-        """Close the idle connections. Running queries end first and then close theirs."""
+        """Close the idle connections. A connection that is in use is closed when its query ends."""
         self._closed = True
         with suppress(IndexError):  # the list is empty; other threads take from it too
             while True:

@@ -11,9 +11,11 @@ Row = tuple[Any, ...]
 class Result:
     """The complete result of a statement; nothing is fetched later.
 
-    columns: names, empty if the statement returns no rows. rows: a tuple for each. rowcount: number of changed rows, or
-    -1 for a kind of statement that changes no rows. lastrowid: id of the last row that this statement or an earlier one
-    of the call inserted; None if there is none.
+    columns: the column names; empty if the statement returns no rows.
+    rows: the rows, each as a tuple.
+    rowcount: the number of changed rows, or -1 for a kind of statement that changes no rows.
+    lastrowid: the rowid of the last row that this statement or an earlier statement of the same call inserted; None if
+    there is none.
     """
 
     __slots__ = ("_next", "columns", "lastrowid", "rowcount", "rows")
@@ -32,9 +34,8 @@ class Result:
 
     @property
     def description(self) -> tuple[tuple[str, None, None, None, None, None, None], ...] | None:
-        """As cursor.description: a tuple for each column that begins with its name; None if the statement returns no
-        rows.
-        """
+        """The columns, like cursor.description in sqlite3: one tuple per column, whose first item is the column's
+        name. None if the statement returns no rows."""
         return tuple((name, None, None, None, None, None, None) for name in self.columns) or None
 
     def fetchone(self) -> Row | None:

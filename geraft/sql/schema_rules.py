@@ -8,7 +8,7 @@ SchemaRules enforces these for the writer:
 - Each entry runs with the statistics on disk, as the query planner chooses the order of rows by them.
 - From feature level 3 on, no index or generated column depends on the time (stored_times.py).
 
-Nothing here adds a trigger to a shadow table: it would change how the index works, or crash the process.
+This module never adds a trigger to a shadow table, because that would change how the index works, or crash the process.
 """
 
 from __future__ import annotations
@@ -50,12 +50,14 @@ _SHADOW_SUFFIXES |= {
     "fts5vocab": (),
     "fts4aux": (),
 }
-"""By module: a shadow table is named like the virtual table, with "_" and one of these suffixes."""
+"""For each virtual table module, the suffixes of its shadow tables. A shadow table's name is the virtual table's
+name, "_" and a suffix."""
 _ALL_SHADOW_SUFFIXES = sorted({suffix for suffixes in _SHADOW_SUFFIXES.values() for suffix in suffixes})
 _MODULE = re.compile(r"\busing\s+(\w+)", re.I)
 _OWN_CONTENT = re.compile(r"\bcontent\s*=(?!.*\bcontentless_u)", re.I | re.S)
-"""Matches the option with which an FTS4 or FTS5 table has no shadow table for its texts. A table of that name then
-belongs to the user.
+"""Matches the `content=` option, with which an FTS4 or FTS5 table has no shadow table for its texts.
+
+If a table with the name of that shadow table exists, it then belongs to the user.
 """
 _BEFORE_TABLE = (
     r"\b(?:into|update|or\s+(?:abort|fail|ignore|replace|rollback)|delete\s+from|table|exists|on|references"
@@ -68,8 +70,8 @@ _ASCII_LOWER = {ord(letter): letter.lower() for letter in string.ascii_uppercase
 _ORDINARY_TABLES = "SELECT name FROM main.sqlite_master WHERE type = 'table' AND rootpage > 0"
 """Query for the names of the ordinary tables.
 
-It avoids virtual tables. FTS4 derives its settings from the authorizer of the statement that first connects a table, so
-that must not be an internal statement of the node.
+The query must not touch virtual tables. An FTS4 table derives its settings from the authorizer of the first statement
+that uses it on a connection, so that first statement must not be an internal statement of the node.
 """
 
 
@@ -96,16 +98,18 @@ def module_of(sql: str) -> str:
 
 
 def _module_and_options(sql: str) -> tuple[str, str]:
-    """Return the module, as module_of does, and the text that follows it, without strings and comments."""
+    """Return the module of the virtual table that a CREATE statement makes, like module_of(), and the text after the
+    module name, without strings and comments."""
     code = code_of(sql)
     found = _MODULE.search(code)
     return (found[1].lower(), code[found.end() :]) if found else ("", "")
 
 
 class ChangedTables:
-    """Searches a statement for changes of, or references to, a given set of tables, however their names are quoted.
+    """Searches a statement for any of the given tables that it changes or references, however the table names are
+    quoted.
 
-    The same names in strings, comments and columns are ignored.
+    The names are ignored in strings, in comments and as column names.
     """
 
     def __init__(self, tables: frozenset[str]) -> None:
@@ -114,7 +118,8 @@ class ChangedTables:
         self._pattern = re.compile(rf"{_BEFORE_TABLE}(?:\0([^\0]*)\0|({names})(?![\w$]))", re.I | re.A)
 
     def first(self, sql: str) -> str:
-        """Return the first such table, spelt as in the statement; "" if there is none."""
+        """Return the first of the given tables that the statement changes or references, spelt as in the statement;
+        "" if there is none."""
         found = self._pattern.search(NOT_CODE.sub(self._mark, sql)) if self._tables else None
         return (found[1] or found[2]) if found else ""
 
@@ -146,11 +151,11 @@ def _find_reference(connection: sqlite3.Connection, tables: frozenset[str]) -> s
 ID_MAX = 2**63 - 1
 LARGEST_ID_ERROR = "a row has the largest id there is, after which SQLite draws ids at random on each node"
 ID_TRIGGER = f"{INTERNAL_PREFIX}_ids"
-"""Prefix of the names of the triggers that reject the largest id."""
+"""Name prefix of the triggers that reject a row with the largest possible rowid."""
 OWN_IDS_ERROR = "statements that write can't name the ids of rows in tables of SQLite's own"
 _FAIL = f"SELECT RAISE(FAIL, '{LARGEST_ID_ERROR}')"  # cheaper than ABORT, and the writer undoes the whole entry anyway
 _SUFFIXES_WITH_IDS = ("_content", "_docsize", "_rowid")
-"""Suffixes of the shadow tables from which virtual tables get the ids of their rows."""
+"""Suffixes of the shadow tables that assign the rowids of virtual tables."""
 _ID_ALIASES = ("rowid", "oid", "_rowid_")
 _ID_TRIGGERS = "SELECT name, lower(tbl_name) FROM sqlite_temp_master WHERE type = 'trigger'"
 _USER_TABLES = f"""
@@ -160,9 +165,11 @@ _USER_TABLES = f"""
 
 
 def _create_id_triggers(connection: sqlite3.Connection, shadow_tables: frozenset[str]) -> None:
-    """Create triggers that reject the largest id, for each table with row ids that has none yet.
+    """Create triggers that reject the largest possible rowid, on each table that has rowids and no such triggers
+    yet.
 
-    The triggers are temporary, so no statement sees them and no snapshot contains them. shadow_tables get none.
+    The triggers are temporary, so no statement sees them and no snapshot contains them. The tables in `shadow_tables`
+    get no triggers.
     """
     triggers = connection.execute(_ID_TRIGGERS).fetchall()
     tables = {table for _, table in triggers}
@@ -193,9 +200,8 @@ def _drop_id_triggers(connection: sqlite3.Connection) -> None:
 
 
 def _id_columns(connection: sqlite3.Connection, table: str) -> tuple[str, list[str]]:
-    """Return the name by which statements access the row id ("" if the table has none), and the column that is its
-    alias.
-    """
+    """Return two values: a name by which statements can access the table's rowid ("" if it has no rowid), and a list
+    with the INTEGER PRIMARY KEY column that is an alias of the rowid, if there is one."""
     columns = connection.execute("SELECT name, type, pk FROM pragma_table_xinfo(?, 'main')", (table,)).fetchall()
     taken = {name.lower() for name, _, _ in columns}
     keys = [(name, kind) for name, kind, place in columns if place]
@@ -243,8 +249,8 @@ def _calls_printf(sql: str) -> bool:
 class SchemaRules:
     """Enforces the rules of this module on the connection of the writer.
 
-    The writer calls begin() before each entry. For each statement it calls check() and program_of() before, and
-    check_result() after it.
+    The writer calls begin() before each entry. It calls check() and program_of() before each statement, and
+    check_result() after each statement.
     """
 
     def __init__(self, connection: sqlite3.Connection, functions: DeterministicFunctions) -> None:
@@ -319,11 +325,12 @@ class SchemaRules:
         return names_statistics or keyword == "ANALYZE"
 
     def program_of(self, sql: str, keyword: str, parameters: Any, many: bool) -> Program:
-        """Return the features that the statement uses. Call it under the statement's authorizer, as it may connect
-        virtual tables.
+        """Return the features that the compiled statement uses.
 
-        Sets changes() to 0 if SQLite has to compile the statement, which depends on the statements that this node has
-        run before.
+        Call this while the statement's authorizer is active, because compiling may connect virtual tables.
+
+        As a side effect, changes() is reset to 0 if SQLite has to compile the statement. Whether that happens depends
+        on the statements that this node has run before.
         """
         if (program := self._programs.get(sql)) is not None:
             return program
@@ -359,7 +366,7 @@ class SchemaRules:
                     raise Refused(LARGEST_ID_ERROR)
 
     def _count_beside_largest_id(self) -> dict[str, int]:
-        """Count the rows of each shadow table that has the largest id."""
+        """Return the number of rows by table name, for each shadow table that contains the largest possible rowid."""
         count = f"SELECT (SELECT count(*) FROM main.{{0}}) FROM main.{{0}} WHERE rowid = {ID_MAX}"
         return {table: rows for table in self._id_tables for (rows,) in self._connection.execute(count.format(table))}
 
@@ -374,7 +381,7 @@ class SchemaRules:
         self._is_current = False
 
     def disable(self) -> None:
-        """Drop all triggers: feature level 1 has none of these rules."""
+        """Stop enforcing the rules and drop all their triggers, because feature level 1 has none of these rules."""
         self._is_current = False
         if self._has_triggers:
             self._has_triggers = False

@@ -36,7 +36,7 @@ _SHADOW_SUFFIXES = frozenset(
 """Suffixes of shadow tables, in which virtual tables keep their rows."""
 _ROW = re.compile(rf"INSERT INTO {_NAME} VALUES\s*(?=\()", re.I)
 _NOT_LITERAL = re.compile(r"\b(?!(?:x|null|replace|char|unistr)\b)[^\W\d]", re.I)
-"""Matches the start of a word that does not occur in the values of a dump."""
+"""Matches the start of a word that can't be part of a literal value in a dump."""
 _CREATE_SEQUENCE_TABLE = "CREATE TABLE IF NOT EXISTS sqlite_sequence(name,seq);"
 _KEYS_OFF = re.compile(r"\s*pragma\s+foreign_keys\s*=\s*off\s*;", re.I)
 _BEGIN = re.compile(r"\s*begin(?:\s+(?:deferred|immediate|exclusive))?(?:\s+transaction(?:\s+\w+)?)?\s*;", re.I)
@@ -125,7 +125,10 @@ def line_of(script: str, statements: list[str], place: int) -> int:
 
 
 def _without_sequence_table(statements: list[str]) -> list[str]:
-    """Leave out the statements by which dumps of recent shells create sqlite_sequence, as SQLite creates it itself."""
+    """Return the statements without those that create sqlite_sequence.
+
+    Recent versions of the sqlite3 shell put such statements into dumps, but SQLite creates that table by itself.
+    """
     others = [one for one in statements if one != _CREATE_SEQUENCE_TABLE]
     if len(others) == len(statements):
         return statements
@@ -147,11 +150,13 @@ def _check_no_virtual_tables(statements: list[str]) -> None:
 
 
 def _order_dump(statements: list[str]) -> list[str] | None:
-    """Return the statements of a dump with each row after the rows that it refers to; None if the script is not a dump.
+    """Return the statements of a dump, reordered so that each row follows the rows that it refers to. Returns None
+    if the script is not a dump.
 
-    A dump fills only tables that it creates, with literal values and before their triggers exist. So neither the order
-    of its tables nor the check of foreign keys changes its result. The internal table, which the file of another
-    cluster contains, is left out.
+    A script counts as a dump if it inserts only into tables that it creates, only literal values, and only before the
+    tables' triggers exist. Reordering its tables or checking foreign keys therefore can't change its result.
+
+    A dump of another cluster's database file contains geraft's internal table, which is left out.
     """
     tables: dict[str, str] = {}
     rows: dict[str, list[str]] = {}
@@ -188,7 +193,10 @@ def _order_dump(statements: list[str]) -> list[str] | None:
 
 
 def _references(tables: list[str]) -> dict[str, set[str]]:
-    """For each table, the tables that it refers to, in lower case; empty if SQLite can't create the tables."""
+    """Return a dict from each table's name to the tables that its foreign keys refer to, all in lower case.
+
+    tables: the CREATE TABLE statements. The result is empty if SQLite can't execute them.
+    """
     found: dict[str, set[str]] = {}
     with closing(sqlite3.connect(":memory:")) as schema:
         try:
@@ -203,7 +211,7 @@ def _references(tables: list[str]) -> dict[str, set[str]]:
 
 
 def _joined(rows: list[str]) -> list[str]:
-    """Join the INSERTs into one, as a row may refer to a later one."""
+    """Join the INSERT statements into one statement, because a row may have a foreign key to a later row."""
     if len(rows) < 2:
         return rows
     first, *others = (without_leading_comments(row).removesuffix(";") for row in rows)

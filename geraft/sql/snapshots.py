@@ -1,7 +1,7 @@
 """Snapshots of a database: copies of its file, made while the database is written, and installed as one transaction.
 
-A copy begins with a read transaction, so it holds the state of that moment, whatever is written later, and SQLite's
-backup never starts again. While a snapshot is installed, readers of the file in any process see the earlier state;
+A copy begins with a read transaction. It therefore holds the state of that moment, and later writes never force
+SQLite's backup to restart. While a snapshot is installed, readers of the file in any process see the earlier state;
 after the commit they see the new one.
 """
 
@@ -25,7 +25,7 @@ CHUNK_BYTES = 256 * 1024
 BUSY_SECONDS = 30.0
 """Time that a connection waits while another program has locked the database."""
 INTERNAL_TABLE = INTERNAL_PREFIX
-"""Table of the node's own records. Snapshots contain only those whose names begin with "app/"."""
+"""Name of the table with the node's own records. Snapshots contain only the records whose names begin with "app/"."""
 
 
 def connect(path: str, mode: str = "rwc") -> sqlite3.Connection:
@@ -35,9 +35,10 @@ def connect(path: str, mode: str = "rwc") -> sqlite3.Connection:
 
 
 class DatabaseCopy:
-    """A copy of the database at `path`, as of the creation of this object. Create it between two transactions.
+    """A copy of the database at `path`, as it is when this object is created. Create the object between two
+    transactions.
 
-    Any thread may then make a single call of either hash() or chunks().
+    Afterwards, any thread may call either hash() or chunks(), but only once.
     """
 
     def __init__(self, path: str) -> None:
@@ -116,7 +117,8 @@ def remove_database(path: str) -> None:
 
 
 def items_of(snapshot: bytes) -> dict[str, tuple[Any, ...]]:
-    """Schema and rows of a snapshot, by table and row number, to show where two snapshots differ."""
+    """Return the schema and the rows of a snapshot as a dict, keyed by table and row number, for showing where two
+    snapshots differ."""
     items: dict[str, tuple[Any, ...]] = {}
     with contextlib.closing(sqlite3.connect(":memory:")) as database:
         database.deserialize(snapshot)

@@ -25,8 +25,8 @@ Parameters = Sequence[Any] | Mapping[str, Any]
 class Statement(NamedTuple):
     """One SQL statement.
 
-    parameters: a list, or a dict for named parameters. If `many` is set, it is a list of such lists or dicts, as for
-    executemany.
+    parameters: a list of values, or a dict for named parameters. If `many` is set, `parameters` is a list of such lists
+    or dicts, as in executemany().
     """
 
     sql: str
@@ -35,7 +35,8 @@ class Statement(NamedTuple):
 
 
 class ParameterRefused(ArgumentRefused, sqlite3.ProgrammingError):
-    """Parameters that no statement can have. Nothing was sent."""
+    """The parameters are invalid for any statement, for example because of their type. Nothing was sent to the
+    cluster."""
 
 
 class MalformedStatements(ValueError):
@@ -50,8 +51,8 @@ between nodes.
 """
 
 ROWS_MAX = 100_000
-"""Limit of the rows in an answer. While they are encoded, no other thread of the process runs, not even for heartbeats.
-"""
+"""Maximum number of rows in an answer. The limit exists because no other thread of the process runs while the rows
+are encoded, not even the one that sends heartbeats."""
 
 BLANK = r"(?>\s|--[^\n]*|/\*.*?(?:\*/|$))*+"
 _KEYWORD = re.compile(rf"{BLANK}([a-z]+)", re.I | re.S)
@@ -59,8 +60,9 @@ _PRAGMA = re.compile(rf"{BLANK}pragma{BLANK}(?:main{BLANK}\.{BLANK})?([a-z_]+){B
 NOT_CODE = re.compile(
     r"""'(?:[^']++|'')*+'|"(?:[^"]++|"")*+"|`(?:[^`]++|``)*+`|\[[^\]]*+(?:\]|$)|--[^\n]*+|/\*.*?(?:\*/|$)""", re.S
 )
-"""Texts, quoted names and comments. Quantifiers are possessive: backtracking would need 100 times the size of a long
-text.
+"""Matches string literals, quoted names and comments.
+
+The quantifiers are possessive, because backtracking would need memory of 100 times the size of a long string.
 """
 BYTE_ORDER_MARK = "\ufeff"
 _NOT_CODE_OR_MARK = re.compile(f"{NOT_CODE.pattern}|{BYTE_ORDER_MARK}", re.S)
@@ -85,9 +87,8 @@ SCHEMA_PRAGMAS = frozenset(
         *("table_info", "table_list", "table_xinfo"),
     }
 )
-"""PRAGMAs that describe the schema, with the same result on every node. Their argument in parentheses is not a value to
-set.
-"""
+"""PRAGMAs that describe the schema, with the same result on every node. Their argument in parentheses selects what
+to describe, and does not set a value."""
 DEFER_PRAGMA = "defer_foreign_keys"
 """The PRAGMA that defers the check of foreign keys to the end of the call. Allowed from feature level 3 on."""
 
@@ -112,8 +113,8 @@ def is_blank(sql: str) -> bool:
 def without_byte_order_marks(sql: str) -> str:
     """Replace each byte-order mark outside of texts, quoted names and comments by a space.
 
-    Editors write one at the beginning of a file, so files that were joined have them in the middle. SQLite takes them
-    for white space; regular expressions do not.
+    Editors write a byte-order mark at the beginning of a file, so concatenated files have marks in the middle. SQLite
+    treats the marks as white space; regular expressions do not.
     """
     if BYTE_ORDER_MARK not in sql:
         return sql
@@ -131,7 +132,8 @@ def check_sqlite_reads_the_same(sql: str) -> None:
 
 
 def pragma_of(sql: str) -> tuple[str, bool]:
-    """Name of the PRAGMA in lower case, "" for another statement, and whether the statement gives it a value."""
+    """Return the name of the PRAGMA in lower case, and whether the statement gives it a value. The name is "" if the
+    statement is not a PRAGMA."""
     found = _PRAGMA.match(sql)
     return (found[1].lower(), found[2] in ("=", "(")) if found else ("", False)
 
@@ -141,7 +143,8 @@ _passed: dict[str, str] = {}
 with other parameters.
 """
 CACHE_MAX = 1000
-"""Maximum number of statements in each cache. A statement with this many characters or more is not cached."""
+"""Maximum number of statements in each cache. It is also a length limit: statements of CACHE_MAX characters or more
+are not cached."""
 
 
 def check_replicable(sql: str) -> str:
@@ -191,7 +194,8 @@ def quoted(name: str) -> str:
 
 
 def code_of(sql: str) -> str:
-    """Return the statement without comments and strings. A single quoted word is kept, as it may be a name."""
+    """Return the statement without comments and string literals. A quoted text that is a single word is kept,
+    because it may be a name."""
 
     def unquoted(found: re.Match[str]) -> str:
         name = _QUOTED_WORD.fullmatch(found[0])
@@ -288,8 +292,10 @@ def for_any_python(statement: Statement) -> Statement:
 
 
 def _keys_of(sql: str) -> tuple[str, list[str]]:
-    """Return the statement and the keys of its placeholders in order. If a dict can't fill the placeholders, they are
-    replaced by numbered ones.
+    """Return the statement, and the names of its named placeholders in order.
+
+    If a dict of parameters can't fill all placeholders, the returned statement has numbered placeholders instead, and
+    the list is empty.
     """
     names = dict.fromkeys(found[1] for found in _PLACEHOLDER.finditer(sql) if found[1])
     keys = [name[1:] for name in names if name[0] != "?"]
@@ -327,7 +333,8 @@ def _pack(value: Any) -> bytes:
 
 
 LOCAL_SQLITE_VERSION = sqlite3.sqlite_version_info[0] * 1_000_000 + sqlite3.sqlite_version_info[1] * 1000
-"""Major and minor version of this process's SQLite as one number. Patch releases only fix bugs."""
+"""The major and minor version of this process's SQLite, as one number. The patch version is left out, because patch
+releases only fix bugs."""
 
 
 def pack_statements(statements: Iterable[Statement], sqlite: int = 0) -> bytes:
@@ -380,7 +387,10 @@ def pack_packed_result(columns: bytes, rows: list[bytes], rowcount: bytes, lastr
 
 
 def pack_error(error: Exception, place: int = 0) -> bytes:
-    """Encode the error. place: number of the failed statement in the call, from 1; 0 for a single statement."""
+    """Encode the error.
+
+    place: the number of the failed statement in the call, starting at 1; 0 if the call has a single statement.
+    """
     kind = next(kind.__name__ for kind in type(error).__mro__ if _ERRORS.get(kind.__name__) is kind)
     code, name = getattr(error, "sqlite_errorcode", None), getattr(error, "sqlite_errorname", None)
     return _pack([_ERROR, kind, str(error).encode(errors="replace").decode(), code, name, place])
@@ -389,7 +399,8 @@ def pack_error(error: Exception, place: int = 0) -> bytes:
 def read_results(packed: bytes, name_of: Callable[[int], str] | None = None) -> list[Result]:
     """Decode the results of a command, as a feed returns them in item.result. Raises the error of a failed command.
 
-    name_of: returns the description of a statement, from its number in the call, for the note of the error.
+    name_of: a function that takes a statement's number in the call and returns a description of that statement. The
+    description is used in a note on the raised error.
     """
     what, *rest = msgpack.unpackb(packed, use_list=False)
     if what == _RESULTS:

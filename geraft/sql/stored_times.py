@@ -1,8 +1,9 @@
 """Keeps 'now' out of indexes and generated columns, as SQLite does. From feature level 3 on.
 
-An index entry that was computed from 'now' can't be found later. SQLite's own time functions detect such a call, but
-their replacements (functions.py) can't. So once a statement has used 'now', each row that it writes to a table with
-such an index or column is also written to an empty copy of the table, where the built-in functions run.
+An index entry that was computed from 'now' can't be found later. SQLite's own time functions detect when an index calls
+them with 'now', but geraft's replacements (functions.py) can't. So once a statement has used 'now', each row that it
+writes to a table with such an index or column is also written to an empty copy of the table. That copy uses the
+built-in functions, which raise the error.
 """
 
 from __future__ import annotations
@@ -25,9 +26,8 @@ _USED_NOW, _ADD_VALUE, _CHECK_ROW = (f"{INTERNAL_PREFIX}_{name}" for name in ("u
 
 
 def use_of_now_error() -> sqlite3.OperationalError:
-    """Create the error for an index or generated column that used 'now' while SQLite computed it for the
-    existing rows.
-    """
+    """Return the error to raise if a new index or generated column used 'now' while SQLite computed it for the
+    existing rows."""
     error = sqlite3.OperationalError("non-deterministic use of 'now' in an index, a generated column or a constraint")
     error.sqlite_errorcode, error.sqlite_errorname = sqlite3.SQLITE_ERROR, "SQLITE_ERROR"
     return error
@@ -41,7 +41,8 @@ def _may_store_time(kind: str, sql: str) -> bool:
 
 
 def has_index_on_now(connection: sqlite3.Connection) -> bool:
-    """Whether the definition of an index names 'now'. It may have entries from before feature level 3."""
+    """Return whether the definition of any index uses 'now'. Such an index may contain entries that were stored
+    before feature level 3."""
     schema = connection.execute(DEFINITIONS).fetchall()
     return any(kind == "index" and _may_store_time(kind, sql) and _NAMES_NOW.search(sql) for kind, _, _, sql in schema)
 
@@ -64,8 +65,9 @@ class StoredTimes:
         connection.create_function(_CHECK_ROW, 1, self._check_row)
 
     def create_triggers(self, schema: list[tuple[str, str, str, str]]) -> None:
-        """Create the triggers for the tables whose indexes or generated columns call time functions. schema: the rows
-        of DEFINITIONS.
+        """Create the triggers for the tables whose indexes or generated columns call time functions.
+
+        schema: the rows that the query DEFINITIONS returns.
         """
         for table in sorted({table for kind, _, table, sql in schema if _may_store_time(kind, sql)}):
             if self._copies is None:

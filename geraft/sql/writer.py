@@ -64,14 +64,17 @@ READ_SCHEMA = "SELECT 1 FROM main.sqlite_master LIMIT 0"
 STEPS_PER_CHECK = 1_000_000
 """Steps of SQLite's virtual machine between two calls of the progress handler."""
 STEPS_PER_CHECK_MIN = 1000
-"""Smallest interval of the progress handler. A call with many statements uses a short interval, as SQLite does not
-count the incomplete interval at the end of each statement.
+"""Minimum number of steps of SQLite's virtual machine between two calls of the progress handler.
+
+A call with many statements uses a short interval, because SQLite does not count the incomplete interval at the end of
+each statement.
 """
 CHECKS_MAX = 1000
-"""A call that takes CHECKS_MAX * STEPS_PER_CHECK steps, about a minute, is refused on every node.
+"""Maximum number of calls of the progress handler during one call.
 
-An endless statement in the log would otherwise stop all nodes for good, also after a restart. On feature level 1 the
-limit holds for each statement of a call.
+A call that takes CHECKS_MAX * STEPS_PER_CHECK steps (about a minute) is refused on every node. Otherwise an endless
+statement in the log would block all nodes permanently, even after a restart. At feature level 1, the limit applies to
+each statement of a call.
 """
 
 NODE_ERRORS = frozenset(
@@ -83,8 +86,9 @@ NODE_ERRORS = frozenset(
 )
 """SQLite errors caused by this machine and not by the statement. The node retries the entry.
 
-SQLITE_FULL is not listed. It means either a full disk, or a table without free ids, which is the same on all nodes.
-Nothing is written to the disk before the commit, so in a statement it always has the second meaning.
+SQLITE_FULL is not listed. It can mean a full disk, or a table that has run out of rowids. During a statement it always
+means the latter, because nothing is written to the disk before the commit. Running out of rowids happens on all nodes
+alike.
 """
 
 
@@ -109,7 +113,10 @@ class StatementWriter:
     """
 
     def __init__(self, connection: sqlite3.Connection, path: str, connect: Callable[[], sqlite3.Connection]) -> None:
-        """Take over the connection, which is open on the database at path. connect: opens another one like it."""
+        """Take ownership of the connection, which is open on the database at `path`.
+
+        connect: a function that opens another connection with the same settings.
+        """
         self._path = path
         self._connect = connect
         self._functions = DeterministicFunctions()
@@ -131,7 +138,7 @@ class StatementWriter:
         self.unknown_commands = UnknownCommandGuard(log)
         self._other_sqlite_version = 0  # the first differing version that another node has reported
         self.results_checksum: int | None = None
-        """Checksum of all results since the last state hash; None before the first one."""
+        """Checksum of all results since the last state hash; None until the first state hash is computed."""
         try:
             self._take_over(connection)
             self._begin_transaction()
@@ -143,9 +150,8 @@ class StatementWriter:
         """Configure a new connection for feature level 1, and write with it from now on."""
         self.connection = connection
         self._cursor = connection.cursor()
-        """A cursor for the node's internal statements. It is reused because creating a cursor takes longer than these
-        statements.
-        """
+        """A cursor for the node's internal statements. It is reused because creating a cursor takes longer than
+        running such a statement."""
         self._schema_rules = SchemaRules(connection, self._functions)
         self._authorizer = WriteAuthorizer(connection, self._schema_rules)
         self._growth = GrowthLimit(connection)
@@ -191,9 +197,9 @@ class StatementWriter:
         return self._record(entry, *self._apply(entry))
 
     def execute_light(self, request: bytes, entry_index: int, time: LogTime, leader: LeaderFirst) -> bytes:
-        """Execute the statements as execute() does, if they cost little. Raises CostlyCall.
+        """Execute the statements like execute(), but only within the budgets for light calls (light_calls.py).
 
-        From feature level 2 on.
+        Raises CostlyCall if the statements exceed these budgets. Used from feature level 2 on.
         """
         entry = self._begin_entry(request, entry_index, time)
         as_leader = leader if leader.leads else None
@@ -212,9 +218,10 @@ class StatementWriter:
         raise CostlyCall(as_leader is not None)
 
     def attempt(self, request: bytes, entry_index: int, time: LogTime, leader: LeaderFirst) -> bytes:
-        """Execute the statements as execute() does, but keep their effect only after the log has accepted them.
+        """Execute a costly call on the leader, before the other nodes do.
 
-        Raises Exhausted if they take more than ATTEMPT_SECONDS or too much memory.
+        This works like execute(), but the effect is kept only after the log has accepted the call. Raises Exhausted if
+        the statements take more than ATTEMPT_SECONDS or too much memory.
         """
         entry = self._begin_entry(request, entry_index, time)
         with deadline(self.connection, ATTEMPT_SECONDS, lambda: leader.propose_refusal(entry_index)) as self._deadline:
@@ -239,9 +246,8 @@ class StatementWriter:
         return answer
 
     def commit(self) -> None:
-        """Commit the transaction and begin the next one. After an error, ensure_transaction() executes its entries
-        again.
-        """
+        """Commit the transaction and begin the next one. If the commit fails, ensure_transaction() executes the
+        transaction's entries again."""
         self.connection.execute("COMMIT")
         self._uncommitted.clear()
         with contextlib.suppress(sqlite3.OperationalError):  # the next write tries again and raises
@@ -310,11 +316,11 @@ class StatementWriter:
     def _apply(
         self, entry: Entry, budget: Budget | None = None, leader: LeaderFirst | None = None
     ) -> tuple[bytes, bool]:
-        """Execute an entry; return its packed answer and whether it had an effect. Errors that are local to this node
-        are raised.
+        """Execute an entry; return its packed answer and whether it had an effect. Errors that are local to this
+        node are raised.
 
-        budget: if the entry exceeds it, OverBudget is raised. leader: passed only on the leader, whose verdict decides
-        about the entry.
+        budget: the limits for a light call. If the entry exceeds them, OverBudget is raised.
+        leader: the object through which the leader logs its verdict on the entry; None on other nodes.
         """
         request, index, time, level = entry
         try:
@@ -364,7 +370,10 @@ class StatementWriter:
     def _run_all(
         self, entry: Entry, statements: list[Statement], pages_max: int = 0, leader: LeaderFirst | None = None
     ) -> tuple[bytes, bool]:
-        """Execute all statements or none. pages_max: from GrowthLimit.begin_exactly, or 0 for the coarse limit."""
+        """Execute all statements or none. Return the packed answer, and whether the statements had an effect.
+
+        pages_max: the exact growth limit from GrowthLimit.begin_exactly(), or 0 if the coarse limit applies.
+        """
         execute = self._cursor.execute
         execute("SAVEPOINT entry")
         results: list[Result] = []
@@ -433,9 +442,8 @@ class StatementWriter:
         return program
 
     def _check_deferred_keys(self) -> None:
-        """Check all deferred foreign keys now. SQLite would check them only at the commit, which includes
-        other calls.
-        """
+        """Check all deferred foreign keys now. SQLite itself would check them only at the commit, and one commit
+        covers several calls."""
         self._end_deferral()
         if self._find_missing_keys() - self._missing_keys:
             error = sqlite3.IntegrityError("FOREIGN KEY constraint failed")
@@ -444,7 +452,7 @@ class StatementWriter:
             raise error
 
     def _find_missing_keys(self) -> Counter[tuple[object, ...]]:
-        """Return table, id and parent table of each row that violates a foreign key."""
+        """Return the table, rowid and parent table of each row that violates a foreign key."""
         with contextlib.closing(self.connection.execute("PRAGMA main.foreign_key_check")) as violations:
             return Counter(row[:3] for row in violations)
 
@@ -454,12 +462,14 @@ class StatementWriter:
 
     @property
     def _is_near_budget(self) -> bool:
-        """On the leader: whether the call has taken so many steps that other nodes may classify it as costly."""
+        """Whether the call has taken so many steps that other nodes may classify it as costly. Used only on the
+        leader."""
         return self._checks * CONFIRMED_PART * LEADER_MARGIN >= self._checks_max
 
     def _is_accepted(self, leader: LeaderFirst, index: int) -> bool:
-        """On the leader: append a verdict for an entry that other nodes may classify as costly; return whether the
-        entry is accepted.
+        """Return whether the entry is accepted. Used only on the leader.
+
+        If other nodes may classify the entry as costly, this first appends the leader's verdict on it to the log.
         """
         if self._budget is not None and not self._is_near_budget:
             return True
@@ -491,7 +501,10 @@ class StatementWriter:
         self._configured_level = level
 
     def _limit_steps(self, statements: int, budget: Budget | None, is_leader: bool) -> None:
-        """Choose the interval of the progress handler, and the number of checks, for a call with so many statements."""
+        """Set the interval of SQLite's progress handler, and the maximum number of its calls.
+
+        statements: the number of statements in the call.
+        """
         wanted = statements, budget, is_leader
         if wanted == self._steps_set_for:
             return
@@ -583,9 +596,11 @@ class StatementWriter:
         return result
 
     def _describe_outdated_index(self, error: sqlite3.Error) -> str:
-        """Describe an error caused by an index that stored values of 'now' before feature level 3; "" for other errors.
+        """Describe an error caused by an index that stored values of 'now' before feature level 3; "" for other
+        errors.
 
-        The error occurs on all nodes, so retrying the entry would block the cluster permanently.
+        Such an error occurs on all nodes. It must become the entry's result, because retrying the entry would block the
+        cluster permanently.
         """
         code = getattr(error, "sqlite_errorcode", None)
         if code == sqlite3.SQLITE_CORRUPT:  # a partial index has kept the entry of a deleted row
@@ -598,7 +613,10 @@ class StatementWriter:
         return "an index that was computed from 'now' does not match its table any more: drop that index"
 
     def _exceeded_limit(self, error: sqlite3.Error) -> str:
-        """Describe the limit of geraft that caused the error; "" for other errors. Raises _NearLimit."""
+        """Return a description of the geraft limit that caused the error; "" for other errors.
+
+        Raises _NearLimit if the call has to run again with an exact count.
+        """
         if self._authorizer.level < 2:
             return ""
         code = getattr(error, "sqlite_errorcode", None)
@@ -628,8 +646,9 @@ class StatementWriter:
     ) -> tuple[bytes, bool]:
         """Execute the entry again and count its steps and pages exactly, so that all nodes get the same numbers.
 
-        SQLite continues the step count of the last execution when it reuses a prepared statement, so the coarse count
-        can be wrong by one check. Its limit is one check lower, and only this exact run refuses an entry.
+        When SQLite reuses a prepared statement, it continues the step count of the previous execution. The normal,
+        coarse count can therefore be wrong by one interval of the progress handler. So the coarse limit is one interval
+        lower, and only this exact run may refuse an entry.
         """
         self.ensure_transaction()
         self._counts_exactly = True
@@ -669,7 +688,7 @@ class StatementWriter:
 def _database_full() -> sqlite3.OperationalError:
     """Create the error for a call that exceeds the growth limit.
 
-    The error is the same whether SQLite ran out of pages or reused free ones, as the number of free pages differs
+    The error is the same whether SQLite ran out of pages or reused free ones, because the number of free pages differs
     between nodes.
     """
     error = sqlite3.OperationalError(
@@ -680,8 +699,9 @@ def _database_full() -> sqlite3.OperationalError:
 
 
 def _answer_to(error: BaseException, place: int) -> bytes | None:
-    """Pack an error that occurs on all nodes; return None for a local error. place: the number of the
-    failed statement.
+    """Return the packed error if it occurs on all nodes; None if the error is local to this node.
+
+    place: the number of the failed statement in the call.
     """
     if isinstance(error, ArgumentRefused | ValueError | TypeError):  # raised by sqlite3 for invalid parameters
         return pack_error(sqlite3.ProgrammingError(str(error)), place)

@@ -16,27 +16,30 @@ from geraft.watches.notifications import waiting_count, wake_all
 QUESTION_SECONDS = 20.0
 """How long one request waits for the next entry."""
 IN_USE_SECONDS = 30.0
-"""How long this listener is used. After that, requests for topics are tried again, as the leader may have been
-upgraded."""
+"""How long this fallback listener stays in use. After that time TopicListener is tried again, because the leader may
+have been upgraded."""
 IDLE_SECONDS = 5.0
 """How long the thread continues without waiting callers."""
 RETRY_SECONDS = 0.25
 """Pause after the leader could not be asked."""
 WAKE_UPS_PER_SECOND = 50.0
 CALLERS_AT_ONCE = 10
-"""While entries are applied continuously, up to this many callers are notified WAKE_UPS_PER_SECOND times a second. If
-more callers wait, they are notified less often."""
+"""Number of waiting callers up to which the full rate of wake-ups applies.
+
+While entries are applied continuously, each caller is woken WAKE_UPS_PER_SECOND times a second. If more callers wait,
+each is woken less often.
+"""
 
 
 class AppliedEntryListener:
-    """Notifies all waiting callers of this process when the leader has applied an entry. Any thread.
+    """Notifies all waiting callers of this process when the leader has applied an entry. Safe in any thread.
 
     While entries are applied continuously, the rate of notifications is limited, and falls with the number of waiting
     callers. Otherwise a busy cluster would load processes that wait for unrelated changes.
     """
 
     def __init__(self, link: Any) -> None:
-        """link: the ClusterLink through which the leader is asked."""
+        """Create a listener that asks the leader through the ClusterLink `link`."""
         self._link = link
         self._used_until = 0.0
         self._lock = native_lock()

@@ -17,9 +17,10 @@ from geraft.watches.notifications import notify
 CHANGES_MAX = 10_000
 """How many changes are kept."""
 UNASKED_MAX = 10 * CHANGES_MAX
-"""After this many changes without a query, all watches are assumed to have ended."""
+"""Number of changes without any query from a watch, after which all watches are assumed to have ended."""
 INDEX_UNKNOWN = 2**63
-"""The start index of a KeyChanges whose state was just restored, so that the index of its last entry is unknown."""
+"""Placeholder for the log index at which a KeyChanges began to record. It is used if the state was just restored, so
+that the index of its last entry is unknown."""
 
 
 class AppliedIndex(Protocol):
@@ -31,9 +32,12 @@ class AppliedIndex(Protocol):
 class WatchPosition(NamedTuple):
     """How far a watch has read the changes.
 
-    memory, seen: the id of a KeyChanges, and how many of its changes were read. index: the entry that was applied last
-    at that time. With the index alone, another node, or this one after a restart, can continue from the changes of that
-    entry, some of which may be repeated.
+    memory: the random id of the KeyChanges object that the watch has read from.
+    seen: the number of that object's changes that the watch has read.
+    index: the index of the last applied entry at the time of the read.
+
+    `index` alone is enough to continue on another node, or on the same node after a restart. The watch then resumes
+    with the changes of that entry, so some changes may be repeated.
     """
 
     memory: int
@@ -44,8 +48,10 @@ class WatchPosition(NamedTuple):
 class KeyChanges:
     """The recently changed keys, in order. Local to a node, and not part of the replicated state.
 
-    what: the topic to notify; None if the state does that itself. entry: supplies the index of the entry that is being
-    applied, or was applied last; 0 if unknown. Callers hold the lock of the state.
+    Callers must hold the lock of the state.
+
+    what: the topic to notify after each change; None if the state sends the notifications itself.
+    entry: an object whose `index` is the log entry that is being applied or was applied last, or 0 if that is unknown.
     """
 
     __slots__ = ("_began_at", "_changes", "_count", "_entry", "_memory", "_unasked", "_what")
@@ -74,7 +80,7 @@ class KeyChanges:
 
     @property
     def place(self) -> WatchPosition:
-        """The present position: a reader of the present state has seen all changes up to here."""
+        """The present watch position. A reader of the present state has seen all changes up to this position."""
         return WatchPosition(self._memory, self._count, self._entry.index)
 
     def since(self, place: WatchPosition) -> list[Any] | None:

@@ -4,11 +4,11 @@ Notifications reach only the process whose node applies the change, and a follow
 than the leader. So a caller whose condition is not met yet sends a request that waits on the leader. Such a request
 occupies no thread in either process (runtime/reads/topic_waits.py).
 
-The request is a WAIT call with the topics, and with an index that was committed before the caller's read. The leader
-answers once a later entry has notified one of the topics. It keeps the most recently notified topics
+The request is a WAIT call with the topics, and with a log index that was committed before the caller read the state.
+The leader answers once a later entry has notified one of the topics. The leader keeps the most recently notified topics
 (RECENT_TOPICS_MAX), so an entry between the read and the request is not missed. The request ends after
-REQUEST_SECONDS_MAX or with the leadership, and needs the right to read the structure. A leader of an earlier release
-rejects it; applied.py then takes over.
+REQUEST_SECONDS_MAX or when the leader steps down, and needs the right to read the structure. A leader of an earlier
+release rejects it; applied.py then takes over.
 """
 
 from __future__ import annotations
@@ -26,39 +26,47 @@ from geraft.watches.topics import encode_topics
 REQUEST_SECONDS_MAX = 20.0
 """Longest time for which a request waits."""
 LINGER_SECONDS = 5.0
-"""A request outlasts the wait of its caller by this much, so that it serves a series of short waits."""
+"""Time by which a request to the leader outlasts its caller's wait, so that one request can serve a series of short
+waits."""
 LOST_SECONDS = 2.0
-"""A request that has no answer this long after its time limit is sent again."""
+"""Grace period after a request's time limit. A request that is still unanswered then counts as lost, and is sent
+again."""
 REQUESTS_MAX = 2000
-"""Maximum number of open requests, which count as unanswered calls of the connection. Beyond it, callers have to
-poll."""
+"""Maximum number of open requests to the leader. Beyond this limit, callers have to poll.
+
+The limit exists because each open request counts as an unanswered call of the connection.
+"""
 RETRY_SECONDS = 0.25
-"""Callers poll for this long after a request has failed."""
+"""Time after a failed request during which no new request is sent, and callers poll instead."""
 
 
 class TopicListener:
-    """The open requests of one process to the leader of one cluster. Callers with the same topics share one.
+    """One process's open requests to a cluster's leader for notifications of topics.
 
-    Any thread. It has no lock, as signal handlers may interrupt its callers.
+    Callers that wait for the same topics share one request. Safe in any thread. The class uses no lock, because signal
+    handlers may interrupt its callers.
     """
 
     def __init__(self, link: Any) -> None:
-        """link: the ClusterLink through which the leader is asked."""
+        """Create a listener that asks the leader through the ClusterLink `link`."""
         self.forks = fork_generation()
         self.index = 0
         """An index that the leader has committed. Every read that begins from now on sees the entries up to it."""
         self._link = link
         self._requests: dict[frozenset[Hashable], tuple[float, int]] = {}
-        """The open requests, each with the time at which it counts as lost, and its index."""
+        """The open requests. Maps each set of topics to the time at which its request counts as lost, and the log
+        index after which the request waits."""
         self._retry_at = 0.0
         self._by_entry = AppliedEntryListener(link)
 
     def listen(self, topics: frozenset[Hashable], after: int, seconds: float) -> bool:
-        """Arrange a call of wake(topics) once an entry after this index has notified one of the topics. It may come
-        earlier.
+        """Arrange for wake(topics) to be called once a log entry after the index `after` has notified one of the
+        topics.
 
-        Returns False if that is not possible now, so that the caller has to poll. seconds: how long the caller waits.
-        Blocks for a moment if the leader is not known.
+        wake() may also be called earlier. Returns False if the wake-up can't be arranged now; the caller then has to
+        poll. Blocks for a moment if the leader is not known.
+
+        seconds: how long the caller is going to wait.
         """
         now = monotonic()
         if self._by_entry.is_in_use:
@@ -87,7 +95,8 @@ class TopicListener:
         return True
 
     def _answered(self, topics: frozenset[Hashable], lost_at: float, index: int, error: BaseException | None) -> None:
-        """Take the answer to a request. Any thread; never blocks."""
+        """Handle the leader's answer to a request, or the request's error, and wake the callers. Safe in any thread;
+        never blocks."""
         self.index = 0 if error is not None else index  # the next leader may be one of a restored cluster
         if isinstance(error, Rejected):  # a leader before release 0.3.0, or a rule for keys
             self._by_entry.use()

@@ -1,7 +1,7 @@
 """Waiting for a condition: callers poll it with growing pauses, and at once when they are notified.
 
-Notifications come from the state on a node in the same process. In processes without the leader, `listener` supplies
-them. They are hints: a missing or superfluous one changes only the delay.
+Notifications come from the state on a node in the same process. If the leader runs in another process, listener.py
+fetches them from there. Notifications are only hints: a missing or superfluous one changes only the delay.
 
 A caller that waits for a lock, a message or a changed key reads the state. It reads the state again when a command
 notifies one of its topics, such as ("event", name). The topic of a dict may have a key prefix. Deleting a structure
@@ -27,20 +27,26 @@ PAUSE_SECONDS = 0.005
 PAUSE_SECONDS_MAX = 0.25
 """Shortest and longest pause between two polls."""
 PAUSE_SECONDS_FAR = 5.0
-"""Longest pause of callers that a leader in another process wakes, as each of their polls is a call to it."""
+"""Longest pause between two polls if the leader runs in another process and wakes the caller from there.
+
+The pause is long because each poll is then a remote call to the leader.
+"""
 LOOKS_PER_SECOND = 500.0
-"""Total polls per second of all callers that the leader wakes repeatedly without result. This limits the leader's
-load."""
+"""Maximum total rate of polls by callers that the leader wakes repeatedly although their condition is not met. This
+limits the leader's load."""
 
 _waiting: dict[Hashable, set[_Wait]] = {}
-"""The waits by topic. It has no lock, because signal handlers may notify. To be safe without one, a thread that removes
-a set wakes all waits in it."""
+"""The current waits of callers, as a set for each topic.
+
+The dict has no lock, because signal handlers may call notify(). Instead, a thread that removes a set wakes all waits in
+that set, so that no wake-up is lost.
+"""
 
 
 class _Wait:
-    """One pause of a caller. It ends with the first notification of any of its topics.
+    """One pause of a waiting caller. The pause ends with the first notification of any of its topics.
 
-    prefixes: for each topic the prefixes of the wanted keys; None for all keys.
+    prefixes: maps each topic to the key prefixes that the caller waits for, or to None for all keys.
     """
 
     __slots__ = ("_unanswered", "prefixes")
@@ -68,7 +74,7 @@ class _Wait:
         return any(prefix is None or key[: len(prefix)] == prefix for prefix in self.prefixes[topic])
 
     def take_waiter(self) -> Waiter | None:
-        """Return the waiter on the first call and None afterwards, as the waiter may be answered only once."""
+        """Return the Waiter on the first call, and None on later calls, because a Waiter may be woken only once."""
         try:
             return self._unanswered.pop()
         except IndexError:
@@ -76,10 +82,12 @@ class _Wait:
 
 
 def notify(what: Hashable, key: str | bytes | None = None) -> None:
-    """Make the callers that wait for this topic poll at once. Any thread; never blocks; very cheap if no caller waits.
+    """Make the callers that wait for the topic `what` poll at once.
 
-    Called within a command, it reaches callers in all processes. Called elsewhere, it reaches only the callers in this
-    process. key: the changed key, for callers that wait for a Prefixed topic; None for any key.
+    Inside a command, this reaches callers in all processes. Elsewhere, it reaches only the callers in this process.
+    Safe in any thread, never blocks, and is very cheap if no caller waits.
+
+    key: the changed key, for callers that wait for a Prefixed topic; None if any key may have changed.
     """
     if (batch := current_batch.get()) is not None:
         batch.add(what, key)
@@ -94,7 +102,8 @@ def notify(what: Hashable, key: str | bytes | None = None) -> None:
 
 
 def deletion_topic(name: str) -> Hashable:
-    """Return the topic that wakes all callers that wait for any topic of the structure."""
+    """Return the topic that announces the deletion of the named structure. It wakes all callers that wait for any of
+    the structure's topics."""
     return "deleted", name
 
 
@@ -131,17 +140,18 @@ def _prefixes_by_topic(topics: Iterable[Hashable]) -> dict[Hashable, list[KeySta
 def wait_for(
     look: Callable[[], T | None], what: Hashable, deadline: float | None, store: Any = None, *, answered: bool = True
 ) -> T | None:
-    """Call look() until it returns something other than None, and return that result.
-
-    Returns None after the deadline. A deadline of None means no limit.
-
-    what: the topic of notify that announces changes, or a frozenset of such topics (watches/topics.py). The deletion of
-    a structure that a topic names counts as a change. store: the object that look() queries, whose node may run in
-    another process; look() must not read with a weaker consistency than the store's.
-    answered: pass False to get an error if the cluster was never reached. The last error is then raised at the
+    """Call look() until it returns something other than None, and return that result. Return None after the
     deadline.
 
-    Blocks the calling thread or greenlet. Continues while the cluster can't be reached; other errors of look() are
+    what: the topic under which notify() announces changes, or a frozenset of such topics (watches/topics.py). If a
+    topic names a structure, the deletion of that structure also counts as a change.
+    deadline: the time at which to give up; None for no limit.
+    store: the replicated object that look() queries. Its node may run in another process. look() must not read with a
+    weaker consistency than the store's.
+    answered: pass False to get an error instead of None if the cluster was never reached. The last error is then raised
+    at the deadline.
+
+    Blocks the calling thread or greenlet. Keeps trying while the cluster can't be reached; other errors of look() are
     raised.
     """
     from geraft.threads.native import monotonic

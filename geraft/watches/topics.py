@@ -1,7 +1,7 @@
 """Topics, which commands notify and callers wait for: their encoding, and the notifications of one batch of entries.
 
-A topic that crosses processes is text, or a tuple of text, bytes and integers whose second item is the name of a
-structure. Any other hashable value is a topic within one process.
+A topic can be sent to another process if it is text, or a tuple of text, bytes and integers. The second item of such a
+tuple is the name of a structure. Any other hashable value works as a topic only within one process.
 """
 
 from __future__ import annotations
@@ -18,11 +18,13 @@ KEY_LENGTH_MAX = 96
 """Keys and prefixes are compared up to this length."""
 REQUEST_BYTES_MAX = 32 * 1024
 REQUEST_TOPICS_MAX = 256
-"""Limits for the topics of one request."""
+"""Maximum encoded size and maximum number of the topics in one request."""
 BATCH_TOPICS_MAX = 10_000
-"""A batch that notifies more topics counts as notifying all topics."""
+"""Maximum number of topics that are recorded for one batch of entries. A batch that notifies more topics counts as
+notifying all topics."""
 BATCH_KEYS_MAX = 1000
-"""Maximum number of keys that are recorded for a batch. A further key counts as a change of all keys of its topic."""
+"""Maximum number of changed keys that are recorded for one batch of entries. Each further key counts as a change of
+all keys of its topic."""
 
 _ITEM_TYPES = frozenset({str, bytes, int})
 
@@ -36,7 +38,8 @@ class Prefixed:
 
 
 def split_prefix(topic: Hashable) -> tuple[Hashable, KeyStart | None]:
-    """Return the topic that commands notify, and the prefix; None for all keys."""
+    """Split a topic that may be Prefixed into the plain topic that commands notify, and the key prefix. The prefix
+    is None for all keys."""
     if isinstance(topic, Prefixed):
         return topic.topic, topic.prefix[:KEY_LENGTH_MAX] or None
     return topic, None
@@ -85,11 +88,12 @@ def decode_topics(encoded: bytes) -> tuple[tuple[Hashable, KeyStart | None], ...
 
 
 class NotifiedBatch:
-    """The notifications of the entries up to `index` that a node has applied together.
+    """The notifications from a batch of entries that a node has applied together.
 
-    keys: the changed keys by the hash of their topic; None for any key. Hashes keep the memory independent of the
-    length of names; two topics with the same hash only cause a superfluous poll. is_complete: False if topics were
-    left out.
+    index: the index of the batch's last entry.
+    keys: maps the hash of each notified topic to its changed keys, or to None if any key may have changed. Using hashes
+    keeps the memory independent of the length of names, and a hash collision only causes a superfluous poll.
+    is_complete: whether all notified topics were recorded.
     """
 
     __slots__ = ("_keys_count", "index", "is_complete", "keys")
@@ -112,5 +116,8 @@ class NotifiedBatch:
 
 
 current_batch: ContextVar[NotifiedBatch | None] = ContextVar("geraft_notified_batch", default=None)
-"""The batch that collects notifications. A leader's applier sets it while callers in other processes wait. So each node
-of a process collects only the notifications of its own app."""
+"""The NotifiedBatch that currently collects notifications, or None.
+
+A leader's applier sets it while callers in other processes wait. It is a context variable so that each node in a
+process collects only the notifications of its own app.
+"""

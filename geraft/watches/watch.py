@@ -23,10 +23,10 @@ class KeyChange(NamedTuple, Generic[K, V]):
 
 
 class FellBehind:
-    """Item that reports lost changes, which the nodes no longer keep. Read all keys now, and then continue to iterate.
+    """The item that a watch yields if it has missed changes that the nodes no longer keep.
 
-    Only watches that start with `after` return it. Other watches have a copy of the items, and find the changes
-    themselves.
+    Read all keys again, and then continue to iterate. Only watches that start with `after` yield this item. Other
+    watches keep a copy of the items, and find the missed changes by comparing with it.
     """
 
     def __repr__(self) -> str:
@@ -42,14 +42,15 @@ changes are None if some of them are lost.
 
 
 class Watch(Iterator[KeyChange[K, V]]):
-    """An iterator over changes. It waits for more changes, and ends after timeout_seconds without one (never, if that
+    """An iterator over changes. It waits for more changes, and ends after timeout_seconds without one (never, if
+    that
     is None).
 
     If the cluster could not be reached in that time, it raises the errors of a read. It returns the newest value of
     each changed key; intermediate values may be skipped.
 
-    index: pass it as `after` to another watch, in another process or later. That watch misses no change, but may repeat
-    the last changes.
+    To continue later or in another process, pass this watch's `index` as `after` to a new watch. The new watch misses
+    no change, but may repeat the last changes.
     """
 
     def __init__(
@@ -63,7 +64,13 @@ class Watch(Iterator[KeyChange[K, V]]):
         timeout_seconds: float | None = None,
         store: Any = None,
     ) -> None:
-        """read: returns all keys with their values. what: the topic notified of changes. store: as in wait_for."""
+        """Create a watch.
+
+        look: a function that reads the changes since a position.
+        read: a function that returns all keys with their values.
+        what: the topic under which changes are notified.
+        store: the object that `look` queries; see wait_for().
+        """
         self._store = store
         self._ask = look
         self._read = read
@@ -81,7 +88,7 @@ class Watch(Iterator[KeyChange[K, V]]):
 
     @property
     def index(self) -> int:
-        """All changes up to this entry have been returned."""
+        """The log index up to which this watch has returned all changes."""
         return self._index if self._waiting else self._place.index
 
     def __iter__(self) -> Self:
@@ -100,7 +107,7 @@ class Watch(Iterator[KeyChange[K, V]]):
         return change
 
     def _begin(self) -> dict[K, V]:
-        """Return the present items. The node records the changes from here on."""
+        """Make the node start to record changes, and return the present items."""
         self._place, _ = self._ask(None)
         return dict(self._read())
 
@@ -126,7 +133,7 @@ class Watch(Iterator[KeyChange[K, V]]):
         return found or None
 
     def _differences(self, now: dict[K, V]) -> list[KeyChange[K, V]]:
-        """Return the differences between these items and the known items, and store these items as the known ones."""
+        """Return the changes from the previously known items to the items `now`, and keep `now` as the known items."""
         known = self._known or {}
         gone: list[KeyChange[K, V]] = [KeyChange(key, None, True) for key in known if key not in now]
         others = [KeyChange(key, value) for key, value in now.items() if key not in known or known[key] != value]
