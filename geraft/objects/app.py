@@ -141,7 +141,7 @@ class ObjectApp(SimpleRaftApp):
             check_round_trip(state)
         except Unserializable as error:
             raise ConfigError(
-                f"a {kind.__name__} can't be kept in snapshots: {error}. Or write snapshot() and restore() yourself"
+                f"a {kind.__name__} can't be kept in snapshots: {error}. Alternatively, define snapshot() and restore()"
             ) from None
         methods = kind._geraft_methods.values()
         self._methods = {seal_method(self._name, one): (one, 1 + len(one.parameters)) for one in methods}
@@ -436,8 +436,8 @@ class ObjectApp(SimpleRaftApp):
                 return method, 1 + count
             raise ClassMismatch(
                 f"{noun} {name!r}, version {version}, is called with {count} arguments, and the {self._name} of this"
-                f" node takes {len(method.parameters)}: restart it with the class that fits. A parameter that is added"
-                " needs a default, and the nodes need it before the callers"
+                f" node takes {len(method.parameters)}: restart the node with a class that matches the call. When you"
+                " add a parameter, give it a default, and upgrade the nodes before the callers"
             )
         has = ", ".join(str(one.version) for one in versions) or "none"
         raise ClassMismatch(

@@ -41,7 +41,7 @@ def open_empty(app: RaftApp) -> Callable[[], None]:
         app.close()
         raise ConfigError(
             f"the {type(app).__name__} found the state of a node, which must not be changed outside of that node: pass"
-            " a factory that creates the app in an empty place"
+            " a factory that creates the app with new, empty storage"
         )
     return app.close
 

@@ -87,7 +87,9 @@ class Method(Generic[P, R]):
 
     def __init__(self, function: Callable[Concatenate[Any, P], R], name: str, version: int) -> None:
         if not inspect.isfunction(function):
-            raise ConfigError(f"a {self.noun} must be a plain method, not {function!r}: put its decorator on top")
+            raise ConfigError(
+                f"a {self.noun} must be a plain method, not {function!r}: put @{self.noun} above the other decorators"
+            )
         if inspect.iscoroutinefunction(function) or inspect.isgeneratorfunction(function):
             raise ConfigError(f"{function.__qualname__} must be a plain method: neither async nor a generator")
         if not isinstance(version, int) or isinstance(version, bool) or version < 1:
@@ -200,8 +202,7 @@ class Query(Method[P, R]):
 
     noun = "query"
     of_node = False
-    """Whether the answer comes from the answering node's own memory rather than from the replicated state, so that
-    it may differ between nodes."""
+    """Whether the answer depends on data that is local to the answering node, so that it may differ between nodes."""
 
     @overload
     def __get__(self, instance: None, owner: type) -> Self: ...
@@ -349,6 +350,7 @@ def all_or_raise(outcomes: list[Any]) -> list[Any]:
         return outcomes
     place, first = errors[0]
     raise PartlyApplied(
-        f"{len(errors)} of {len(outcomes)} calls have no answer, the others are applied; first call {place}: {first}",
+        f"{len(errors)} of {len(outcomes)} calls returned no result, and the others were applied. The first without a"
+        f" result is call {place}: {first}",
         outcomes=tuple(outcomes),
     )

@@ -59,7 +59,9 @@ def register_type(kind: Any = None, /, *, name: str = "") -> Any:
 
 def _register(kind: Any, name: str) -> Any:
     if not isinstance(kind, type) or not (issubclass(kind, Enum) or dataclasses.is_dataclass(kind)):
-        raise ConfigError(f"register_type takes a dataclass or an enum, below its decorator @dataclass, not {kind!r}")
+        raise ConfigError(
+            f"register_type() takes a dataclass or an enum, not {kind!r}: put @register_type above @dataclass"
+        )
     name = name or kind.__name__
     taken = by_name.get(name)
     if taken is not None and _place(taken.kind) != _place(kind):  # a reloaded module registers its classes again

@@ -39,9 +39,9 @@ class ReplicatedObject:
         bank = geraft.open("n1", Bank, id="n1", members={...})
         bank.deposit("ann", 500)
 
-    geraft.open and Bank.over return a stand-in: a Bank with the same methods and no state of its own, which sends each
-    call to the cluster. Bank() is a plain object with the state; each node creates one, and tests can do so as well.
-    Commands and queries run one at a time, so they need no locks.
+    geraft.open and Bank.over return a proxy (a stand-in): a Bank with the same methods and no state of its own, which
+    sends each call to the cluster. Bank() is a plain object with the state; each node creates one, and tests can do so
+    as well. Commands and queries run one at a time, so they need no locks.
 
     Snapshots contain the attributes; these may have any type that is allowed for arguments (see docs/objects.md). A
     class may define its own snapshot(self) -> bytes, and restore(self, snapshot: bytes) -> None, which is called on a
@@ -49,8 +49,8 @@ class ReplicatedObject:
 
     Optional methods, called on every node:
 
-    time_passed(self) -> None: called before the commands of an entry whose log time is later than that of the entry
-    before, to remove what has expired.
+    time_passed(self) -> None: called before the commands of an entry whose log time is later than that of the previous
+    entry. Use it to remove expired data.
 
     next_deadline(self) -> float | None: the context.elapsed_seconds at which time_passed has to be called next, even if
     there are no commands; None for never.
@@ -58,13 +58,13 @@ class ReplicatedObject:
     state_hash(self, anew: bool) -> bytes: a hash by which nodes detect that their states differ; see
     RaftApp.state_hash.
 
-    class Bank(ReplicatedObject, name="Bank"): the name of the class in log and snapshots; keep it when you rename the
-    class.
+    The keyword in `class Bank(ReplicatedObject, name="Bank")` sets the name of the class in the log and in snapshots.
+    Keep this name when you rename the class.
 
     Limits: A call is refused if it exceeds message_bytes_max, or if it has an integer of more than 2,048 bytes, more
     than 2,000,000 containers (a deque counts as ten), more than 100 different keys or members with the same hash(), or
     integer keys that are chosen to make a dict or set slow. Containers may be nested 64 levels deep, of which 30 may be
-    containers other than lists and dicts. The results of all calls in one entry may have 64 MiB; further calls are
+    containers other than lists and dicts. The results of all calls in one entry may total 64 MiB; further calls are
     applied, but raise AnswerLost.
 
     These limits apply to each call alone. Over many calls, numeric keys from an untrusted caller can still make a dict
@@ -80,17 +80,17 @@ class ReplicatedObject:
     hash about as long as for a snapshot. Nodes whose __init__ sets different attributes are not compared.
     state_check_entries=0 turns the checks off.
 
-    Edits: After a crash, a node raises ClassEdited if the code of a command or of time_passed has changed (docstrings
-    are ignored), or that of a method, function or property of yours that this code names, directly or indirectly. The
-    same holds for constants in capitals, enums and defaults that the code names, if a source file has changed too, and
-    for the initial values of attributes before the first snapshot. If a call of the command has raised since the
-    snapshot, any change of these source files counts.
+    Edits: After a crash, a node raises ClassEdited if the code of a command or of time_passed has changed. Docstrings
+    are ignored. The check covers your methods, functions and properties that this code refers to, directly or
+    indirectly. If a source file has changed, it also covers the upper-case constants, enums and defaults that the code
+    refers to. Before the first snapshot, it also covers the initial values of attributes. If a call of the command has
+    raised since the snapshot, any change of these source files counts as an edit.
 
-    Snapshot at a stop: A node stops without a snapshot, and logs why, if a value is referenced twice or can't be
-    stored, a command changes a list or dict of a class or module, a type was registered after geraft.open, or a feed
-    has not confirmed a refused or failed call. The snapshot has to be complete within stop_timeout_seconds, and within
-    two seconds at the exit of the interpreter. In a process patched by gevent, a signal handler can't wait for the
-    snapshot: let the handler set a flag, and stop the node outside it.
+    Snapshot at shutdown: A node makes a snapshot when it stops. It skips the snapshot, and logs why, in these cases: a
+    value is referenced twice or can't be stored; a command has changed a class-level or module-level list or dict; a
+    type was registered after geraft.open; a feed has not confirmed a refused or failed call. The snapshot has to be
+    complete within stop_timeout_seconds, and within two seconds at the exit of the interpreter. In a process patched by
+    gevent, a signal handler can't wait for the snapshot: let the handler set a flag, and stop the node outside it.
     """
 
     __slots__ = ("__dict__", "__weakref__", "_geraft_context")  # a slot, so that it is not an attribute of the state
@@ -313,7 +313,9 @@ class _StateAttribute:
 def _refuse_attribute(self: object, attribute: str, *value: object) -> Any:
     kind = type(self)
     if attribute in ("close", "stop"):
-        raise AttributeError(f"{kind.__name__}.{attribute}: leave the with block, or call .node.stop()")
+        raise AttributeError(
+            f"{kind.__name__} has no {attribute}(): to stop the node, leave the with block, or call .node.stop()"
+        )
     meant = [] if value or attribute[0] == "_" or hasattr(kind, attribute) else _suggest_method(kind, attribute)
     cause = f"did you mean {meant[0]}? This" if meant else "this"
     raise AttributeError(

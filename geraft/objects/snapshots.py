@@ -190,7 +190,8 @@ def load(make: Callable[[], Any], name: str, snapshot: bytes) -> Any:
     if own is not None:
         if not has_snapshot_methods(type(state)):
             raise StorageForeign(
-                f"the snapshot was made by {name}.snapshot(), which this class no longer has: it needs restore() for it"
+                f"the snapshot was made by {name}.snapshot(), which this class no longer has: define snapshot() and"
+                " restore() again to load it"
             )
         state.restore(own)
     return state

@@ -81,7 +81,9 @@ class UserCode:
         """Raise Unserializable if restoring a snapshot would not reproduce this state. In such cases a replay of the
         log may still reproduce it."""
         if late := sorted(by_name.keys() - self._known_types):
-            raise Unserializable(f"the type {late[0]} was registered after the object was opened: register it before")
+            raise Unserializable(
+                f"the type {late[0]} was registered after the object was opened: register it before geraft.open()"
+            )
         for name, digest in digest_outer_containers(self._kind, self._functions).items():
             if self._outer_containers.get(name, digest) != digest:
                 raise Unserializable(

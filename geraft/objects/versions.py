@@ -113,7 +113,7 @@ def call_as(older: AnyMethod, newer: AnyMethod, args: tuple[Any, ...], kwargs: M
         if name not in older.parameters:
             wanted = f"version {newer.version} of it" if newer.version > older.version else "the class that knows it"
             raise ParameterMissing(
-                f"{newer.attribute} can't be called with {name} before every member has {wanted}: nothing was written,"
-                " leave it out until then"
+                f"{newer.attribute} can't be called with {name} before every member has {wanted}: nothing was written."
+                f" Omit {name} until all members are upgraded"
             )
     return older.bind((), given)

@@ -43,9 +43,9 @@ class Database(AppHandle):
 
     Each call that writes is one transaction. It blocks until a majority of the nodes has it on disk and the cluster has
     executed it, and returns its results. random(), 'now' and the like come from the log, so that all nodes store the
-    same. A failed statement raises the error of sqlite3 and changes nothing. A statement that can't have the same
-    effect on all nodes raises geraft.Refused. Without a leader, or if the outcome is unknown, calls raise as
-    RaftNode.apply does.
+    same values. A failed statement raises the error of sqlite3 and changes nothing. A statement that can't have the
+    same effect on all nodes raises geraft.Refused. Without a leader, or if the outcome is unknown, calls raise the same
+    errors as RaftNode.apply().
 
     Reads see all writes that were answered before they began, unless with_options says otherwise. Each node stores the
     database in a file, `path`, which any tool may read while it is written; connect() and sqlite_utils() open it.
@@ -60,25 +60,27 @@ class Database(AppHandle):
     statement: pass such a text as a parameter. randomblob() returns at most 1,000,000 bytes.
 
     Time: 'now' is log time in a CHECK, and fails in an index or generated column. In a query it is the clock of the
-    answering machine. Text that is not UTF-8 raises OperationalError as the argument of a time function, or beside
-    'now' in a row with an index on a time function.
+    answering machine. Text that is not UTF-8 raises OperationalError in two cases: if it is the argument of a time
+    function, and if it is written together with 'now' to a row that has an index on a time function.
 
     Queries can't use ATTACH, VACUUM, transactions, a PRAGMA that is a setting, the table `_geraft`, or functions and
     virtual tables that reach beyond the database. They may call sqlite_version() and read dbstat. The table `_geraft`
-    is hidden where a query itself reads sqlite_master or table_list, but writes, views, main.sqlite_master, dbstat and
-    connections to the file list it. A function in a query occupies a read thread until it returns.
+    is hidden when a query reads sqlite_master or table_list directly. It is visible to writes, through views, in
+    main.sqlite_master and dbstat, and on direct connections to the file. A function in a query occupies a read thread
+    until it returns.
 
     Limits: One call may take 1,000 million steps of SQLite's virtual machine. It may return 128 MiB, or twice the size
-    of the longest call so far if that is more. A LIKE or GLOB pattern may have 1,000 bytes. An index of plain columns
-    is exempt from the limit on growth. SQLite may use three quarters of the memory of the machine or container, for all
-    databases of the process; a query that needs more fails. Changed rows stay in memory until the call ends. A call
-    that exceeds the limit on growth fails with "database or disk is full".
+    of the longest call so far if that is more. A LIKE or GLOB pattern may have 1,000 bytes. Creating an index on plain
+    columns is exempt from the limit on how much one call may add to the database. SQLite may use three quarters of the
+    memory of the machine or container, for all databases of the process; a query that needs more fails. Changed rows
+    stay in memory until the call ends. A call that exceeds the limit on growth fails with "database or disk is full".
 
-    Costs: printf() and format() make a write costly: it takes a second round of replication while no other write runs,
-    so prefer `||`. A write to a virtual table is executed twice, first as a trial of its cost.
+    Costs: A write that uses printf() or format() takes a second round of replication, during which no other write runs,
+    so prefer `||`. A write to a virtual table is executed twice, because a trial run first measures its cost.
 
-    On all nodes, SQLite runs each insert as on a table with a trigger. So REPLACE ... SELECT also reads the rows that
-    its own cascade deletes, and an insert may miss a foreign key if it supplies the key of rows that lacked it before.
+    On all nodes, SQLite runs each insert as if the table had a trigger. This has two effects. REPLACE ... SELECT also
+    reads the rows that its own cascade deletes. An insert may miss a foreign key violation if it also supplies a parent
+    key that existing rows lacked.
 
     State checks compare the results of statements and a changing sample of rows, also between different versions of
     SQLite. They compare the terms of a search index and the rows of an R-tree, not their shadow tables. These tables
@@ -168,8 +170,9 @@ class Database(AppHandle):
 
         To import a database, pass the joined lines of sqlite3's iterdump(), or the output of the shell's .dump.
 
-        Rows of a dump are inserted in an order that satisfies foreign keys. A dump can't contain virtual tables, and no
-        other script can turn foreign keys off. An error has a note with the line of the failed statement.
+        Rows of a dump are inserted in an order that satisfies foreign keys. A dump can't contain virtual tables. A
+        script that is not a dump can't turn foreign keys off. An error has a note with the line of the failed
+        statement.
 
         Commands of the sqlite3 shell are rejected with their line number. After PRAGMA defer_foreign_keys = ON, foreign
         keys are checked at the end of the call, which reads the whole database twice.

@@ -507,7 +507,7 @@ class StructureState(ReplicatedObject):
         form, self._last_number = next(records)
         if form != FORMAT:
             raise ClassMismatch(
-                f"the snapshot has form {form!r}, which this geraft doesn't know: restart with a newer one"
+                f"the snapshot has format {form!r}, which this release doesn't support: upgrade geraft and restart"
             )
         self._geraft_initial_attributes = frozenset(vars(self))
         initial, self._held = self._held, {}
@@ -516,7 +516,7 @@ class StructureState(ReplicatedObject):
             if record == BEGIN:
                 if value not in kinds:
                     raise ClassMismatch(
-                        f"{name!r} is a {value}, which this geraft doesn't know: restart with a newer one"
+                        f"{name!r} is a {value}, which this release doesn't support: upgrade geraft and restart"
                     )
                 owner = self._held[name] = kinds[value]()
                 attributes = vars(owner)

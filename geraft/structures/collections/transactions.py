@@ -196,6 +196,8 @@ def transact(
         if commit(transaction):
             return result
         if monotonic() + pause_seconds > deadline:
-            raise Conflict("other callers changed the values that were read, at each attempt until the timeout")
+            raise Conflict(
+                "the transaction timed out: in every attempt, another caller changed a value that it had read"
+            )
         Waiter().wait(random.uniform(0, pause_seconds))
         pause_seconds = min(2 * pause_seconds, PAUSE_SECONDS_MAX)

@@ -126,8 +126,8 @@ class _Reader(Lock):
         this = gevent.getcurrent()
         if any(one.owner is this for one in self._renewer.of(self.kind, self.name, True)):
             raise RuntimeError(
-                f"this thread holds the write side of {self.name!r}, so it would wait for itself: a writer may read"
-                " without the read side"
+                f"deadlock: this thread holds the write lock of {self.name!r} and would wait for itself to get the read"
+                " lock. Do not acquire the read lock: a writer may read without it"
             )
         lease = next((one for one in self._leases() if one.owner is this), None)
         if lease is None:
@@ -147,8 +147,8 @@ class _Writer(Lock):
         reads = self._renewer.of(self.kind, self.name, False)
         if any(one.owner is gevent.getcurrent() for one in reads):
             raise RuntimeError(
-                f"this thread holds the read side of {self.name!r}, so it would wait for itself: release the read side"
-                " first"
+                f"deadlock: this thread holds the read lock of {self.name!r} and would wait for itself to get the write"
+                " lock. Release the read lock first"
             )
         return super().acquire(blocking, timeout)
 

@@ -101,7 +101,7 @@ class Unscheduled:
         self._zone = zone
 
     def after(self, moment: float) -> float:
-        raise ConfigError("this job has no schedule: give it one, or call `at` for each of its slots")
+        raise ConfigError("this job has no schedule: pass one to once(), or call at() for each time that it should run")
 
     until = after
 

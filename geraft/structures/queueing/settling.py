@@ -111,7 +111,10 @@ def acknowledge_all(
             message._lease.ending = ("queue_acknowledge",) if transaction is None else ("queue_give_back", 0, UNSTORED)
             renewer.end(message._lease)
         if transaction is None and is_outage(error) and isinstance(error, NothingHappened):
-            raise OutcomeUnknown(f"the acknowledgement is sent when the cluster is back: {error}") from error
+            raise OutcomeUnknown(
+                f"the cluster can't be reached ({error}): this process will send the acknowledgement when the cluster"
+                " is back"
+            ) from error
         raise
     return None if is_held is None else [one for one, held in zip(messages, is_held, strict=True) if not held]
 
