@@ -58,22 +58,27 @@ sqlite_version_info = tuple(map(int, sqlite_version.split(".")))
 
 
 def connect(store: Any, name: str = "default", *, factory: type[Connection] = Connection, **options: Any) -> Connection:
-    """Open a connection to the database of this name, which is empty at first. Sends no message.
+    """Open a connection to the database of this name. A new database is empty. This call does not contact the
+    cluster.
 
-    store: the result of geraft.open(directory, Structures), or its node. name: 1 to 64 ASCII letters, digits, _ or -.
-    timeout: seconds for which a writer waits for the write lease; 30 by default. consistency: "linearizable" (default)
-    reads see every commit that was answered before. "stale" reads ask no other process, and see the version on this
-    machine, including the commits of this process. idle_seconds: a transaction without a statement for this long is
-    ended; 60 by default, None for no limit. detect_types, isolation_level, check_same_thread, cached_statements,
-    autocommit, factory: as in sqlite3.connect.
+    store: the result of geraft.open(directory, Structures), or its node.
+    name: the name of the database, 1 to 64 ASCII letters, digits, _ or -.
+    timeout: how many seconds a writer waits for the write lease; 30 by default.
+    consistency: with "linearizable" (the default), a read sees every commit that was acknowledged before the read
+    began. With "stale", a read contacts no other process. It sees the version on this machine, including the commits of
+    this process.
+    idle_seconds: a transaction is aborted if it runs no statement for this number of seconds; 60 by default, None for
+    no limit.
+    detect_types, isolation_level, check_same_thread, cached_statements, autocommit, factory: the same as in
+    sqlite3.connect.
 
-    Raises ConfigError. Statements raise the errors of sqlite3, and those of geraft.db.errors.
+    Raises ConfigError. Statements raise the errors of sqlite3 and of geraft.db.errors.
     """
     return factory(store, name, **options)
 
 
 def __getattr__(name: str) -> Any:
-    """The exceptions, constants and other functions are those of sqlite3."""
+    """Look up all other names in the sqlite3 module: its exceptions, constants and remaining functions."""
     if name.startswith("_") or not hasattr(sqlite3.dbapi2, name):
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(sqlite3.dbapi2, name)

@@ -1,19 +1,20 @@
-"""Connection: a connection of SQLite whose transactions are committed through the log.
+"""Connection: an SQLite connection whose transactions are committed through the log.
 
 A write transaction has these steps:
 
-1. The caller appends ACQUIRE, and waits until it is first in the queue of writers. A thread renews its place each
-second.
+1. The caller appends an ACQUIRE command to the log, and waits until it is first in the queue of writers. It then holds
+the write lease. A background thread renews the caller's place in the queue each second.
 
-2. It waits until its node has applied the newest version, and begins to read that version from the page store.
+2. The caller waits until its node has applied the newest version, and begins to read that version from the page store.
 
 3. SQLite works on a virtual file (vfs.py). Written pages stay in memory, and beyond 4 MiB in a temporary file.
 
-4. After SQLite's commit, the caller sends the base version and the changed blocks of each page in COMMIT, by an
-exactly-once session. More than 256 pages are sent ahead in STAGE commands.
+4. After SQLite has committed, the caller sends a COMMIT command through an exactly-once session. The command contains
+the version on which the transaction is based, and the changed blocks of each page. A transaction of more than 256 pages
+sends its pages ahead in STAGE commands.
 
-5. Each node accepts the pages only if their base is still the newest version. It writes them in one transaction, and
-passes the lease on.
+5. Each node accepts the pages only if their base version is still the newest one. It writes them in one transaction,
+and passes the lease to the next writer.
 
 Readers see only committed pages, so nothing has to be undone when a caller dies.
 """
@@ -50,7 +51,7 @@ WRITING_KEYWORDS = frozenset({"INSERT", "UPDATE", "DELETE", "REPLACE", "CREATE",
 statements acquire it when SQLite needs it.
 """
 STATEMENT_ERRORS = (apsw.Error, sqlite3.Error, OverflowError, UnicodeError)
-"""Errors after which SQLite has left the transaction in a state that the program expects."""
+"""Ordinary errors of a statement. After such an error the transaction is in the state that an SQLite user expects."""
 FATAL_ERRORS = (apsw.IOError, apsw.FullError, apsw.NoMemError)
 """The subclasses of STATEMENT_ERRORS after which SQLite may have rolled the transaction back."""
 SECONDS_MAX = 1e9
@@ -67,16 +68,20 @@ FORKED: Failure = TransactionAborted, "the transaction belongs to the parent of 
 class Connection(SqliteConnection):
     """A connection to a replicated database, with the interface of sqlite3.Connection. See geraft.db.connect.
 
-    SQLite commits into pages that only this connection sees. The statement that ends a transaction then sends them to
-    the cluster, and returns once a majority has them.
+    SQLite commits into pages that only this connection sees. The statement that ends a transaction then sends these
+    pages to the cluster, and returns once a majority has stored them.
 
-    Smaller differences from sqlite3: A write with RETURNING is complete when execute returns. The exception of a user
-    function is the __cause__ of the OperationalError. Such a function can't end the transaction, and can write only
-    while the transaction holds the write lease. set_trace_callback gets no statements of triggers. The source of backup
-    must have no uncommitted changes. A connection of sqlite3 may be the target of a backup; for the other direction,
-    import the file. interrupt() has no effect on a statement that waits for the write lease. A signal handler can't use
-    a connection during one of its statements, but may read through another connection. A forked child may use its
-    parent's connection, but not its open transaction.
+    Smaller differences from sqlite3:
+
+    - A write with RETURNING is complete when execute() returns.
+    - If a user-defined function raises an exception, that exception is the __cause__ of the OperationalError.
+    - A user-defined function can't end the transaction, and can write only while the transaction holds the write lease.
+    - The callback of set_trace_callback() does not receive the statements that triggers run.
+    - The source of backup() must have no uncommitted changes.
+    - A sqlite3.Connection may be the target of a backup. For the other direction, import the file.
+    - interrupt() has no effect on a statement that waits for the write lease.
+    - A signal handler can't use a connection that is running a statement, but may read through another connection.
+    - A forked child may use its parent's connection, but not the parent's open transaction.
     """
 
     _on_progress: Progress | None = None
@@ -165,10 +170,11 @@ class Connection(SqliteConnection):
     # Exceptions
 
     def _guard(self, run: Callable[[Callable[[], T], str], T], step: Callable[[], T], keyword: str) -> T:
-        """Run a step. After an unexpected exception, nothing of the transaction is committed.
+        """Call run(step, keyword). If it raises an unexpected exception, abandon the transaction so that nothing is
+        committed.
 
-        A signal handler may raise at any call. So the error path only assigns attributes, and _clean_up does the
-        remaining work, at the latest before the next statement.
+        A signal handler may raise an exception at any function call. So the error path only assigns attributes, and
+        _clean_up does the remaining work, at the latest before the next statement.
         """
         self._follow_fork()
         if self._is_running:
@@ -219,13 +225,18 @@ class Connection(SqliteConnection):
             self._link.release(lease)
 
     def _forget_schema(self) -> None:
-        """Drop SQLite's caches: another transaction may get the same change counter and schema cookie."""
+        """Drop SQLite's cached pages and schema.
+
+        SQLite could not detect that they are invalid, because another transaction may get the same change counter and
+        schema cookie as the abandoned one.
+        """
         self._file.cached_token = None
         self._execute_own("PRAGMA writable_schema = RESET")
         self._file.needs_reset = False
 
     def _execute_own(self, sql: str) -> None:
-        """Run a statement that the program's authorizer and progress handler must neither stop nor skip."""
+        """Run an internal statement, bypassing the program's authorizer and progress handler, which could stop or
+        skip it."""
         authorizer = self._db.authorizer
         try:
             self._db.authorizer = None
@@ -257,10 +268,10 @@ class Connection(SqliteConnection):
             self._link.keeper.unwatch(watch)
 
     def _end_if_idle(self) -> bool:
-        """End the transaction if it has been idle for too long; return whether none is open.
+        """End the transaction if it has been idle for too long. Return True if no transaction is open afterwards.
 
-        This runs on the keeper's thread, and so does not call SQLite. The thread that uses the connection cleans up
-        later.
+        This method runs on the background thread of keeper.py, and so does not call SQLite. The thread that uses the
+        connection cleans up later.
         """
         if self._is_closed:
             return True
@@ -313,7 +324,11 @@ class Connection(SqliteConnection):
         return result
 
     def _start(self, step: Callable[[], T], keyword: str) -> T:
-        """Call the step, and repeat it each time after getting the version or the lease that it lacked."""
+        """Call `step`, which starts a statement, and return its result.
+
+        If the statement fails because it needs the newest version or the write lease, get that from the cluster and
+        call `step` again.
+        """
         file = self._file
         while True:
             file.take_need()
@@ -331,7 +346,8 @@ class Connection(SqliteConnection):
                 file.release_version()
 
     def _run_nested(self, step: Callable[[], T], keyword: str) -> T:
-        """Run a statement of a user's function, within the version and the lease of the statement that calls it."""
+        """Run a statement that a user-defined SQL function has issued. It uses the database version and the write
+        lease of the outer statement."""
         if not _is_called_by_sql():
             raise sqlite3.OperationalError(
                 "a signal handler or finalizer can't use the connection during one of its statements"

@@ -27,7 +27,7 @@ from geraft.db.url_nodes import UrlNode
 from geraft.errors import NodeStopped
 
 TAKE_LEASE = "PRAGMA main.incremental_vacuum(1)"
-"""A statement that SQLite counts as a write, although it changes no data."""
+"""A statement that acquires the write lease: SQLite counts it as a write, although it changes no data."""
 _NEEDS_NO_TRANSACTION = re.compile(r"\s*(?:VACUUM\b|PRAGMA\s+(?:\w+\.)?foreign_keys\s*[=(]\s*['\"]?(\w+))", re.I)
 
 
@@ -81,7 +81,8 @@ def _directory_of(url: URL) -> str:
 
 
 class LocalPool(QueuePool):
-    """A QueuePool with higher limits: connections are local, and waiting writers must leave some to readers."""
+    """A QueuePool with higher limits. Connections are local and therefore cheap, and writers that wait for the write
+    lease must not use up the pool and block readers."""
 
     def __init__(self, creator: Any, pool_size: int = 10, max_overflow: int = 90, **options: Any) -> None:
         super().__init__(creator, pool_size, max_overflow, **options)
@@ -112,12 +113,13 @@ class _TransactionMode(ConnectionCharacteristic):
 
 
 class Dialect(SQLiteDialect_pysqlite):
-    """SQLite's dialect over geraft.db, with transactions that include reads, savepoints and DDL.
+    """SQLAlchemy's SQLite dialect over geraft.db, with transactions that include reads, savepoints and DDL.
 
-    `store` among the connect_args may be a function that returns the store. Connections from `creator=` work, but do
-    not repeat their queries. The pool keeps 10 connections and opens up to 100. VACUUM and PRAGMA foreign_keys work as
-    the first statement of a transaction. Later in a transaction the dialect refuses that pragma, which SQLite would
-    ignore.
+    In connect_args, `store` may be the store or a function that returns it. Connections that are made by `creator=`
+    work, but do not repeat outdated reads (see repeated_reads.py). The pool keeps 10 connections and opens up to 100.
+
+    VACUUM and PRAGMA foreign_keys work as the first statement of a transaction. Later in a transaction the dialect
+    rejects PRAGMA foreign_keys, because SQLite would silently ignore it.
     """
 
     driver = "geraft"
@@ -160,15 +162,17 @@ class Dialect(SQLiteDialect_pysqlite):
         return RepeatingConnection(store, **options)
 
     def stop_node(self) -> None:
-        """Stop using the directory of the URL in this process, unless a Flask site has opened it.
+        """Stop using the node directory of the URL in this process, unless a Flask site has opened that directory.
 
-        Another process takes the node over. This also happens at the end of the process.
+        Another process then takes the node over, as it does when this process ends.
         """
         self._node.stop()
 
     def is_disconnect(self, e: Any, connection: Any, cursor: Any) -> bool:
-        """Return whether the connection is unusable. It survives elections and takeovers, but not the stop of its node
-        object.
+        """Return whether the error has made the connection unusable.
+
+        A connection stays usable after a leader election, and after another process has taken the node over. It becomes
+        unusable when its node object is stopped.
         """
         return super().is_disconnect(e, connection, cursor) or isinstance(e.__cause__, NodeStopped)
 

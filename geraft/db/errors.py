@@ -1,7 +1,7 @@
 """The errors that a replicated database raises in addition to SQLite's errors.
 
-Each is an OperationalError of sqlite3, so frameworks handle it like any other operational error. Its second base class
-says whether the transaction may be repeated (geraft.errors).
+Each is a sqlite3.OperationalError, so frameworks handle it like any other operational error. Each also derives from a
+class of geraft.errors, which indicates whether the transaction may be retried.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ class Unavailable(ClusterError, NothingHappened):
 class Locked(ClusterError, NothingHappened):
     """The statement did not get the write lease, and did not run.
 
-    is_outdated: the transaction has read a version that is no longer the newest, so it has to begin again. False: other
-    writers held the lease until the timeout.
+    is_outdated: True if the transaction has read a version that is no longer the newest, so that it has to begin again.
+    False if other writers held the lease until the timeout.
     """
 
     sqlite_errorcode = sqlite3.SQLITE_BUSY

@@ -23,9 +23,9 @@ from geraft.pages.deltas import PAGE_BYTES
 from geraft.storage.node_files import check_no_node_file
 
 STEP_PAGES = 1024
-"""Pages that are copied between two reports of progress, and between two syncs of an export."""
+"""Number of pages that are copied between two progress reports, and between two syncs of an export."""
 STEP_INSTRUCTIONS = 100_000
-"""Instructions of SQLite between two reports of progress, at which Python also handles signals."""
+"""Number of SQLite VM instructions between two progress reports. Python can handle signals at each report."""
 SIDE_FILES = ("-wal", "-journal")
 """Suffixes of the files in which SQLite keeps pending changes of a database."""
 WITHOUT_LOCKS = "mode=ro&immutable=1"
@@ -35,10 +35,12 @@ CHECKS = (
     "PRAGMA quick_check(1)",
     "SELECT 'page ' || pageno || ' is invalid' FROM dbstat WHERE pagetype = 'corrupted' LIMIT 1",
 )
-"""Checks for damage, the strictest first. The first two fail for some schemas with a program's own functions."""
+"""Queries that check a database for corruption, the strictest first. The first two fail for some schemas that use
+application-defined functions."""
 
 OnProgress = Callable[[str, int, int], None]
-"""Receives the stage of the work, its finished bytes, and its total bytes; the last two are 0 if unknown."""
+"""A progress callback. It receives the name of the stage, the finished bytes and the total bytes. Both numbers are 0
+if they are unknown."""
 
 
 def import_file(
@@ -52,18 +54,26 @@ def import_file(
 ) -> int:
     """Make the database a copy of an SQLite file, in one transaction. Return its size in bytes.
 
-    store, name, timeout: as for connect. replace: permits a database that has tables. on_progress: gets the stages
-    "reading", "checking", "converting" (for another page size than 4096), "preparing" and "sending".
+    store, name, timeout: the same as for connect().
+    replace: allow the import to overwrite a database that already has tables.
+    on_progress: a callback that receives the stages "reading", "checking", "converting" (only if the page size is not
+    4096), "preparing" and "sending".
 
     The file is not changed, and other processes may use it meanwhile. It is first copied to the temporary directory,
-    and checked there. Before anything is written, raises OSError if it is missing, sqlite3.DatabaseError if it is no
-    database or is damaged, and Refused if the database has tables. Also raises the errors of a commit.
+    and checked there.
 
-    If the schema needs functions or collations of your program, the check for damage is weaker, and a page size other
-    than 4096 must be converted in that program. A conversion needs space for a second copy in the temporary directory.
-    Memory use does not grow with the file. The pages wait in the node's directory until the commit, and every node
-    stores them in its log, its snapshots and its page store. The database keeps the text encoding of the file; if
-    `replace` changes the encoding, open connections raise OperationalError until they are reopened.
+    Before anything is written, raises OSError if the file is missing, sqlite3.DatabaseError if the file is damaged or
+    not a database, and Refused if the target database has tables. Also raises the errors of a commit.
+
+    If the schema uses functions or collations that your program defines, the check for damage is weaker, and your
+    program must itself convert a page size other than 4096. A conversion needs space for a second copy in the temporary
+    directory.
+
+    Memory use does not grow with the file. The pages are buffered in the node's directory until the commit. Every node
+    then stores them in its log, its snapshots and its page store.
+
+    The database keeps the text encoding of the file. If `replace` changes the encoding, open connections raise
+    OperationalError until they are reopened.
     """
     report = on_progress or _ignore
     with closing(Connection(store, name, timeout=timeout)) as connection:
@@ -90,13 +100,15 @@ def export_file(
     consistency: Literal["linearizable", "stale"] = "linearizable",
     on_progress: OnProgress | None = None,
 ) -> int:
-    """Write one version of the database to a plain SQLite file, while writes go on. Return its size in bytes.
+    """Write one version of the database to a plain SQLite file, without blocking writers. Return its size in bytes.
 
-    store, name, consistency: as for connect. on_progress: gets the stage "writing".
+    store, name, consistency: the same as for connect().
+    on_progress: a callback that receives the stage "writing".
 
-    The file appears once it is complete and synced, and only its owner can read it. Raises FileExistsError if it exists
-    and overwrite is false or if it is a file of a node, Refused if nothing was ever written to the database, and the
-    errors of a read.
+    The file appears once it is complete and synced, and only its owner can read it.
+
+    Raises FileExistsError if the path exists and `overwrite` is false, or if the path names a file of a node. Raises
+    Refused if nothing was ever written to the database. Also raises the errors of a read.
     """
     report = on_progress or _ignore
     target = os.path.abspath(path)
@@ -161,7 +173,8 @@ def _uri_of(path: str | Path) -> str:
 
 
 def _open_scratch(path: str) -> apsw.Connection:
-    """Open a file that no other connection uses, and that is deleted after an error."""
+    """Open a scratch database without crash safety. No other connection uses the file, and it is deleted after an
+    error."""
     file = apsw.Connection(_uri_of(path), apsw.SQLITE_OPEN_READWRITE | apsw.SQLITE_OPEN_URI)
     file.execute("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF").fetchall()
     return file
@@ -224,10 +237,10 @@ def _report_statements(file: apsw.Connection, report: Callable[[], None]) -> Non
 
 
 def _copy_file(path: Path, target: str, timeout: float, report: OnProgress) -> None:
-    """Copy the committed content of a database, with that of its WAL.
+    """Copy the committed content of a database, including the commits in its WAL.
 
-    Uses the sqlite3 module, because the calling program may have the file open with it. Closing the file in another
-    SQLite library would release the program's locks.
+    Uses the sqlite3 module and not APSW, because the calling program may have the file open through sqlite3. If a
+    second SQLite library closed the file, the process would lose its locks on the file.
     """
     mode, before = _choose_mode(path), path.stat()
     with (
@@ -252,7 +265,7 @@ def _copy_file(path: Path, target: str, timeout: float, report: OnProgress) -> N
 
 
 def _choose_mode(path: Path) -> str:
-    """Return the parameters with which SQLite neither changes a database nor leaves files beside it."""
+    """Return URI parameters for opening the database so that SQLite neither changes it nor leaves files beside it."""
     if any(os.path.exists(f"{path}{suffix}") for suffix in SIDE_FILES):
         return "mode=ro"  # a writable connection would apply that file to the database
     if all(os.access(each, os.W_OK, effective_ids=True) for each in (path, path.parent)):

@@ -16,7 +16,7 @@ from geraft.threads.waiters import Waiter
 RENEW_SECONDS = LEASE_SECONDS / 4
 TICK_SECONDS = 0.1
 LINGER_SECONDS = 2.0
-"""The thread ends after this time without a transaction."""
+"""How long the keeper's thread keeps running while there is no transaction."""
 
 
 class WriteLease:
@@ -33,22 +33,27 @@ class Owner(Protocol):
     """The interface of a connection that the keeper uses."""
 
     _lease: WriteLease | None
-    """The lease in use. This is its only record, so after an exception at any point the keeper either renews or
-    releases it.
+    """The write lease that the connection holds or waits for.
+
+    No other field records the lease. So wherever an exception interrupts the connection, the keeper either renews the
+    lease or releases it.
     """
     _is_closed: bool
     """Whether the connection is closed. `_lease` may still be set, if an exception has interrupted `close`."""
 
     def _end_if_idle(self) -> bool:
-        """End a transaction that has been idle for too long; return whether none is open. Never waits."""
+        """End the transaction if it has been idle for too long. Return True if no transaction is open. Never waits."""
 
 
 class Keeper:
-    """Renews the write leases of one process in one cluster, and ends idle transactions. Safe in any thread.
+    """Renews the write leases of one process in one cluster, and ends idle transactions. Thread-safe.
 
-    It holds only weak references to connections. send: writes commands, and waits for them for at most the given
-    seconds. commit: writes one command without waiting until it is applied, and so also works while the leader's
-    applier is busy.
+    The keeper holds only weak references to connections.
+
+    send: a function that writes a list of commands, and waits at most the given number of seconds until they are
+    applied.
+    commit: a function that writes one command without waiting until it is applied. It therefore also works while the
+    leader is busy applying other commands.
     """
 
     def __init__(self, send: Callable[[list[bytes], float], object], commit: Callable[[bytes, float], object]) -> None:
@@ -56,20 +61,21 @@ class Keeper:
         self._leases: dict[WriteLease, weakref.ref[Owner]] = {}
         self._transactions: dict[object, weakref.ref[Owner]] = {}
         self._running = native_lock()
-        """Held by the thread."""
+        """A lock that the keeper's thread holds while it runs."""
         self._is_started = False
 
     def keep(self, lease: WriteLease, owner: Owner) -> None:
-        """Renew the lease while the owner refers to it, and then release it."""
+        """Keep renewing the lease as long as it is `owner._lease`, and release it afterwards."""
         self._leases[lease] = weakref.ref(owner)
         self._start()
 
     def forget(self, lease: WriteLease) -> None:
-        """Note that the cluster has ended the lease."""
+        """Stop renewing a lease that the cluster has already ended."""
         self._leases.pop(lease, None)
 
     def watch(self, owner: Owner) -> object:
-        """End the owner's transaction when it is idle for too long. Returns the key for `unwatch`."""
+        """Start watching the owner's transaction, and end it if it is idle for too long. Returns a key for
+        `unwatch`."""
         key = object()
         self._transactions[key] = weakref.ref(owner)
         self._start()

@@ -49,7 +49,8 @@ from geraft.threads.waiters import Waiter
 from geraft.watches.notifications import wait_for
 
 CALL_SECONDS = 10.0
-"""Time limit of a call without pages. It outlasts an election, a takeover, and the commit of a large transaction."""
+"""Time limit of a call that carries no pages. It is long enough to wait out an election, a takeover of the node by
+another process, or the commit of a large transaction."""
 COMMIT_SECONDS = 30.0
 """Time limit of the commit of a small transaction."""
 LARGE_SECONDS = 120.0
@@ -61,7 +62,8 @@ CATCH_UP_SECONDS = 1.0
 """How long a reader waits for the node of this machine before it asks the cluster for the version again."""
 POLL_SECONDS = 0.005
 REQUEST_SECONDS = 1.0
-"""A long request asks for the newest version again after this time, as its node may be cut off."""
+"""How long a web request reuses the newest version number before it asks the cluster again. The time is limited
+because the local node may be partitioned from the cluster."""
 FIRST_LEVEL_SECONDS = 5.0
 """How long a writer waits for the cluster to leave feature level 1. A new cluster stays at that level until its leader
 has learnt the levels of all members.
@@ -93,7 +95,10 @@ class DatabaseLink:
 
     @classmethod
     def of(cls, store: Any, name: str) -> DatabaseLink:
-        """Return the link of this process. store: Structures or their node. Raises ConfigError."""
+        """Return this process's shared link to the named database. Raises ConfigError.
+
+        store: a Structures object, or its node.
+        """
         node = store.node if isinstance(store, ReplicatedObject) else store
         if not isinstance(node, OpenedNode | RaftNode):
             node = getattr(node, "_node", node)  # within the wrapper of geraft.web.Visits
@@ -121,8 +126,9 @@ class DatabaseLink:
         return self._seen[1]
 
     def least_version(self, *, is_stale: bool) -> int:
-        """Return the oldest version that a read may see. Unless is_stale is set, it includes every commit answered so
-        far.
+        """Return the oldest version that a read may see.
+
+        Unless is_stale is set, that version includes every commit that has been acknowledged so far.
         """
         if is_stale:  # a node without any commit may be new or rebuilding its file: then begin_reading asks
             return max(self.seen_version, 1)
@@ -201,8 +207,9 @@ class DatabaseLink:
         return reply
 
     def check_writable(self) -> None:
-        """Raise NotSupportedError unless the cluster supports database commands. Another app might mistake them for its
-        own commands.
+        """Raise NotSupportedError unless the cluster supports database commands.
+
+        Without this check, a cluster that runs another app might mistake database commands for its own.
         """
         deadline = monotonic() + FIRST_LEVEL_SECONDS
         while self._feature_level < DATABASES_LEVEL:
@@ -216,7 +223,7 @@ class DatabaseLink:
             raise sqlite3.NotSupportedError(f"the database was not written: {reason}")
 
     def release(self, lease: WriteLease) -> None:
-        """Pass the lease on. If that fails, the keeper tries again."""
+        """Release the write lease to the next writer. If that fails, the keeper's background thread tries again."""
         with contextlib.suppress(GeraftError):
             self._write(Kind.RELEASE, lease, seconds=RELEASE_SECONDS)
             self.keeper.forget(lease)
@@ -224,7 +231,8 @@ class DatabaseLink:
     def commit(
         self, lease: WriteLease, file: DatabaseFile, timeout_seconds: float, on_progress: Progress | None
     ) -> None:
-        """Make the pages of the file the next version, durably on a majority, and end the lease."""
+        """Commit the written pages of the file as the next version, and end the lease. Returns once a majority has
+        stored the pages durably."""
         base, written = file.head, file.written
         assert base is not None and written is not None, "the transaction holds the lease"
         written.fill(range(base.page_count + 1, file.page_count + 1))  # SQLite skips pages that it has freed again

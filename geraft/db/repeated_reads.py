@@ -1,9 +1,9 @@
-"""Connections whose transactions fail only for a real conflict, not for every commit of another transaction.
+"""Connections whose transactions fail only on a real conflict, and not whenever another transaction commits.
 
-A session of SQLAlchemy does not declare whether it will write, so its transaction begins without the write lease. If
-another transaction commits between its first read and its first write, SQLite's rule would fail it. Instead the
-connection begins again under the lease and repeats the reads. If they return the rows that the program has fetched, the
-transaction is equivalent to one that began then, and it continues.
+A SQLAlchemy session does not declare whether it will write, so its transaction begins without the write lease. If
+another transaction commits between its first read and its first write, SQLite would fail the write. Instead, the
+connection restarts the transaction with the write lease and repeats the reads. If the reads return the same rows as
+before, the transaction continues, because it is equivalent to one that began at the restart.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from geraft.db.errors import Locked, TransactionAborted
 T = TypeVar("T")
 
 READS_MAX = 1000
-"""Maximum number of statements that are repeated, as other writers wait meanwhile."""
+"""Maximum number of statements that a transaction may repeat. The limit exists because other writers wait meanwhile."""
 REPEATABLE = frozenset({"SELECT", "VALUES", "WITH", "PRAGMA", "SAVEPOINT", "RELEASE", "ROLLBACK TO"})
 
 
@@ -90,8 +90,9 @@ class _RecordingCursor(Cursor):
 class RepeatingConnection(Connection):
     """A connection that repeats the reads of a deferred transaction if they are outdated at its first write.
 
-    The reads can't be repeated if there are more than READS_MAX, if one has failed or has rows left to fetch, or if the
-    transaction has changed a temporary table. A query of the time or of random() never returns the same rows.
+    The reads can't be repeated if there are more than READS_MAX of them, if a read has failed or has rows left to
+    fetch, or if the transaction has changed a temporary table. A query that uses the current time or random() returns
+    different rows when it is repeated, so it counts as a conflict.
     """
 
     _reads: list[_Read] | None = None
@@ -134,7 +135,8 @@ class RepeatingConnection(Connection):
         )
 
     def _begin_again(self, reads: list[_Read]) -> None:
-        """Replace the transaction by one that has the lease. After any error, statements fail until ROLLBACK."""
+        """Restart the transaction with the write lease, and repeat its reads. After any error, statements fail until
+        ROLLBACK."""
         try:
             self._run_sql("ROLLBACK")
             self._run_sql("BEGIN IMMEDIATE")

@@ -36,14 +36,17 @@ class SpillFile:
 
 
 class WrittenPages:
-    """The pages that a transaction has written, by number. directory: for the temporary file."""
+    """The pages that a transaction has written, by page number.
+
+    directory: the directory in which the temporary file is created.
+    """
 
     def __init__(self, directory: str) -> None:
         self._directory = directory
         self._recent: dict[int, bytes] = {}
         self._file: SpillFile | None = None
         self._is_in_file = bytearray()
-        """One byte for each page number, 1 if the file has the page."""
+        """One byte for each page number: 1 if the page is stored in the temporary file."""
 
     def get(self, number: int) -> bytes | None:
         page = self._recent.get(number)
@@ -57,7 +60,7 @@ class WrittenPages:
             self._spill()
 
     def fill(self, numbers: range) -> None:
-        """Add a page of zeros for each of these numbers that has no page."""
+        """Add a zero-filled page for each page number in the range that has not been written."""
         for number in numbers:
             if number not in self._recent and self._is_in_file[number : number + 1] != b"\1":
                 self.put(number, EMPTY_PAGE)
@@ -93,7 +96,10 @@ class WrittenPages:
 
 
 class SpilledBytes:
-    """The content of a rollback journal. directory: for the temporary file."""
+    """The content of a rollback journal, in memory or in a temporary file.
+
+    directory: the directory in which the temporary file is created.
+    """
 
     def __init__(self, directory: str) -> None:
         self._directory = directory

@@ -1,8 +1,9 @@
-"""The node that the URL of an engine names, and whether this process may run it (docs/sqlalchemy.md).
+"""Opens the node that a SQLAlchemy URL names, and decides whether this process may run it (docs/sqlalchemy.md).
 
-A directory does not record the class of its object, and a node of another class skips the commands of the log. So a URL
-runs a node only if the URL names the class, or if a URL has founded the cluster and it still has only this member.
-Otherwise the process attaches to a node that another process runs.
+A node directory does not record the class of its replicated object. A node that is started with the wrong class would
+skip the commands in the log. So this process runs the node in only two cases: the URL names the class, or the cluster
+was founded through a URL and still has just this one member. Otherwise the process attaches to a node that another
+process runs.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ from geraft.threads.waiters import sleep
 log = Logger(__name__)
 
 ATTACH_SECONDS = 2.0
-"""How long to wait for some process to run the node, as during a takeover."""
+"""How long to wait for another process to start running the node, for example during a takeover."""
 POLL_SECONDS = 0.05
 
 _opened: dict[str, ProcessLocal[OpenedNode]] = {}
@@ -38,7 +39,11 @@ _opened: dict[str, ProcessLocal[OpenedNode]] = {}
 
 
 class UrlNode(NamedTuple):
-    """The node settings of a URL. directory: "" for the node of the web site. The others are URL parameters."""
+    """The node settings in a database URL.
+
+    directory: the node's directory; "" selects the node of the web site in this process.
+    The other fields are the URL parameters of the same names.
+    """
 
     directory: str = ""
     app: str = ""
@@ -47,16 +52,21 @@ class UrlNode(NamedTuple):
     tls: str = ""
 
     def get(self) -> SiteNode:
-        """Return the node, which is opened once per process. If the directory belongs to a web site of this process,
-        that site opens the node.
+        """Return the node, which is opened once per process. If a web site in this process uses the directory, that
+        site opens the node.
 
-        Blocks as geraft.open, and raises its errors, ConfigError and Unavailable.
+        Blocks like geraft.open. Raises the errors of geraft.open, ConfigError and Unavailable.
 
-        A directory that does not exist or holds other files raises ConfigError, so that a mistyped path does not create
-        an empty database. An empty directory with named members needs `app`. A URL without `app` runs the node only if
-        such a URL has founded it, and it has not got another class or other members since. Otherwise the process
-        attaches, and Unavailable is raised if no process runs the node. While a URL runs a node that it has founded, a
-        site that lists several members refuses to start on that directory.
+        Raises ConfigError if the directory does not exist or holds unrelated files, so that a mistyped path does not
+        create an empty database. If the directory is empty and members are listed, the URL must have the parameter
+        `app`.
+
+        Without `app`, this process runs the node only if a URL without `app` founded the cluster, and neither its class
+        nor its members have changed since. Otherwise the process attaches to the node, and raises Unavailable if no
+        process runs it.
+
+        While a process runs a single node that was founded through a URL, a site that lists several members refuses to
+        start on that directory.
         """
         directory = self.directory and os.path.realpath(self.directory)
         for find in NODE_FINDERS:
@@ -156,7 +166,7 @@ class UrlNode(NamedTuple):
 
 
 class _AnyApp(SimpleRaftApp):
-    """The app of a process that only attaches, and so accepts a node of any class. It never runs."""
+    """A placeholder app for a process that only attaches to a node. It matches a node of any class, and never runs."""
 
     def process_read(self, request: bytes) -> bytes:
         raise NotImplementedError

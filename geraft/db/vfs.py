@@ -1,8 +1,9 @@
-"""The file on which the caller's SQLite works: one version of the page store, with the transaction's pages on top.
+"""The virtual file on which the caller's SQLite works: one version of the page store, overlaid with the pages that
+the transaction has written.
 
-No callback waits for the cluster. If SQLite asks for a lock that requires a call to the cluster, the callback records a
-Need and fails the statement before its first effect. The connection then calls the cluster, and starts the statement
-again.
+The VFS callbacks never wait for the cluster. If SQLite asks for a lock that requires a call to the cluster, the
+callback records what is missing as a Need, and fails the statement before it has any effect. The connection then calls
+the cluster, and starts the statement again.
 """
 
 from __future__ import annotations
@@ -51,12 +52,17 @@ class Need(Enum):
 
 
 class CannotStart(Exception):
-    """Raised to fail a statement that has a Need. BusyError is not used, because SQLite would retry it."""
+    """Raised to fail a statement that first needs something from the cluster (see Need).
+
+    BusyError is not used for this, because SQLite would retry the operation.
+    """
 
 
 class _VirtualFile:
-    """The file callbacks that return constants. They are C functions, because APSW would drop an exception that a
-    signal handler raises in a Python callback.
+    """Base class with the VFS file callbacks that only return a constant.
+
+    These callbacks are built-in functions, because APSW would drop an exception that a signal handler raises inside a
+    Python callback.
     """
 
     xDeviceCharacteristics = int
@@ -65,8 +71,11 @@ class _VirtualFile:
     xSync = bool
 
     _apsw = apsw
-    """Keeps the module alive while a file is open. APSW frees the names of the callbacks with its module, so a
-    connection that is collected after it, as the interpreter exits, would crash the process."""
+    """A reference that keeps the apsw module alive while a file is open.
+
+    APSW frees the names of the callbacks together with its module. At interpreter exit, a connection that is
+    garbage-collected after the module would crash the process.
+    """
 
 
 class DatabaseFile(_VirtualFile):
@@ -85,12 +94,12 @@ class DatabaseFile(_VirtualFile):
         self.written: WrittenPages | None = None
         """The pages of the transaction; None unless it holds the write lease."""
         self.least_version: int | None = None
-        """The version that the present statement has to see; None if the cluster has not been asked."""
+        """The oldest version that the present statement may see; None if the cluster has not been asked yet."""
         self._need: Need | None = None
         self.cached_token: bytes | None = None
-        """The commit whose pages SQLite has in its cache; None if the cache is invalid."""
+        """The token that identifies the commit whose pages are in SQLite's cache; None if the cache is invalid."""
         self.needs_reset = False
-        """Whether SQLite has to drop its pages and its schema, as after a change to another page store."""
+        """Whether SQLite has to drop its cached pages and schema, for example after the page store was replaced."""
         self.is_discarded = False
         """Whether the transaction is abandoned, so that SQLite's rollback need not restore any page."""
         self.is_opened = False
@@ -129,7 +138,8 @@ class DatabaseFile(_VirtualFile):
         return self._reader.begin()
 
     def release_version(self) -> None:
-        """Let the node overwrite the version that was being read. The written pages stay."""
+        """Stop reading the present version, so that the node may overwrite it. The transaction's written pages are
+        kept."""
         self.head = None
         if self._reader is not None:
             self._reader.end()
@@ -140,7 +150,11 @@ class DatabaseFile(_VirtualFile):
         self.release_version()
 
     def has_commit(self) -> bool:
-        """Return whether SQLite has committed changes. A rollback writes pages too, but keeps the change counter."""
+        """Return whether SQLite has committed changes to this file, judged by the change counter.
+
+        Written pages alone do not prove a commit: a rollback also writes pages, but leaves the change counter as it
+        was.
+        """
         first = self.written.get(1) if self.written is not None else None
         return first is not None and first[CHANGE_COUNTER] != self._committed_page(1)[CHANGE_COUNTER]
 

@@ -25,13 +25,13 @@ if TYPE_CHECKING:
     from geraft.storage.disk import DiskStorage
 
 HOME_READ_SECONDS = 1.0
-"""How long a stale read waits for the process of the node before it asks another member."""
+"""How long a stale read waits for the process that runs the node, before it asks another member."""
 
 
 class AttachedRoute(RemoteRoute):
-    """A remote route that prefers one node, its home node, for stale reads, feeds and status requests.
+    """A remote route that sends stale reads, feeds and status requests preferably to one node, called its home node.
 
-    client: the client whose connections the route uses. They are closed when that client is closed or
+    client: the client whose connections the route uses. The connections are closed when that client is closed or
     garbage-collected.
     """
 
@@ -40,11 +40,12 @@ class AttachedRoute(RemoteRoute):
         super().__init__(other.gateway, other.timeout_seconds, other.command_bytes_max, explain=other.explain)
         self.client = client
         self._home = ""
-        """The address at which the home node has answered last."""
+        """The address at which the home node, the node on this machine, has last answered."""
 
     @abstractmethod
     def find_home(self) -> str:
-        """Return the address of the home node. Raises NodeStopped if it has none at present."""
+        """Return the address of the home node, which this process is attached to. Raises NodeStopped if no process
+        runs it."""
 
     def read(
         self,
@@ -68,7 +69,10 @@ class AttachedRoute(RemoteRoute):
     def _ask_home(
         self, kind: CallKind, request: bytes, consistency: Consistency, min_index: int, timeout_seconds: float
     ) -> Any:
-        """Ask the home node, like `ask`. Its address is looked up again only after a failure."""
+        """Send a request like `ask`, but to the home node, which this process is attached to.
+
+        The node's address is cached, and looked up again only after a failure.
+        """
         deadline = monotonic() + timeout_seconds
         time = AttemptTime(deadline)
 
@@ -119,8 +123,8 @@ class ParentRoute(AttachedRoute):
 
 
 class DirectoryRoute(AttachedRoute):
-    """The route of a process that is attached to the node of a directory. Calls wait while a process takes the node
-    over."""
+    """The route of a process that is attached to the node of a directory. During a takeover, calls wait until
+    another process runs the node."""
 
     def __init__(self, client: Client, storage: DiskStorage, id: str) -> None:
         super().__init__(client)
@@ -143,8 +147,10 @@ class DirectoryRoute(AttachedRoute):
         timeout_seconds: float,
         wait_for_leader: bool = True,
     ) -> bytes:
-        """Read, over the direct connection if possible. If the home node does not answer a stale read, another member
-        answers it."""
+        """Run a read, over this process's direct connection to its node if possible.
+
+        If that node does not answer a stale read, another member answers it.
+        """
         began_at = monotonic()
         direct = self.direct_reads.read(request, consistency, min_index, timeout_seconds)
         if isinstance(direct, bytes):

@@ -1,11 +1,11 @@
-"""The processes that could run the node of a directory, and the choice of the fittest one.
+"""The processes that could run the node of a directory, and the choice of the most suitable (fittest) one.
 
-Each such process keeps a record in a directory beside the lock file, and holds a lock on the record. So a record
+Each such process keeps a record file in a directory beside the lock file, and holds a lock on that record. So a record
 without a lock belongs to a process that has ended. All processes rank the records by the same rule, so they agree on
-the fittest one.
+the fittest process.
 
-The records only determine which process should run the node. The lock of the store alone ensures that at most one
-process runs it, so a record that can't be written or read is ignored.
+The records only determine which process should run the node. Safety does not depend on them: the lock of the store
+alone ensures that at most one process runs the node. So a record that can't be written or read is ignored.
 """
 
 from __future__ import annotations
@@ -30,26 +30,30 @@ from geraft.threads.waiters import sleep
 
 TOKEN = re.compile(r"\d+-[0-9a-f]{8}")
 REQUEST = "request"
-"""Name of an empty file that a process creates to request a hand-over. The process that runs the node then looks for a
-fitter process."""
+"""Name of an empty file that a process creates to request a hand-over of the node. The process that runs the node
+then looks for a more suitable process."""
 POLL_SECONDS = 0.02
 DEFER_SECONDS = 2.0
-"""How long a process leaves the free lock of the store to a fitter process. The time is limited, as that process may be
-suspended."""
+"""How long a process refrains from taking the store's lock, so that a more suitable process can take it.
+
+The time is limited because the other process may be suspended.
+"""
 AGAIN_SECONDS = 30.0
-"""Pause before a process repeats a hand-over, or a request for a hand-over. Each attempt interrupts the node."""
+"""Minimum time before a process repeats a hand-over of the node, or a request for one. Each hand-over interrupts the
+node."""
 
 
 class Candidate(NamedTuple):
-    """The record of a process.
+    """The record of a process that could run the node.
 
     token: the name of the record's file.
     process: a human-readable description of the process.
     opened_at, changed_at: Unix times at which the process opened the directory and last changed the record.
     ran_at: Unix time at which the process last started the node.
     owns_store: whether the user of the process owns the store.
-    abilities: see objects/abilities.py; empty for other apps.
-    is_stuck: whether the process's class could not apply the log when it last ran the node.
+    abilities: the commands, queries and types that the process's class supports (see objects/abilities.py). Empty if
+    the app is not a replicated object.
+    is_stuck: whether the process's class could not apply the log when the process last ran the node.
     failure: why the process last failed to take the node over.
     """
 
@@ -65,23 +69,26 @@ class Candidate(NamedTuple):
     failure: str = ""
 
     def methods(self) -> tuple[set[str], set[str]]:
-        """Return the set of the process's commands and the set of its queries.
+        """Return two sets: the commands and the queries that the process supports.
 
-        When two results are compared, the first set that differs decides.
+        The result is a key for ranking processes. Commands are compared first, and queries only if the commands are
+        equal.
         """
         commands, queries = ({one for one in self.abilities if one.startswith(noun)} for noun in ("command ", "query "))
         return commands, queries
 
 
 def fittest(candidates: Sequence[Candidate]) -> list[Candidate]:
-    """Return the processes that should run the node; an empty list if all are known to be unfit.
+    """Return the processes that are most suitable to run the node; an empty list if all are known to be unsuitable.
 
-    All returned processes have the same commands and queries.
+    All returned processes support the same commands and queries.
 
-    Once the node has offered a command, callers keep writing it, and a class without that command would be stuck. So a
-    process must have all commands of the process that ran the node last. If neither of two classes includes the other,
-    the older process is preferred. Registered types count only when a stuck process is replaced, as they depend on the
-    modules that a process happens to import.
+    A process must support all commands of the process that ran the node last. Callers keep writing a command once the
+    node has offered it, and a class without that command could not apply the log. If each of two classes has commands
+    that the other lacks, the older process is preferred.
+
+    Registered types are compared only to replace a process that could not apply the log, because they depend on which
+    modules a process happens to import.
     """
     stuck = [one.abilities for one in candidates if one.is_stuck]
     fit = [one for one in candidates if not one.failure and not any(one.abilities <= other for other in stuck)]
@@ -105,11 +112,12 @@ def why_none_runs(storage: DiskStorage) -> str:
 
 
 class Candidacy:
-    """Maintains the record of this process, and decides when another process should run the node. Safe in any thread.
+    """Maintains this process's record as a candidate to run the node, and decides when another process should run
+    it. Thread-safe.
 
-    The record is not written before the first call of `update`.
+    The record is not written before the first call of update().
 
-    abilities: returns the abilities of this process.
+    abilities: a function that returns the commands, queries and types that this process supports.
     """
 
     def __init__(self, storage: DiskStorage, abilities: Callable[[], Iterable[str]]) -> None:
@@ -120,10 +128,10 @@ class Candidacy:
         self._lock: FileLock | None = None
         self._is_withdrawn = False
         self._asked: dict[str, float] = {}
-        """For each process that was asked to hand the node over, by token: the time until which callers wait for the
-        hand-over."""
+        """Deadlines until which callers wait for a requested hand-over, by the token of the process that was asked
+        to hand the node over."""
         self._given_at: dict[str, float] = {}
-        """For each process, by token: the time at which this process last handed the node over to it."""
+        """Times at which this process last handed the node over, by the token of the receiving process."""
         self._deferred: tuple[Candidate, float] | None = None
 
     def update(self, **changes: Any) -> None:
@@ -151,8 +159,8 @@ class Candidacy:
     # While attached
 
     def should_defer(self) -> bool:
-        """Return whether this process, which has just acquired the lock of the store, should release it for a fitter
-        process."""
+        """Return whether this process, which has just acquired the lock of the store, should release it so that a
+        more suitable process can run the node."""
         fitter = self._fitter_among([one for one in self.all() if not one.is_running])
         if fitter is not None:
             if self._deferred is None or self._deferred[0] != fitter:
@@ -163,9 +171,12 @@ class Candidacy:
         return False
 
     def ask_for(self, is_enough: Callable[[Candidate], bool], timeout_seconds: float) -> None:
-        """Request a hand-over if the process that runs the node fails `is_enough` and the fittest process passes it.
+        """Request a hand-over of the node to a process that meets a requirement.
 
-        Blocks until the node is handed over, at most for timeout_seconds.
+        is_enough: a function that returns whether a process meets the requirement.
+
+        The request is made only if the process that runs the node fails the requirement, and the best-ranked process
+        meets it. Blocks until the node is handed over, at most for timeout_seconds.
         """
         deadline, waits = monotonic() + timeout_seconds, False
         while monotonic() < deadline:
@@ -191,11 +202,12 @@ class Candidacy:
     # While running the node
 
     def choose_successor(self, *, needs_newer_class: bool) -> Candidate | None:
-        """Return a fitter process to which the node should be handed over now; None if there is no reason or no such
-        process.
+        """Return a more suitable process to which the node should be handed over now; None if there is no reason for
+        a hand-over, or no such process.
 
-        A request for a hand-over is always followed. The other reasons persist, so a process that did not take the node
-        is chosen for them again only after AGAIN_SECONDS.
+        An explicit request from another process always leads to a hand-over. The two other reasons are
+        needs_newer_class, and that this process's user does not own the store. These reasons persist, so they select
+        the same process at most once in AGAIN_SECONDS.
         """
         is_asked = _remove(self._storage, REQUEST)
         if not is_asked and not needs_newer_class and self.own.owns_store:
@@ -220,9 +232,9 @@ def _is_due(last_time: float | None) -> bool:
 
 @contextmanager
 def _directory_of(storage: DiskStorage, *, create: bool = False) -> Iterator[int]:
-    """Open the directory of the records.
+    """Open the directory that holds the records of the processes, and yield its file descriptor.
 
-    Raises OSError, also if it is a symbolic link, as a link could lead to files of root.
+    Raises OSError. A symbolic link also raises OSError, because it could lead to files of root.
     """
     path = f"{storage.lock_path.removesuffix('.lock')}.processes"
     if create:
@@ -251,7 +263,10 @@ def _remove(storage: DiskStorage, name: str) -> bool:
 
 
 def _write(storage: DiskStorage, candidate: Candidate) -> FileLock:
-    """Replace the record atomically, and return its lock. Does not sync, as no record outlasts its process."""
+    """Replace the candidate's record file atomically, and return the lock on it.
+
+    The file is not synced, because a record is valid only while its process lives.
+    """
     temporary = f"{candidate.token}.new"
     with _directory_of(storage, create=True) as directory:
         descriptor = _create(storage, directory, temporary)

@@ -1,4 +1,4 @@
-"""Clients that belong to the store of a node: they call only the cluster of which that store is a member."""
+"""Clients that are bound to the store of a node: they call only the cluster of which that store is a member."""
 
 from __future__ import annotations
 
@@ -18,8 +18,10 @@ from geraft.storage.disk import DiskStorage
 from geraft.storage.store_lock import holder_of
 
 NO_ADDRESS = "127.0.0.1:0"
-"""The seed while the node starts and no address is known. Nothing listens at port 0, so calls wait and then look up the
-address again."""
+"""Placeholder seed address for a client while the node starts and no address is known.
+
+Nothing listens at port 0, so calls wait and then look up the address again.
+"""
 
 
 def directory_client(
@@ -32,7 +34,7 @@ def directory_client(
     timeout_seconds: float = 5.0,
     id: str = "",
 ) -> Client:
-    """Return a client that follows the node of the store from process to process.
+    """Return a client of the store's node. The client finds the node again when another process takes it over.
 
     addresses: addresses of known members.
     id: the node's id, if it is known.
@@ -76,7 +78,11 @@ def _raise_cause(storage: DiskStorage, error: Unreachable) -> None:
 
 
 class _StoreClient(Client):
-    """Client with a given binding. beside: see Dialer. explain: see RemoteRoute."""
+    """A Client that accepts only the servers that the given binding accepts.
+
+    beside: a function that maps a node's address to the path of its Unix socket (see Dialer).
+    explain: a function that is called with an Unreachable error, and may raise a more specific one (see RemoteRoute).
+    """
 
     def __init__(
         self,

@@ -216,7 +216,11 @@ class LocalRoute(Route):
         self.record(describe_admin_request(admin_request))
 
     def record(self, did: str) -> None:
-        """Write an admin action of this program to the audit log, which exists with TLS only."""
+        """Write an admin action of this program to the audit log. Does nothing without TLS, because there is no
+        audit log then.
+
+        did: a description of the action.
+        """
         spec = self._runtime.spec
         if spec.tls is not None:
             self._runtime.services.record_admin_act(f"member {spec.id}", did)

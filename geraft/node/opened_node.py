@@ -1,7 +1,7 @@
 """OpenedNode: the node of a directory, which one process of a machine runs and the other processes call.
 
 The process that runs the node is its owner, and the others are attached. takeover.py elects the next owner, and
-candidates.py decides when the owner gives the node up to a fitter process.
+candidates.py decides when the owner hands the node over to a more suitable process.
 """
 
 from __future__ import annotations
@@ -47,50 +47,58 @@ WATCH_SECONDS = 0.25
 GRACE_SECONDS = 0.1
 """Time that calls in progress have to finish before a process stops the node for a hand-over."""
 HAND_OVER_SECONDS = 5.0
-"""How long geraft.open waits for a process of another user to hand the node over."""
+"""How long geraft.open waits for a process that runs as another user to hand the node over."""
 
 
 class AppUsed(ConfigError):
-    """A node in this process or its parent has already used the app object, and there is no class from which to create
-    a new one."""
+    """Raised if the app object has already been used by a node in this process or its parent, and no class was given
+    from which to create a new object."""
 
 
 class OpenedNode(NodeMethods):
     """The node of a directory, shared by all processes of a machine that open it. Returned by geraft.open.
 
     One process runs the node. The others are attached: their calls go to that process, or to other members while no
-    process runs the node. When the process ends or is killed, another one takes the node over. All processes have the
-    same calls and errors. Calls during a takeover wait within their timeout, and a write in progress raises
-    OutcomeUnknown if it may have happened. If the process that runs the node has an older class, or its user does not
-    own the directory, it hands the node over to a fitter process and stays attached.
+    process runs the node. When the running process ends or is killed, another one takes the node over. The same methods
+    and errors apply in all processes. During a takeover, calls wait up to their timeout, and a write in progress raises
+    OutcomeUnknown if it may have happened.
 
     Every method may be called from any thread and any greenlet, and blocks only its caller. A forked child opens the
     directory again at its first call. If the parent ran the node at the fork, the child is attached and never takes the
     node over.
 
-    Hand-over: the process that runs the node hands it to a fitter process in three cases. Another process calls a
-    command, version, parameter or query that the running class lacks. The running class is stuck at an entry, and
-    another process has a method or registered type that it lacks. A process of the store's owner opens the directory
-    while another user runs the node. A caller of the same directory waits for the hand-over; a caller elsewhere gets
-    Refused or ReadFailed until then. A missed hand-over is repeated at the next call that needs it, but for the same
-    process after 30 s at the earliest. A node that was started with role="own" or by `geraft serve` is never handed
-    over.
+    Hand-over: in three cases the process that runs the node hands it over to a more suitable process, and stays
+    attached.
 
-    Processes are ranked by these rules, in this order. Processes whose takeover failed or whose class was stuck come
-    last. Processes of the store's owner come before others, such as root's. A class comes first if it has all commands
-    of another class and more; with equal commands the same holds for queries. Then the process that ran the node last
-    comes first, and finally the process that opened the directory first. At a takeover the other processes leave the
-    node to the fittest one for up to two seconds.
+    1. Another process calls a command, version, parameter or query that the class in the running process lacks.
+    2. The running class can't apply a log entry, and another process has a method or registered type that this class
+    lacks.
+    3. The node runs as a user who does not own the store, and a process of the store's owner opens the directory.
 
-    A process that opened a directory, its forked children and make_client() call only the cluster of that directory.
-    They raise WrongCluster even for a restored or recovered copy of the cluster, unless the directory itself was
-    restored or recovered into that copy. They raise it at once if another cluster has all the addresses and a node with
-    the same id. The directory identifies its store in the file *.identity beside the log, which the node writes at each
-    start.
+    A caller that has opened the same directory waits for the hand-over. Other callers get Refused or ReadFailed until
+    the hand-over is done. A failed hand-over is tried again at the next call that needs it, but to the same process
+    only after 30 s. A node that was started with role="own" or by `geraft serve` is never handed over.
+
+    Processes are ranked by these rules, in this order:
+
+    1. A process comes last if its takeover has failed, or if its class could not apply the log.
+    2. Processes of the store's owner come before those of other users, such as root.
+    3. A process comes first if its class has a strict superset of the other's commands. If the commands are equal, the
+    queries are compared in the same way.
+    4. The process that ran the node last comes first.
+    5. The process that opened the directory first comes first.
+
+    At a takeover the other processes wait up to two seconds for the best-ranked process to start the node.
+
+    A process that opened a directory, its forked children and the clients from make_client() call only the cluster of
+    that directory. Any other cluster causes WrongCluster. That includes a restored or recovered copy of the cluster,
+    unless the directory itself was restored or recovered into that copy. The error is raised at once if another cluster
+    answers at all known addresses and has a node with the same id. For this check, the node writes the identity of its
+    store to the file *.identity beside the log at each start.
 
     Signals in an attached process have the OpenedNode as their sender, and one thread calls all receivers. The first
-    signals describe the present role, leader and members. An exception of the app arrives as a GeraftError with its
-    text.
+    signals describe the present role, leader and members. An exception of the app arrives as a GeraftError with the
+    same text.
     """
 
     def __init__(
@@ -108,13 +116,16 @@ class OpenedNode(NodeMethods):
         app: str = "",
         abilities: Callable[[], Iterable[str]] = tuple,
     ) -> None:
-        """make_moved_node: returns a node with another address if the first address is in use; None if the node can't
-            move.
-        addresses: addresses of members that are known in advance.
-        app: required value of NodeStatus.app; "" for any.
-        abilities: returns the abilities of this process's class (see objects/abilities.py).
+        """Create the object without starting the node.
 
-        The other arguments are those of geraft.open.
+        make_moved_node: a function that is called if the node's address is in use. It returns a node with another
+        address, or None if the node can't change its address.
+        addresses: addresses of members that are known in advance.
+        app: the required value of NodeStatus.app; "" accepts any app.
+        abilities: a function that returns the commands, queries and types of this process's class (see
+        objects/abilities.py).
+
+        The other arguments are the same as for geraft.open.
         """
         if role not in ROLES:
             raise ConfigError(f'role must be "own", "attach", or "" for either, not {role!r}')
@@ -122,7 +133,7 @@ class OpenedNode(NodeMethods):
         super().__init__()
         self.id = id
         self._storage = make_storage()
-        """Used for its paths only, and never opened."""
+        """A store object that only provides the paths of the store. It is never opened."""
         self._make_storage = make_storage
         self._make_node = make_node
         self._make_moved_node = make_moved_node
@@ -151,10 +162,10 @@ class OpenedNode(NodeMethods):
     # Life
 
     def start(self) -> Self:
-        """Run the node, or attach to the process that runs it. geraft.open has already called this; repeating is no
-        error.
+        """Run the node, or attach to the process that runs it. geraft.open has already called this method, and
+        calling it again is harmless.
 
-        Raises the errors of RaftNode.start, and StorageLocked with role="own" if another process has the directory.
+        Raises the errors of RaftNode.start. With role="own", raises StorageLocked if another process runs the node.
         """
         self._access()
         return self
@@ -163,7 +174,7 @@ class OpenedNode(NodeMethods):
         """Stop using the node in this process. If the node runs here, it transfers leadership and stops, and another
         process takes it over.
 
-        Blocks as RaftNode.stop. Repeating is no error. Later calls raise NodeStopped.
+        Blocks like RaftNode.stop. Calling it again is harmless. Later calls of other methods raise NodeStopped.
         """
         self._stopped = True
         self._close_other_servers()
@@ -213,10 +224,10 @@ class OpenedNode(NodeMethods):
     # Owning and attaching
 
     def require_ability(self, ability: str, timeout_seconds: float) -> bool:
-        """Request a hand-over if the class of the node's process lacks the ability, and a fitter process has it.
+        """Make sure, if possible, that the process that runs the node supports the ability, such as a command.
 
-        Blocks until the node is handed over. Returns whether some process of the directory lacks the ability. For
-        internal use.
+        If that process lacks the ability and a more suitable process has it, requests a hand-over and blocks until it
+        is done. Returns whether some process of the directory lacks the ability. For internal use.
         """
         access = self._made_access() or self._access()
         if access.running_node is not None:
@@ -293,7 +304,8 @@ class OpenedNode(NodeMethods):
         """Raise StorageForeign if the process that owns the directory runs a node with another id or another object
         class.
 
-        Otherwise this process could take the node over later, and would skip all commands of the other class.
+        Without this check, this process could later take the node over with the wrong class, and would skip all
+        commands in the log.
         """
         address = self.address
         if not address:
@@ -319,7 +331,7 @@ class OpenedNode(NodeMethods):
         return seeds_of(self._storage, self._addresses)
 
     def make_client(self, *, exactly_once: bool = False) -> Client:
-        """Return a client that follows the node from process to process.
+        """Return a client of the node. The client finds the node again when another process takes it over.
 
         Its callbacks hold no reference to the OpenedNode, so the OpenedNode can be garbage-collected.
         """
@@ -343,16 +355,21 @@ class OpenedNode(NodeMethods):
 
 
 class _NodeAccess(RouteSlot):
-    """One process's access to the node. `own` routes its calls to a RaftNode in this process, and `attach` to the owner
-    process."""
+    """One process's access to the node.
+
+    After own(), calls go to a RaftNode in this process. After attach(), they go to the process that runs the node.
+    """
 
     threads: ThreadBackend
     """Kind of threads on which the node is started at a takeover."""
     _listener: SignalListener
-    """Referenced here, as blinker holds receivers weakly."""
+    """The listener for signals of the node. This reference keeps it alive, because blinker holds receivers weakly."""
 
     def __init__(self, opened: OpenedNode, node: RaftNode | None) -> None:
-        """node: the RaftNode to start if this process becomes the owner."""
+        """Create an access object that neither runs the node nor is attached yet.
+
+        node: the RaftNode to start if this process becomes the owner.
+        """
         self._opened = opened
         self._unstarted_node = node
         self._node: RaftNode | None = None
@@ -369,7 +386,8 @@ class _NodeAccess(RouteSlot):
         self.candidacy = Candidacy(opened._storage, opened._abilities)
 
     def own(self, timeout_seconds: float) -> Self:
-        """Run the node in this process, which must have claimed the lock. Releases the lock after any error."""
+        """Run the node in this process, which must already hold the lock of the store. Releases the lock after any
+        error."""
         may_give_up = self._opened._role != "own"
         try:
             if may_give_up:
@@ -404,8 +422,11 @@ class _NodeAccess(RouteSlot):
         return self
 
     def _watch(self, node: RaftNode) -> None:
-        """Hand the node over once a fitter process has requested it, or can apply the entry at which this app is
-        stuck."""
+        """Watch for a reason to hand the node over to a more suitable process, and then start the hand-over.
+
+        Such a reason is a request from another process, or a log entry that this process's app can't apply but another
+        process can.
+        """
         candidacy = self.candidacy
         parts = node._runtime.parts
         app: Any = getattr(parts.app, "app", None)
@@ -427,7 +448,7 @@ class _NodeAccess(RouteSlot):
                 return
 
     def _give_up(self, node: RaftNode) -> None:
-        """Attach to the node's next owner, and stop the node in this process."""
+        """Hand the node over: attach this process as a client of the next owner, and stop the node in this process."""
         client = self.client or self._opened.make_client()
         self.attach(client, self.threads)
         sleep(GRACE_SECONDS)

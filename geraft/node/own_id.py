@@ -18,13 +18,14 @@ def own_id(
     *,
     setting: str = "id",
 ) -> str:
-    """Return the id of the node in this directory. The first of these that exists applies:
+    """Return the id of the node in this directory. The id comes from the first of these sources that has one:
 
-    1. the id in the directory's SQLite store;
-    2. the member with this address, at which the node advertises itself or listens;
+    1. the directory's SQLite store;
+    2. the member whose address equals `address`, at which the node advertises itself or listens;
     3. the only member whose host is an address of this machine.
 
-    Changes no data. May block for DNS queries. Raises ConfigError, which advises to set `setting`.
+    Changes no data. May block for DNS queries. Raises ConfigError if no id is found; its message advises the user to
+    set the option named by `setting`.
     """
     if directory and (stored := SqliteStorage(os.path.join(directory, LOG_NAMES["sqlite"])).peek_node_id()):
         return stored
@@ -44,7 +45,7 @@ def own_id(
 
 
 def _is_of_this_machine(host: str) -> bool:
-    """Whether a socket can be bound to an address of the host. Sends nothing to it."""
+    """Whether the host name or address belongs to this machine. Tests this by binding a socket, and sends nothing."""
     try:
         found = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)
     except OSError:

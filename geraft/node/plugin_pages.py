@@ -18,7 +18,7 @@ from geraft.transport.clients.http_server import WsgiApplication
 log = Logger(__name__)
 
 HOME = "web"
-"""The page of this name also gets all paths that belong to no other page."""
+"""Name of the plugin page that also receives the requests for all paths that belong to no other page."""
 
 
 class Pages:
@@ -89,7 +89,10 @@ def mounted_environ(environ: dict[str, Any], prefix: str) -> dict[str, Any]:
 def respond_with_links(
     start_response: Callable[..., Any], message: str, links: Mapping[str, str], status: str = "404 Not Found"
 ) -> Iterable[bytes]:
-    """Respond with an HTML page that shows a message and links. links: the text of each link, by path."""
+    """Respond with an HTML page that shows a message and links.
+
+    links: a mapping from the path of each link to its text.
+    """
     items = "".join(f'<li><a href="{escape(path)}">{escape(name)}</a></li>' for path, name in links.items())
     page = f"<!doctype html>\n<title>geraft</title>\n<p>{escape(message)}</p>\n<ul>{items}</ul>\n".encode()
     start_response(status, [("Content-Type", "text/html; charset=utf-8"), ("Content-Length", str(len(page)))])

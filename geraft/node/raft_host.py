@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 log = Logger(__name__)
 
 STOPPING_THREADS_MAX = 16
-"""Number of nodes that stop at the same time, each after transferring leadership."""
+"""Maximum number of nodes that are stopped in parallel. Each node first transfers its leadership."""
 
 
 class RaftHost(ProcessBound):
@@ -45,34 +45,39 @@ class RaftHost(ProcessBound):
             for tenant in tenants:
                 host.node(tenant, App(tenant), SqliteStorage(f"{tenant}.db"), id="n1", bootstrap=members).start()
 
-    All nodes share one port, one hub thread and two pools of native threads. They also share two connections to each
-    other process: one for appends and forwarded calls, and one for heartbeats and votes. An idle group quiesces: its
-    heartbeats stop, and one keep-alive between each pair of processes replaces the heartbeats of all idle groups. So a
-    process can run a thousand groups of which some are busy. All members of a group must run in a RaftHost.
+    All nodes share one port, one gevent hub thread and two pools of native threads. They also share two connections to
+    each other process: one for appends and forwarded calls, and one for heartbeats and votes. An idle group quiesces:
+    its heartbeats stop, and one keep-alive between each pair of processes replaces the heartbeats of all idle groups.
+    So a process can run a thousand groups if only some of them are busy. All members of a group must run in a RaftHost.
 
-    listen: "host:port" to bind. Port 0 takes a free port. advertise: "host:port" under which other processes reach the
-    host, if it differs. dial, secret, tls, insecure: as in RaftNode. With tls all nodes have the id in the certificate.
-    id: the id of all nodes of the host. Required with a secret. server: your own gRPC server, which serves the nodes
-    beside your services at the address `listen`; see make_raft_service. config: the config of the host, and of every
-    node that has no config of its own. Its heartbeat interval is also the interval of the keep-alives.
-    quiesce_after_seconds: idle time after which a group quiesces; 0 for never. rest_after_seconds: older name of
-    quiesce_after_seconds. storage_threads_max, app_threads_max: sizes of the pools of native threads for log stores and
-    for apps. An app that blocks occupies one thread.
+    listen: the "host:port" to bind. Port 0 takes a free port.
+    advertise: the "host:port" under which other processes reach the host, if it differs from `listen`.
+    dial, secret, tls, insecure: the same as in RaftNode. With tls, all nodes have the id that the certificate names.
+    id: the id of all nodes of the host. Required with a secret.
+    server: your own gRPC server, which serves the nodes beside your services at the address `listen`; see
+    make_raft_service.
+    config: the config of the host, and of every node that has no config of its own. Its heartbeat interval is also the
+    interval of the keep-alives.
+    quiesce_after_seconds: the idle time after which a group quiesces; 0 for never.
+    rest_after_seconds: an older name of quiesce_after_seconds.
+    storage_threads_max, app_threads_max: the sizes of the pools of native threads for log stores and for apps. An app
+    that blocks occupies one thread.
 
     Every method may be called from any thread and any greenlet, and blocks only its caller. A host can be started once.
     In a forked child it raises NodeForked: create another host there.
 
-    The host ticks every half heartbeat interval of its config; shorter times in the config of a node are rounded up. In
-    a patched process the app threads are greenlets. The work of a group keeps its order, and never runs on two threads
-    at a time. Health is served for the host, and for each group as the service geraft.Raft/NAME.
+    The host's timer ticks twice per heartbeat interval of the host's config. Shorter times in the config of a node are
+    rounded up to one tick. In a process patched by gevent, the app threads are greenlets. The work of one group runs in
+    order, and never on two threads at a time. The gRPC health service reports on the host, and on each group under the
+    service name geraft.Raft/NAME.
 
     A call, a message, or a change of members or settings wakes a quiescent group. Its first lease read then needs a
     round of heartbeats. If a process sends no keep-alive for three quarters of an election timeout, all groups with a
-    member in that process wake up. A group also quiesces while a member's process is gone, and brings that member up to
-    date when it is back.
+    member in that process wake up. A group can also quiesce while a member's process is down, and brings that member up
+    to date when it is back.
 
-    Over gRPC, the metadata geraft-group names the group, and a call in a Call stream can name another group. A node
-    without groups rejects calls that name a group.
+    Over gRPC, the metadata key geraft-group names the group, and each call in a Call stream can name another group. A
+    node outside a RaftHost rejects calls that name a group.
     """
 
     def __init__(

@@ -60,31 +60,39 @@ class RaftNode(NodeMethods):
         with node:
             node.apply(b"deposit 10")
 
-    app: your state machine. storage: the store of its log. Each node needs its own. id: name of the node, which never
-    changes. listen: "host:port" to bind. By default the address of this node in the bootstrap list or, later, in the
-    log. Port 0 takes a free port. bootstrap: the first voters of a new cluster, as addresses by id. The list must be
-    the same on each of these voters. It founds a cluster only if the store is empty. If the store holds state, the list
-    does not change the membership. It may then name the original or the present members, and its addresses are also
-    used to find them. The start fails if the list belongs to another cluster. cluster_name: distinguishes clusters
-    founded by equal lists. join: addresses of members of a cluster to join. With an empty store the node asks to be
-    added, and start() returns when it is a learner that the leader reaches. It becomes a voter when it has caught up,
-    or stays a learner (a read replica) if `learner` is set. If the store already holds state of that cluster, join has
-    no effect. advertise: "host:port" under which the other members reach this node, if it differs from `listen`. A node
-    that restarts with a new address registers it with the cluster. dial: maps a member's address to the address to
-    connect to instead, for a tunnel or a proxy. secret: the secret of the cluster, from `geraft secret`. Connections
-    are encrypted, and only callers with the secret are accepted (docs/security.md). By default the variable
-    GERAFT_SECRET, unless tls is given; "" for none. tls: instead of a secret, the certificate of this node and the
-    authorities that it trusts, as a Tls or the directory of its files. With neither, the node refuses to listen on
-    addresses that other machines can reach, unless `insecure` is set, which allows those machines every call.
-
+    app: your state machine.
+    storage: the store of the node's log. Each node needs its own.
+    id: the name of the node, which never changes.
+    listen: the "host:port" to bind. The default is this node's address in the bootstrap list or, later, in the log.
+    Port 0 takes a free port.
+    bootstrap: the first voters of a new cluster, as a dict of addresses by id. The list must be the same on each of
+    these voters. It founds a cluster only if the store is empty. If the store holds state, the list does not change the
+    membership. It may then name the original or the present members, and its addresses are also used to find them. The
+    start fails if the list belongs to another cluster.
+    cluster_name: a name that distinguishes clusters which are founded with equal bootstrap lists.
+    join: addresses of members of a cluster to join. If its store is empty, the node asks to be added, and start()
+    returns once the node is a learner that the leader can reach. The node becomes a voter when it has caught up, or
+    stays a learner (a read replica) if `learner` is set. If the store already holds state of that cluster, join has no
+    effect.
+    advertise: the "host:port" under which the other members reach this node, if it differs from `listen`. A node that
+    restarts with a new address registers it with the cluster.
+    dial: maps a member's address to the address to connect to instead, for a tunnel or a proxy.
+    secret: the secret of the cluster, from `geraft secret`. Connections are encrypted, and only callers with the secret
+    are accepted (docs/security.md). The default is the environment variable GERAFT_SECRET, unless tls is given. Pass ""
+    for no secret.
+    tls: an alternative to a secret: the certificate of this node and the authorities that it trusts, as a Tls object or
+    as the directory of their files.
+    insecure: allow the node to listen without a secret or tls on an address that other machines can reach. These
+    machines can then make every call. By default the node refuses such an address.
     server: your own gRPC server, which serves the node beside your services at the address `listen`; see
-        make_raft_service.
-    shared, group: set by RaftHost.node only.
+    make_raft_service.
+    shared, group: internal arguments that only RaftHost.node sets.
 
-    Every method may be called from any thread and any greenlet, patched or not, and blocks only its caller.
+    Every method may be called from any thread and any greenlet, with or without gevent's monkey-patching, and blocks
+    only its caller.
 
-    A node can be started once, and runs in the process that started it. In a forked child apply, commit, read,
-    sessions, feeds, status and cluster_info reach it through a Client. Everything else raises NodeForked.
+    A node can be started once, and runs in the process that started it. In a forked child, apply, commit, read,
+    sessions, feeds, status and cluster_info reach the node through a Client. Everything else raises NodeForked.
 
     An id has 1 to 255 printable ASCII characters, without spaces, commas and equal signs. An address is "host:port" or
     "[::1]:7001"; the host 0.0.0.0 is valid only for `listen`.
@@ -176,7 +184,7 @@ class RaftNode(NodeMethods):
     # Life
 
     def start(self, timeout_seconds: float = 30.0) -> Self:
-        """Open the store, listen, and take part in the cluster. Blocks until the node runs, not until there is a
+        """Open the store, listen, and take part in the cluster. Blocks until the node runs, but does not wait for a
         leader.
 
         With join and an empty store, blocks until the cluster has added the node. The first start in a process loads
@@ -186,11 +194,11 @@ class RaftNode(NodeMethods):
         AddressInUse, ClassEdited and GrpcHubTaken. The node then releases its store and port, and can't be started
         again.
 
-        If the node already runs in the parent process, as under a development server with a reloader, this object
-        reaches it through a Client, as a forked child does.
+        If the node already runs in the parent process, for example under a development server with a reloader, this
+        object calls that node through a Client, like a forked child does.
 
-        In a patched process, the hub in which the node was started does not exit for lack of other work while the node
-        runs.
+        In a process patched by gevent, a running node keeps the hub in which it was started from exiting, even if the
+        hub has no other work.
         """
         check_timeout(timeout_seconds)
         load_plugins_once()
@@ -267,21 +275,22 @@ class RaftNode(NodeMethods):
         return config
 
     def lease_seconds(self) -> float:
-        """Return for how long from now no other server can lead the cluster; 0.0 if this node may not be the leader.
+        """Return the number of seconds during which no other server can become leader; 0.0 if this node may not be
+        the leader.
 
-        For work that only the leader may do. The signals leader_confirmed and leader_lost mark when to begin and end
-        such work. Unlike the signals, this value is correct even if the process was suspended in between. Sends no
-        messages, and reads a clock that continues while the machine sleeps. Depends on Config.clock_drift_max.
+        Use it for work that only the leader may do. The signals leader_confirmed and leader_lost mark when to begin and
+        end such work. Unlike the signals, this value is correct even if the process was suspended in between. The
+        method sends no messages, and reads a clock that continues while the machine sleeps. The guarantee depends on
+        Config.clock_drift_max.
 
-        It is also 0.0 until the followers have granted an exclusive lease, which obliges them to vote for no other
-        server during that time. The leader requests it once this method is called or one of the two signals has a
-        receiver, and has it a few heartbeats later. A returned time stays valid: after leadership is transferred or
-        lost the method returns 0.0 at once, but no other server leads before that time has passed.
+        The result is also 0.0 until the followers have granted an exclusive lease, during which they vote for no other
+        server. The leader requests that lease once this method is called or one of the two signals has a receiver, and
+        gets it a few heartbeats later. Followers grant exclusive leases only while they are used, and for 10 s longer.
 
-        A transfer of leadership waits until the returned time has passed: at most 0.9 s by default, and in stop() at
-        most half of its timeout. Writes continue meanwhile. A leader that receives a later term steps down, but neither
-        votes nor campaigns until that time has passed. Followers grant exclusive leases only while they are used, and
-        for 10 s longer.
+        A time that was returned stays valid. After leadership is transferred or lost, the method returns 0.0 at once,
+        but no other server leads before that time has passed. So a transfer of leadership waits for the end of that
+        time: at most 0.9 s by default, and in stop() at most half of the stop timeout. Writes continue meanwhile. A
+        leader that receives a later term steps down, but neither votes nor campaigns until that time has passed.
 
         After geraft.open, call this method as `obj.node.raft_node.lease_seconds()`.
         """
@@ -294,8 +303,10 @@ class RaftNode(NodeMethods):
         return seconds if is_exclusive else 0.0
 
     def leader_elsewhere(self) -> Client | None:
-        """Return None: waiting callers need no client for the leader, as the state in this process wakes them. For
-        internal use."""
+        """Return None, which means that callers wait on this node and not through a client of the leader.
+
+        The node's own copy of the state wakes waiting callers in this process. For internal use.
+        """
         return None
 
     # The route

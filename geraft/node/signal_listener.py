@@ -37,12 +37,13 @@ WITH_EXCEPTIONS = frozenset({signals.apply_failed, signals.snapshot_failed})
 class SignalListener:
     """Requests signals from the process that runs the node, and passes them to the receivers in this process.
 
-    It listens while this process has receivers and attached() is true. If the listener is garbage-collected, it stops
-    after the current request. A receiver that connects later first gets the last signal of each kind in STATE_SIGNALS,
-    as the first receiver did.
+    The listener runs while this process has receivers and attached() is true. If the listener is garbage-collected, it
+    stops after the current request. Each new receiver first gets the last signal of each kind in STATE_SIGNALS, even if
+    it connects late.
 
     node: the sender that is passed to the receivers.
-    ask: returns the signals after a sequence number. If there are none, it waits for the given number of seconds.
+    ask: a function that returns the signals after a sequence number. If there are none, it waits for the given number
+    of seconds.
     threads: the backend on whose threads the receivers are called, one at a time.
     """
 
@@ -79,7 +80,11 @@ class SignalListener:
                 )
 
     def _send_last_signal(self, signal: Signal, receiver: Callable[..., object], standing: dict[str, Any]) -> None:
-        """Send the last signal to a new receiver, unless a later one has already reached it."""
+        """Replay the last signal of this kind to a new receiver, unless a newer signal has already reached that
+        receiver.
+
+        standing: the arguments of the signal to replay.
+        """
         with self._calling:
             if self._last_signals.get(signal) is standing and receiver in signal.receivers_for(self._node):
                 self._call(signal, receiver, standing)
@@ -99,8 +104,8 @@ class SignalListener:
     def _is_wanted(self) -> bool:
         """Return whether any receiver needs the signals.
 
-        Receivers that ignore nodes of other processes do not count, because listening makes the node encode each
-        commit.
+        Receivers that ignore nodes in other processes are not counted. Listening for them would be wasteful, because
+        the node has to encode each commit for a listener.
         """
         return self._attached() and any(
             not getattr(receiver, "_geraft_ignores_attached", False)
@@ -109,9 +114,10 @@ class SignalListener:
         )
 
     def forward_new_signals(self, last: int) -> tuple[int, float] | None:
-        """Request and pass on the signals after this sequence number.
+        """Request the signals after the sequence number `last`, and pass them to the receivers.
 
-        Returns the last number and the pause before the next request; None to stop listening.
+        Returns the sequence number of the last signal and the seconds to pause before the next request. Returns None if
+        the listener should stop.
         """
         with self._lock:
             if not self._is_wanted():

@@ -12,13 +12,14 @@ from geraft.storage.store_lock import holder_of, is_held
 
 
 class StoreBinding(Binding):
-    """Accepts only servers of the cluster incarnation that a store is a member of.
+    """Restricts a client to the servers of the cluster that a store is a member of. A restored or recovered copy
+    counts as another cluster.
 
-    A server is accepted if it has the store's cluster id, and if its configuration names this store or the store of a
-    server that was accepted before.
+    A server is accepted if it meets two conditions. It has the store's cluster id. And its configuration names this
+    store, or the store of a server that was accepted before.
 
-    id: id of the store's node, if its address is fixed. If another server answers with this id, the client stops
-        retrying.
+    id: the id of the store's node, if the node's address is fixed. If a rejected server answers with this id, the
+    client stops retrying.
     started: the identity of the store, if this process or its parent has started the node.
     """
 
@@ -53,7 +54,8 @@ class StoreBinding(Binding):
             )
 
     def _read_identity(self) -> None:
-        """Start over if the store was initialised, restored or recovered since the last check."""
+        """Reload the store's identity. If the store was initialised, restored or recovered since the last check,
+        discard the list of accepted servers."""
         stored = read_identity(self._disk.path) if self._disk is not None else None
         identity = stored or self._identity or self._started
         if identity is not None and identity != self._identity:
@@ -68,7 +70,9 @@ class StoreBinding(Binding):
         return holder_of(self._disk.lock_path)[0] not in (0, answer.process_id)
 
     def _runs_at(self, address: str) -> bool:
-        """Whether the store's node listens at the address now. For releases before 0.3.0, which write no identity
-        file."""
+        """Whether the store's node listens at the address now.
+
+        This is a fallback for nodes of releases before 0.3.0, which write no identity file.
+        """
         disk = self._disk
         return disk is not None and holder_of(disk.lock_path)[1] == address and is_held(disk.lock_path)

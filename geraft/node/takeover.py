@@ -2,7 +2,7 @@
 
 The owner of a directory holds a file lock on its store, which the system releases when the process ends. In every
 attached process one native thread per store waits for that lock, without polling. The process that gets the lock starts
-the node, unless it leaves the lock to a fitter one (candidates.py).
+the node, unless it releases the lock for a more suitable process (candidates.py).
 """
 
 from __future__ import annotations
@@ -24,17 +24,18 @@ from geraft.threads.waiters import sleep
 log = Logger(__name__)
 
 BEGIN_SECONDS = 1.0
-"""If the hub of this process does not start the takeover greenlet within this time, the lock is released for another
-process."""
+"""Time limit for this process's gevent hub to start the takeover greenlet. After it, the lock is released for
+another process."""
 RETRY_SECONDS = 0.1
 RETRY_SECONDS_MAX = 30.0
 """Longest pause after a failed start of the node. The pause doubles after each failure."""
 DEFER_PAUSE_SECONDS = 0.05
-"""Pause in which a fitter process can get the lock."""
+"""Pause after releasing the store's lock, so that a more suitable process can acquire it."""
 
 
 class OfferResult(Enum):
-    """Result of offering the lock to a successor. Unless the result is DONE, the successor gets another offer later."""
+    """Result of offering the store's lock to a Successor, an object that can start the node. Unless the result is
+    DONE, the successor gets another offer later."""
 
     DONE = auto()
     FAILED = auto()
@@ -51,11 +52,12 @@ class Successor(Protocol):
 
 
 class _TakeoverQueue:
-    """Successors of one store in this process, in the order in which they were added.
+    """The objects in this process that wait to take over the node of one store, in the order in which they were
+    added.
 
     The first one is referenced strongly, so that a process takes over even if it keeps no reference to the opened node.
-    The others are referenced weakly: a notebook opens the same directory at each run of a cell, and unused nodes must
-    be garbage-collected.
+    The others are referenced weakly, so that unused nodes are garbage-collected. That matters in a notebook, which
+    opens the same directory at each run of a cell.
     """
 
     def __init__(self) -> None:
@@ -81,7 +83,7 @@ class _TakeoverQueue:
 
 
 _successors: dict[str, _TakeoverQueue] = {}
-"""Queues by lock file. While there is a queue, one thread waits for that lock."""
+"""The queue of waiting successors for each lock file, by path. While a queue exists, one thread waits for its lock."""
 
 
 def wait_to_take_over(lock_path: str, successor: Successor) -> None:
@@ -94,7 +96,11 @@ def wait_to_take_over(lock_path: str, successor: Successor) -> None:
 
 
 def cancel_takeover(lock_path: str, successor: Successor) -> None:
-    """Remove a successor. The thread keeps waiting for later successors, and releases the lock if there are none."""
+    """Remove a successor from the queue for this lock file.
+
+    The thread that waits for the lock keeps waiting. If the queue is empty when the thread gets the lock, it releases
+    the lock.
+    """
     with fork_lock():
         if lock_path in _successors:
             _successors[lock_path].remove(successor)

@@ -1,7 +1,7 @@
-"""The marker file that allows a database URL to run the node of a directory (db/url_nodes.py).
+"""The marker file that allows a process to run the node of a directory from a database URL alone (db/url_nodes.py).
 
-The file is empty. It exists as long as the node is as a URL founded it: the only member of its cluster, with the class
-Structures.
+The file is empty. It is created when a cluster is founded through a URL. It exists as long as the node is the only
+member of that cluster and has the class Structures.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ OWNER_SECONDS = 5.0
 
 
 def create_url_marker(directory: str) -> None:
-    """Let database URLs run the node. Raises ConfigError."""
+    """Create the marker file that allows a process to run the node from a database URL alone. Raises ConfigError."""
     try:
         os.close(os.open(os.path.join(directory, URL_MARKER), os.O_WRONLY | os.O_CREAT, FILE_MODE))
     except OSError as error:
@@ -29,10 +29,11 @@ def create_url_marker(directory: str) -> None:
 
 
 def remove_url_marker(node: OpenedNode, directory: str, *, is_joining: bool) -> None:
-    """Keep database URLs from running a node that now has other members or another class.
+    """Delete the marker file, so that a database URL alone can no longer run the node.
 
-    If the node would remain the only member, it would accept writes that are meant for a larger cluster. In that case,
-    stop the node and raise ConfigError.
+    Call it when the node is opened with other members or another class. If the node is meant to be part of a larger
+    cluster but would remain the only member, this function stops the node and raises ConfigError. Otherwise the node
+    would accept writes that are meant for the larger cluster.
     """
     marker = os.path.join(directory, URL_MARKER)
     try:
@@ -48,9 +49,10 @@ def remove_url_marker(node: OpenedNode, directory: str, *, is_joining: bool) -> 
 
 
 def _wait_for_owner(node: OpenedNode, marker: str) -> None:
-    """Wait until the node's owner has deleted the marker.
+    """Wait until the process that runs the node has deleted the marker file.
 
-    Raises ConfigError if a database URL runs the node, because the other members would found a second cluster.
+    Raises ConfigError if that process opened the node from a database URL. The node would then stay a cluster of its
+    own, and the other members would found a second cluster.
     """
     deadline = monotonic() + OWNER_SECONDS
     while node.raft_node is None and os.path.exists(marker):
@@ -63,9 +65,10 @@ def _wait_for_owner(node: OpenedNode, marker: str) -> None:
 
 
 def _check_joined(node: OpenedNode, directory: str) -> None:
-    """Raise ConfigError if the node is the only member of its cluster.
+    """Raise ConfigError if the node, which should have joined a cluster, is still the only member of its own.
 
-    The start of the node skips this check if no seed answered, or if this process only attached.
+    The node checks this when it starts, except if no seed answered. A process that only attaches does not check it
+    either. This function covers both cases.
     """
     cluster = node.cluster_info()
     if [member.id for member in (*cluster.members, *cluster.learners)] == [node.id]:

@@ -23,8 +23,8 @@ LOG_NAMES = {"sqlite": "log.db", "file": "log", "rocksdb": "log.rocksdb"}
 class Identity(NamedTuple):
     """The cluster and node whose state a store holds.
 
-    store_id: drawn at random when the store is initialised. Members record each other's store ids, so a node that has
-    lost its state can't pass for the old member with its id (Raft dissertation 3.8).
+    store_id: a random id that is chosen when the store is initialised. Members record each other's store ids, so a node
+    that has lost its state can't pose as the old member with the same node id (Raft dissertation 3.8).
     """
 
     cluster_id: str
@@ -55,7 +55,7 @@ def _hash_of_name(cluster_name: str) -> str:
 
 
 class TermStart(NamedTuple):
-    """The entries from first_index to the next TermStart have this term."""
+    """The start of a term in the log. All entries from first_index up to the next TermStart have this term."""
 
     first_index: int
     term: int
@@ -63,12 +63,14 @@ class TermStart(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StoredState:
-    """All that a node needs from its store to start. Small, however long the log is.
+    """All that a node needs from its store to start. It stays small, however long the log is.
 
-    base: the entry directly before the oldest one held; NO_ENTRY if the log begins at 1. first_index: base.index + 1.
-    terms: ascending, beginning at first_index; empty if no entry is held. configurations: each with the index of its
-    entry, ascending; the first is the one in force at base, even if its entry was compacted. snapshots: the catalogue,
-    ascending by index.
+    base: the entry directly before the oldest stored entry; NO_ENTRY if the log begins at index 1.
+    first_index: the index of the oldest stored entry, always base.index + 1.
+    terms: the start of each term, in ascending order from first_index on; empty if no entry is stored.
+    configurations: pairs of an entry index and a configuration, in ascending order. The first one is the configuration
+    in force at base, even if its entry was compacted.
+    snapshots: the catalogue of snapshots, in ascending order of index.
     """
 
     identity: Identity | None
@@ -84,14 +86,17 @@ class StoredState:
     def took_no_part(self) -> bool:
         """Whether the node has done nothing but bootstrap, so that no other node depends on this state.
 
-        A node that votes or answers a leader first stores a ballot.
+        The stored ballot shows this, because a node stores a ballot before it votes or answers a leader.
         """
         only_founded = self.last_entry.index == len(self.configurations) <= 1
         return only_founded and self.ballot == Ballot(0) and not self.snapshots
 
 
 def _taking_batches(recover: Callable[..., None]) -> Callable[..., None]:
-    """Adapt a `recover` method that takes a single batch, as stores did in the first release, before 0.1.0."""
+    """Wrap an old-style `recover` method, which takes a single batch, so that it accepts a sequence of batches.
+
+    Stores had the old signature in the first release, before 0.1.0.
+    """
 
     def adapted(self: RaftStorage, identity: Identity, ballot: Ballot, batches: Sequence[EntryBatch]) -> None:
         if len(batches) != 1:
@@ -102,22 +107,25 @@ def _taking_batches(recover: Callable[..., None]) -> Callable[..., None]:
 
 
 class RaftStorage(ABC):
-    """A durable log, vote and identity. Its methods block, and are never called on a hub.
+    """Durable storage for a node's log, vote and identity. Its methods block, and are never called on a gevent hub.
 
-    durable: whether the contents outlive the process. path: location on the disk, "" if there is none.
+    durable: whether the contents outlive the process.
+    path: the store's location on disk; "" if there is none.
+    native: whether the methods use nothing that gevent patches. Files and C libraries are allowed; locks of
+    `threading`, logging and sockets are not. In a monkey-patched process a native store runs on native threads. Any
+    other store runs in greenlets of the hub in which the node was started. The attribute is not inherited, because a
+    subclass may use patched modules although its parent does not.
 
-    One thread at a time calls the methods, except for `read`: several threads may call it at any time between open and
-    close. Every method raises StorageFailed if the device fails.
+    Only one thread at a time calls the methods. The exception is `read`, which several threads may call at any time
+    between open and close. Every method raises StorageFailed if the device fails.
 
-    native: whether the methods use nothing that gevent patches. Files and C libraries are fine; locks of `threading`,
-    logging and sockets are not. In a monkey-patched process a native store runs on native threads, any other one in
-    greenlets of the hub in which the node was started. The attribute is not inherited, because a subclass may use
-    patched modules although its parent does not.
+    initialise, write, record_snapshot, forget_snapshot, compact and reset are each atomic, and need one sync to disk.
+    After any error the store accepts no more writes, because a failed sync may have lost data.
 
-    initialise, write, record_snapshot, forget_snapshot, compact and reset are each atomic, and take one sync. After any
-    error the store accepts no more writes, because a failed sync may have lost data. If `path` is set, to_raft_app(app)
-    keeps the snapshots beside the store. `recover` is optional. geraft.recovery needs it, and so does an empty node
-    that has a secret or joins by the list of members.
+    If `path` is set, to_raft_app(app) keeps the snapshots beside the store.
+
+    The method `recover` is optional. It is required by geraft.recovery, and by a node with an empty store that has a
+    cluster secret or joins a cluster through the list of members.
     """
 
     durable: bool = True
@@ -133,9 +141,10 @@ class RaftStorage(ABC):
 
     @property
     def snapshots_path(self) -> str:
-        """The directory of snapshots that are kept beside the log; "" if the store has no path.
+        """The directory for snapshots that are kept beside the log; "" if the store has no path.
 
-        In a node's data directory that is `snapshots`. A log with another name has a directory named after it.
+        In a node's data directory, this is the subdirectory `snapshots`. If the log has a non-standard name, the
+        directory is named after the log.
         """
         directory, name = os.path.split(self.path)
         if name in LOG_NAMES.values():
@@ -143,11 +152,12 @@ class RaftStorage(ABC):
         return self.path and f"{self.path}-snapshots"
 
     def keep_for_itself(self, directory: str) -> None:
-        """Reserve the directory of the node's snapshots for this node. Called before open, with "" if there is no such
-        directory.
+        """Reserve the snapshot directory for this node. Called before open().
 
-        While the store is open, no node with another store may use the directory. A store without a lock of its own
-        does nothing.
+        directory: the directory of the node's snapshots; "" if there is none.
+
+        While the store is open, no node with another store may use the directory. In a store that takes no file lock,
+        this method does nothing.
         """
         return None
 
@@ -168,11 +178,13 @@ class RaftStorage(ABC):
 
     @abstractmethod
     def write(self, ballot: Ballot | None, batches: Sequence[EntryBatch]) -> None:
-        """Store ballot and batches in one atomic step that is durable on return.
+        """Store the ballot and the batches in one atomic step that is durable on return.
 
-        Each batch in turn replaces all entries stored at or after its first index. ballot: None leaves it as it is. Its
-        voted_for may be any text, also entries.VOTING_DISABLED, which marks a store that has lost acknowledged state.
-        Raises LogGap, and changes nothing, if a batch starts after last_index + 1 or at or before base.
+        ballot: the new term and vote; None leaves the stored ballot unchanged. Its voted_for may be any text. The
+        special value entries.VOTING_DISABLED marks a store that has lost acknowledged state.
+        batches: the batches to store, in order. Each one replaces all entries at or after its first index.
+
+        Raises LogGap, and changes nothing, if a batch starts after last_index + 1, or at or before the base.
         """
 
     @abstractmethod
@@ -184,9 +196,10 @@ class RaftStorage(ABC):
 
     @abstractmethod
     def record_snapshot(self, snapshot: Snapshot) -> None:
-        """Add the snapshot to the catalogue, durable on return. Replaces one with the same index.
+        """Add the snapshot to the catalogue, replacing any record with the same index. The change is durable on
+        return.
 
-        The app's snapshot must be durable before. The log does not change.
+        The app must already have stored the snapshot's data durably. The log does not change.
         """
 
     @abstractmethod
@@ -199,19 +212,24 @@ class RaftStorage(ABC):
 
     @abstractmethod
     def compact(self, index: int, bytes_max: int) -> EntryId:
-        """Drop whole batches that end at or before index, oldest first, in one atomic durable step. Return the base.
+        """Drop the oldest batches that end at or before index, in one atomic durable step. Return the new base of
+        the log.
 
-        Drops about bytes_max at most, but at least one batch if any batch may be dropped. Call it again until the base
-        no longer changes. Raises CompactionRefused, and changes nothing, if no snapshot of the catalogue covers index.
+        One call drops whole batches of up to about bytes_max in total, but at least one batch if any may be dropped.
+        Call the method again until the base no longer changes.
+
+        Raises CompactionRefused, and changes nothing, if no snapshot in the catalogue covers index.
         """
 
     @abstractmethod
     def reset(self, snapshot: Snapshot) -> None:
         """Replace the whole log by the snapshot, in one atomic step that is durable on return.
 
-        Afterwards the log has no entries, base and last_entry are the snapshot's, its configuration is the only one,
-        and the catalogue contains it. Ballot and identity stay. For a log that conflicts with committed entries (Raft
-        dissertation 5.1).
+        Used when the log conflicts with committed entries (Raft dissertation 5.1).
+
+        Afterwards the log has no entries, and both base and last_entry are the snapshot's last entry. The snapshot's
+        configuration is the only stored configuration, and the catalogue contains the snapshot. Ballot and identity do
+        not change.
         """
 
     def recover(self, identity: Identity, ballot: Ballot, batches: Sequence[EntryBatch]) -> None:
@@ -226,7 +244,7 @@ class RaftStorage(ABC):
     def warning(self) -> str:
         """A message about a problem of the store that an operator should solve; "" if there is none.
 
-        Any thread, at any time; must not block. The node's status shows it.
+        The node's status shows the message. Any thread may read it at any time, so it must not block.
         """
         return ""
 

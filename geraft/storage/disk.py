@@ -81,7 +81,7 @@ class DiskStorage(RaftStorage):
     def _check_place(self) -> None:
         """Raise StorageError unless path is a store, or a place where a store can be created. Changes nothing.
 
-        Called before the lock is taken, because that creates a file, possibly beside other people's data.
+        Called before the lock is taken, because locking creates a file, which must not be left among unrelated data.
         """
 
     @abstractmethod
@@ -92,16 +92,22 @@ class DiskStorage(RaftStorage):
     def _write(
         self, state: StoredState, identity: Identity | None, ballot: Ballot | None, batches: Sequence[EntryBatch]
     ) -> None:
-        """Write all arguments in one durable step. state: the present state of the store."""
+        """Write the identity, the ballot and the batches in one durable step.
+
+        state: the state of the store before the write.
+        """
 
     @abstractmethod
     def _select(self, first_index: int, last_index: int, bytes_max: int) -> tuple[list[EntryBatch], bool]:
-        """Return the selected batches, and whether none is missing. Batches that were omitted because of bytes_max do
-        not count."""
+        """Read the batches with the entries [first_index, last_index], up to about bytes_max.
+
+        Returns the batches, and True if no requested entry is missing from the store. Entries that were left out
+        because of bytes_max do not count as missing.
+        """
 
     @abstractmethod
     def _write_closing_hint(self, state: StoredState) -> None:
-        """Write a hint for the next open. An error here loses nothing."""
+        """Write an optional hint for the next open(). No data is lost if this write fails."""
 
     @abstractmethod
     def _close_files(self) -> None:
@@ -109,8 +115,8 @@ class DiskStorage(RaftStorage):
 
     @abstractmethod
     def _required_files(self) -> Iterable[str]:
-        """Return the files that must not be deleted or replaced, as the next start reads from them the data that is
-        written now."""
+        """Return the files that must not be deleted or replaced while the store is open, because the next start
+        reads the newest data from them."""
 
     @abstractmethod
     def _as_storage_error(self, doing: str, error: BaseException) -> BaseException:
@@ -148,11 +154,12 @@ class DiskStorage(RaftStorage):
         self._snapshots_directory = directory
 
     def claim(self) -> None:
-        """Lock the store in advance. The next store object that this process opens at this path takes the lock over.
+        """Lock the store without opening it. The next store object that this process opens at this path takes the
+        lock over.
 
-        The claim lasts until drop_claim(lock_path).
+        The lock is held until drop_claim(lock_path) is called.
 
-        Raises as `open` does, and NodeForked if the store was open when this process was forked.
+        Raises the errors of open(), and NodeForked if the store was open when this process was forked.
         """
         if self.was_open_in_parent:
             raise NodeForked(
@@ -242,10 +249,11 @@ class DiskStorage(RaftStorage):
                 each.release()
 
     def _check_files_in_place(self) -> None:
-        """Raise StorageFailed if a file was deleted or replaced: writes would go to a file that no later start finds.
+        """Raise StorageFailed if a file of the store was deleted or replaced, because writes to the old file would
+        be lost at the next start.
 
-        A missing lock file is created and locked again. If another process holds it by now, this store must not write
-        any more.
+        If only the lock file is missing, it is created and locked again. If another process has locked it meanwhile,
+        this store accepts no more writes.
         """
         if all(map(self._is_unchanged, self._required_files())):
             if self._is_unchanged(self.lock_path):
@@ -307,7 +315,7 @@ class DiskStorage(RaftStorage):
         return state
 
     def _stop_writing(self, error: BaseException) -> NoReturn:
-        """Accept no more writes after a failed one, and raise its error.
+        """Mark the store as failed, so that it accepts no more writes, and raise the error of the failed write.
 
         After a failed write or sync, the contents of the disk are unknown until the store is opened again. The state in
         memory is unchanged.

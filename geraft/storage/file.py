@@ -1,14 +1,14 @@
 """FileStorage: a log, a vote and an identity in append-only files.
 
-    00000001.log ...   segments; steps are appended to the one with the highest number
+    00000001.log ...   segment files; writes are appended to the one with the highest number
     lock               names the process that holds the store
 
-A store is a sequence of steps. Applying all of them, in order, to an empty store gives its state. Each call of the
-store appends one step and syncs once. Truncation and compaction are steps as well: synced bytes never change, so a
-crash can tear only the last step.
+A store is a sequence of records called steps. Each call that changes the store appends one step and syncs once.
+Applying all steps in order to an empty store gives the present state. Truncation and compaction are recorded as steps
+too. So synced bytes never change, and a crash can tear only the last step.
 
-Each segment begins with the state of the store at the time of its creation. So opening reads one segment, however long
-the log is, and segments without live entries are deleted.
+Each segment begins with the state of the store at the time of its creation. So opening the store reads only one
+segment, however long the log is, and segments without live entries can be deleted.
 """
 
 from __future__ import annotations
@@ -78,13 +78,14 @@ SEGMENT_BYTES: Final = 16 * 1024 * 1024
 """Size at which a new segment is begun. Larger segments take longer to open and are deleted later."""
 SEGMENT_BYTES_MIN: Final = 1024
 LOADED_SEGMENTS_MAX: Final = 32
-"""Number of older segments that are kept open, each with its index of steps."""
+"""Maximum number of older segment files that are kept open, each with its StepIndex."""
 
 
 class StepIndex:
-    """The steps of a segment that hold entries: their first entry indexes, ascending, and their offsets in the file.
+    """An index of the write records (steps) in a segment that hold log entries.
 
-    Only grows; a truncation creates a new object, and readers continue with the old one.
+    For each step it has the index of the first entry, in ascending order, and the offset in the file. The object is
+    append-only: a truncation creates a new StepIndex, and readers continue with the old one.
     """
 
     __slots__ = ("first_indexes", "offsets")
@@ -98,12 +99,15 @@ class StepIndex:
         self.first_indexes.append(first_index)
 
     def before(self, index: int) -> StepIndex:
-        """Return the steps that begin before entry `index`, as a new object."""
+        """Return a new StepIndex with only the write records (steps) whose first entry is before `index`."""
         count = bisect_right(self.first_indexes, index - 1)
         return StepIndex(self.first_indexes[:count], self.offsets[:count])
 
     def after(self, step: pb.Step, head: Head, *, cuts: bool) -> StepIndex:
-        """Return the StepIndex after the step. cuts: whether the step removes entries."""
+        """Return this index, updated for a newly written record (step).
+
+        cuts: whether the step removes entries from the end of the log.
+        """
         frames = self
         if step.HasField("reset"):
             frames = StepIndex()
@@ -117,10 +121,12 @@ class StepIndex:
 
 @dataclass(frozen=True, slots=True)
 class SegmentRange:
-    """The entries [first_index, last_index] of the log, which are read from this segment.
+    """The range [first_index, last_index] of log entries that one segment file provides.
 
-    end, checksum: the end of the segment's steps, and the checksum of the last step's head. Both are 0 for the newest
-    segment, whose range extends to the end of the log.
+    end: the file offset at which the segment's last write record (step) ends.
+    checksum: the checksum of that step's header.
+
+    Both fields are 0 for the newest segment, whose range extends to the end of the log.
     """
 
     sequence: int
@@ -133,7 +139,9 @@ class SegmentRange:
 class LogView(NamedTuple):
     """The contents of the store at one moment. A reader keeps using one view, even while the store is written to.
 
-    parts: ascending; the last one belongs to `segment`, the newest segment, whose StepIndex is in the view too.
+    parts: the range of entries in each segment file, in ascending order.
+    segment: the newest segment, to which the last of the parts belongs.
+    frames: the StepIndex of the newest segment.
     """
 
     state: StoredState
@@ -147,19 +155,21 @@ class LogView(NamedTuple):
 
 
 class SegmentReplaced(Exception):
-    """A step that was written meanwhile removed the entries that were being read."""
+    """Raised when a concurrent write has removed the entries that were being read."""
 
 
 class FileStorage(DiskStorage):
-    """A durable store in a directory of its own, created if there is none. Each write is one append and one fdatasync.
+    """A durable store in a directory of its own, which is created if necessary. Each write is one append and one
+    fdatasync.
 
-    segment_bytes: size at which a new file is begun.
+    segment_bytes: the file size at which a new segment file is started.
 
-    One process at a time, ensured by an flock on PATH/lock: use a local file system. To copy a store, close it first.
+    An flock on PATH/lock ensures that only one process uses the store, so use a local file system. To copy a store,
+    close it first.
 
     Release 0.2.0 and later write format 2. A store of format 1 is migrated when it is opened: a segment of format 2 is
-    added, and the old segments stay until their entries are compacted. A last write that a crash has torn is dropped,
-    and the number of its bytes is logged.
+    added, and the old segments stay until their entries are compacted. If a crash has torn the last write, that write
+    is dropped and its size is logged.
     """
 
     native = True
@@ -268,7 +278,10 @@ class FileStorage(DiskStorage):
         self._append(step, encoded, after_write(state, identity, ballot, resolved))
 
     def _append(self, step: pb.Step, batches: list[bytes | Pieces], after: StoredState) -> None:
-        """Append the step and its batches, durably. `after` is then the state of the store."""
+        """Durably append one write record (step) and its encoded batches to the newest segment.
+
+        after: the state of the store after this write.
+        """
         self._writable_state()
         view = self._current_view()
         try:
@@ -370,7 +383,7 @@ class FileStorage(DiskStorage):
                 continue  # a truncation or compaction removed a segment: read the present log
 
     def _batches(self, view: LogView, first_index: int, last_index: int) -> Iterator[EntryBatch]:
-        """Yield the entries [first_index, last_index], which the view holds."""
+        """Yield batches with the entries [first_index, last_index]. The view must contain these entries."""
         next_index = first_index
         for window, offset, _, step_end in self._steps(view, first_index, last_index):
             head, step = self._step_at(window, offset)
@@ -387,7 +400,11 @@ class FileStorage(DiskStorage):
             raise self._corrupt(f"entry {next_index} is gone, though the log reaches to {last_index}")
 
     def _steps(self, view: LogView, first_index: int, last_index: int) -> Iterator[tuple[Window, int, int, int]]:
-        """Yield the steps that hold the entries [first_index, last_index]: window, offset, size, and last entry."""
+        """Locate the write records (steps) that hold the entries [first_index, last_index].
+
+        For each step, yields a Window that reads its segment, its offset, its size in bytes, and the index of its last
+        entry.
+        """
         start = bisect_right(view.parts, first_index, key=lambda part: part.first_index) - 1
         for part in view.parts[max(start, 0) :]:
             if part.first_index > last_index:
@@ -414,7 +431,8 @@ class FileStorage(DiskStorage):
                 yield window, frames.offsets[number], size_bytes, step_last
 
     def _step_at(self, window: Window, offset: int) -> tuple[Head, pb.Step]:
-        """Read the step at offset. Raises StorageCorrupt if it is damaged."""
+        """Return the header and the content of the write record (step) at offset. Raises StorageCorrupt if it is
+        damaged."""
         head = window.head_at(offset)
         step = None if head is None else window.step_of(head)
         if head is None or step is None:
@@ -437,7 +455,8 @@ class FileStorage(DiskStorage):
         return batch
 
     def _load_sealed(self, part: SegmentRange) -> tuple[Segment, StepIndex]:
-        """Open an older segment and index its steps.
+        """Open an older segment, which is no longer written to. Return the segment and an index of its write
+        records.
 
         Raises StorageCorrupt, and SegmentReplaced if the segment was deleted meanwhile.
         """
@@ -487,9 +506,9 @@ class FileStorage(DiskStorage):
         return sequences
 
     def _load_last(self, sequence: int) -> LogView:
-        """Read and check the newest segment, check that the older ones exist, and remove a torn step.
+        """Read and check the newest segment, check that the older ones exist, and remove a torn last write.
 
-        Raises OSError.
+        Returns the view of the loaded store. Raises OSError.
         """
         segment = open_segment(self.path, sequence, writable=True)
         if not os.access(self.path, os.W_OK | os.X_OK):
@@ -538,10 +557,10 @@ class FileStorage(DiskStorage):
         return view
 
     def _count_torn_bytes(self, window: Window, offset: int, head: Head | None) -> int:
-        """Return the number of bytes, from offset on, that remain of a write which a crash interrupted.
+        """Return the number of bytes that a torn write has left in the segment from offset on.
 
-        Raises StorageCorrupt if a crash can't explain the damage. Each step is synced before the next one is written.
-        So if another step follows, the step at offset was once complete.
+        Raises StorageCorrupt if a crash can't explain the damage. Each write record (step) is synced before the next
+        one is written. So if another step follows, the step at offset was once complete and has been damaged since.
         """
         used_bytes = window.used_after(offset)
         if used_bytes:
@@ -587,10 +606,11 @@ class FileStorage(DiskStorage):
             raise segment.damaged(size_bytes, f"the file ends there and should extend to {part.end}")
 
     def _migrate(self, view: LogView) -> LogView:
-        """Begin a segment of the present format; older segments stay as they are. Raises OSError.
+        """Migrate the store by starting a segment in the current format. Older segments stay as they are. Raises
+        OSError.
 
-        Earlier releases open the newest segment first. They refuse the store once that segment has its final name, and
-        until then the store is unchanged.
+        Earlier releases open the newest segment first, so they refuse the store once the new segment has its final
+        name. Until then the store is unchanged.
         """
         version = view.segment.version
         view = self._begin_segment(view)
@@ -621,7 +641,11 @@ def _cut_after(bytes_max: int, batches: Iterator[EntryBatch]) -> list[EntryBatch
 
 
 def _view_after_step(view: LogView, step: pb.Step, head: Head, after: StoredState) -> LogView:
-    """Return the LogView after the step."""
+    """Return the view updated for a newly written record (step).
+
+    head: the header of that record.
+    after: the state of the store after the write.
+    """
     parts, current = view.parts, view.parts[-1]
     cuts = bool(step.batches) and step.batches[0].first_index <= view.state.last_entry.index
     if step.HasField("reset"):

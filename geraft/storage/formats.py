@@ -18,21 +18,24 @@ from geraft.replicated.encoding import level_in_session_table
 
 
 def contain_level_entry(batches: Iterable[EntryBatch]) -> bool:
-    """Whether one of the entries is a LEVEL entry. Such entries exist only for feature levels from 2 on."""
+    """Whether the batches contain a LEVEL entry, which sets the feature level. Such entries exist only from level 2
+    on."""
     return any(batch.kind is EntryKind.LEVEL for batch in batches)
 
 
 def follows_level_entry(snapshot: Snapshot) -> bool:
-    """Whether the snapshot was made after a LEVEL entry."""
+    """Whether the snapshot was made after a LEVEL entry, that is, at feature level 2 or above."""
     return level_in_session_table(snapshot.sessions) > 1
 
 
 def check_format(path: str, found: int, ours: int, oldest: int) -> None:
-    """Check that this release can open the format.
+    """Check that this release can open the format of the store at path.
+
+    found: the format version of the store.
+    ours: the newest format version that this release supports.
+    oldest: the oldest format version from which a store can be migrated.
 
     Raises StorageFormatTooNew for a newer format, and StorageForeign for a format that never existed.
-
-    oldest: the first format from which a store can be migrated.
     """
     if found > ours:
         raise StorageFormatTooNew(

@@ -26,9 +26,10 @@ Image = tuple[StoredState, tuple[EntryBatch, ...]]
 
 
 class MemoryStorage(RaftStorage):
-    """Keeps its contents as long as the object lives, also across close() and open().
+    """A store that keeps its contents as long as the object lives, also across close() and open().
 
-    A new object has no identity. The other members detect that a node which restarts with one has lost its state.
+    A new MemoryStorage has no identity. So if a node restarts with a new one, the other members detect that the node
+    has lost its state.
     """
 
     durable = False

@@ -11,10 +11,13 @@ from geraft.storage.base import RaftStorage
 
 
 class NewcomerMark:
-    """A file beside the log that contains the store id. A store without a path has no mark. The methods block.
+    """A marker file beside the log, which records that the node is not a full member yet. The methods block.
 
-    The log can't hold this fact. Its first entries may name an earlier member of the same id, without a store id, and a
-    learner that waits for its promotion looks like one that was demoted.
+    The file contains the store id. A store without a path has no marker file.
+
+    The log alone can't show whether the node is a newcomer, for two reasons. Its first entries may name an earlier
+    member with the same node id and no store id. And a learner that waits for its promotion looks the same as a voter
+    that was demoted.
     """
 
     def __init__(self, storage: RaftStorage, store_id: str) -> None:
@@ -41,7 +44,7 @@ class NewcomerMark:
             close_now(descriptor)
 
     def clear(self) -> None:
-        """Delete the mark. If that fails, the next start repeats it."""
+        """Delete the marker file. Errors are ignored, because the next start tries again."""
         with suppress(OSError):
             os.unlink(self._path)
             sync(os.path.dirname(self._path))

@@ -23,7 +23,7 @@ NODE_FILE = re.compile(
 
 
 def check_no_node_file(path: str | os.PathLike[str]) -> None:
-    """Raise FileExistsError if the output of a command would replace a file of a node, or be taken for one."""
+    """Raise FileExistsError if an output file at this path would replace a file of a node, or be mistaken for one."""
     for target in (Path(os.path.abspath(path)), Path(os.path.realpath(path))):  # a link may lead in or out
         for directory in target.parents:
             if NODE_FILE.fullmatch(target.relative_to(directory).as_posix()) and _is_data_directory(directory):
@@ -31,6 +31,9 @@ def check_no_node_file(path: str | os.PathLike[str]) -> None:
 
 
 def _is_data_directory(directory: Path) -> bool:
-    """Return whether the directory has a log with its lock or identity file. Other programs use the name "log" too."""
+    """Return whether the directory has a log together with the log's lock or identity file.
+
+    A file named "log" is not enough, because other programs use that name too.
+    """
     suffixes = ".lock", "/lock", ".identity"
     return any(os.path.isfile(directory / f"{name}{suffix}") for name in LOG_NAMES.values() for suffix in suffixes)

@@ -3,11 +3,12 @@
 A store belongs to the user who owns its log. A new store belongs to the user who creates it. But if root creates it, it
 belongs to the owner of the directory.
 
-New files that root creates belong to the owner of the store. Another user may be allowed to write the log, as with
-fsGroup in Kubernetes. New files of that user get the group and the permissions of the log.
+When root creates a file, the file is given to the owner of the store. A user other than root may also have write access
+to the log, for example through fsGroup in Kubernetes. Files that this user creates get the group and the permissions of
+the log.
 
-No process follows a symbolic link in place of the lock file, log.db.identity or log.db.processes. SQLite and RocksDB
-open their files themselves, and the directory of snapshots may be a link.
+geraft does not follow a symbolic link that replaces the lock file, log.db.identity or log.db.processes. This protection
+does not cover the files that SQLite and RocksDB open themselves. The snapshot directory may be a link.
 """
 
 from __future__ import annotations
@@ -25,8 +26,10 @@ SNAPSHOT_FILE = re.compile(r"snapshot-\d+|applied-code\.json")
 
 
 def other_owner(path: str) -> os.stat_result | None:
-    """Return os.stat of the store at path, or of its directory, if another user owns it. None if this user or root owns
-    it."""
+    """Return the os.stat result of the store at path, or of its directory, if another user owns it.
+
+    Returns None if the current user or root is the owner.
+    """
     user = os.geteuid()
     try:
         is_made = os.path.isfile(path) or (os.path.isdir(path) and bool(os.listdir(path)))
@@ -49,9 +52,9 @@ def keep_owner(path: str, snapshots_directory: str = "") -> os.stat_result | Non
 
 
 def return_files_to_owner(owner: os.stat_result | None, path: str, snapshots_path: str) -> None:
-    """Make files in the store that belong to this user usable for the store's owner.
+    """Make the files that the current user owns in the store usable for the store's owner.
 
-    Such files are created by libraries, and by earlier releases.
+    Libraries and earlier releases create such files without regard to the owner.
     """
     if owner is not None:
         for file, directory in _files_of(path, snapshots_path):
@@ -70,9 +73,10 @@ def check_usable(path: str, snapshots_directory: str) -> None:
 
 
 def _files_of(path: str, snapshots_directory: str) -> Iterator[tuple[str, int | None]]:
-    """Yield the path of each possible file and directory of a store, and a descriptor of its directory if one is open.
+    """Yield a pair for each file and directory that a store may have: its path, and an open descriptor of its parent
+    directory or None.
 
-    Follows no symbolic links, which the owner could point to files of root.
+    Does not follow symbolic links, because the store's owner could point them to files of root.
     """
     for suffix in ("", *STORE_SUFFIXES):
         yield path + suffix, None

@@ -6,11 +6,12 @@
     m write     number of the last write
     s INDEX     session table of the snapshot with that index
 
-Each call is one synced WriteBatch. RocksDB's own checksums cover its files. Each value has another checksum, seeded
-with that of its key, so a value is valid only under its own key. The number in each write distinguishes a damaged WAL
-from one that a crash has torn (write_numbers.py). PATH.lock names the process that holds the store.
+Each call that changes the store is one synced WriteBatch. RocksDB's own checksums cover its files. Each value has an
+additional checksum that is seeded with the checksum of its key, so a value is valid only under its own key. Each write
+carries a sequence number, which distinguishes a damaged WAL from one that a crash has torn (write_numbers.py).
+PATH.lock names the process that holds the store.
 
-The file `geraft-format` marks the directory as a store of geraft. The format numbers are those of SqliteStorage
+The file `geraft-format` marks the directory as a geraft store. The format numbers are the same as for SqliteStorage
 (sqlite_schema.py). The data is not compressed. A forked child can't use the store. This store is not tested with
 simulated power failures, because its writes can't be recorded from Python.
 """
@@ -79,9 +80,10 @@ WAL_HEAD_BYTES: Final = 7
 
 
 class RocksdbStorage(DiskStorage):
-    """A durable store in a RocksDB of its own, created if there is none. Needs `pip install rocksdict~=0.3.29`.
+    """A durable store in a RocksDB of its own, which is created if necessary. Needs `pip install rocksdict~=0.3.29`.
 
-    One process at a time, ensured by an flock on PATH.lock: use a local file system. To copy a store, close it first.
+    An flock on PATH.lock ensures that only one process uses the store, so use a local file system. To copy a store,
+    close it first.
     """
 
     native = True
@@ -197,7 +199,7 @@ class RocksdbStorage(DiskStorage):
         self._commit(changes, state, after_reset(state, snapshot), cuts=True, raises_format=raises_format)
 
     def _write_closing_hint(self, state: StoredState) -> None:
-        """Not needed: RocksDB's WAL contains everything."""
+        """Do nothing. This store needs no hint for the next open(), because RocksDB's WAL contains everything."""
 
     def _required_files(self) -> Iterable[str]:
         return (os.path.join(self.path, "LOCK"),)
@@ -253,10 +255,12 @@ class RocksdbStorage(DiskStorage):
         cuts: bool = False,
         raises_format: bool = False,
     ) -> None:
-        """Commit the changes in one durable step. `after` is then the state of the store.
+        """Commit the changes in one durable write.
 
-        cuts: whether entries are removed. raises_format: whether earlier releases must refuse the store from now on;
-        the format file is then written first.
+        before, after: the state of the store before and after the write.
+        cuts: whether the changes remove entries.
+        raises_format: whether the store gets a newer format version, which earlier releases refuse. The format file is
+        then written first.
         """
         database = self._connected()
         changes.put(WRITE_KEY, self._last_write.next.stamp)
@@ -287,7 +291,8 @@ class RocksdbStorage(DiskStorage):
     # Reading ---------------------------------------------------------------------------------------------------------
 
     def _batches_from(self, database: Rdict, first_index: int) -> Iterator[EntryBatch]:
-        """Yield the batches from the one that holds first_index on. They are a snapshot of the database."""
+        """Yield the batches in order, beginning with the one that holds first_index. All come from one RocksDB
+        snapshot."""
         iterator = database.iter()
         iterator.seek_for_prev(_entry_key(first_index))
         if not iterator.valid() or iterator.key()[:1] != b"e":
@@ -341,8 +346,8 @@ class RocksdbStorage(DiskStorage):
     def _check_wal(self) -> None:
         """Raise StorageCorrupt if RocksDB would drop synced writes from the WAL. Changes nothing.
 
-        Checked before the database is opened for writing, because RocksDB then deletes the WAL after reading what it
-        can.
+        This check must run before the database is opened for writing, because RocksDB then replays the readable part of
+        the WAL and deletes the file.
         """
         with contextlib.closing(_open_database(self.path, read_only=True)) as database:
             self._inspect(database)
@@ -416,16 +421,21 @@ class RocksdbStorage(DiskStorage):
 
 
 def _stored_state(state: StoredState) -> StoredState:
-    """Return the value for STATE_KEY: the state without the ballot, the last entry and the session tables of snapshots.
+    """Return the value for STATE_KEY: the state without the ballot, the last entry and the session tables of
+    snapshots.
 
-    The last batch shows the last entry. Session tables may be large, and this value is rewritten at each truncation.
+    The last entry is left out because it can be read from the last batch. Session tables are left out because they may
+    be large, and this value is rewritten at each truncation.
     """
     snapshots = tuple(replace(snapshot, sessions=b"") for snapshot in state.snapshots)
     return replace(state, ballot=Ballot(0), last_entry=NO_ENTRY, snapshots=snapshots)
 
 
 def _stored_state_unchanged(before: StoredState, after: StoredState) -> bool:
-    """Whether STATE_KEY need not be rewritten. Most writes keep the same objects, so the comparison is cheap."""
+    """Whether the value under STATE_KEY is the same for both states, so that it need not be rewritten.
+
+    The comparison is cheap, because after most writes both states refer to the same objects.
+    """
     return (
         after.terms is before.terms
         and after.configurations is before.configurations
@@ -444,7 +454,7 @@ def _entry_key(index: int) -> bytes:
 
 
 def _without_heads(chunk: bytes) -> bytes:
-    """Return the records in some blocks of a WAL without the headers between them."""
+    """Return a chunk of RocksDB's WAL without the header at the start of each block."""
     blocks = range(0, len(chunk), WAL_BLOCK_BYTES)
     return b"".join(chunk[start + WAL_HEAD_BYTES : start + WAL_BLOCK_BYTES] for start in blocks)
 

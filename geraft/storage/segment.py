@@ -1,13 +1,15 @@
-"""One file of a FileStorage: a header, then one step after the other. Synced bytes are never written again.
+"""A segment, one file of a FileStorage: a header, followed by one record, called a step, for each write.
 
     header   magic, format version, sequence number of the segment, id of the log, checksum; padded to 64 bytes
     step     head (36 bytes), the encoded Step, the encoded batches, one byte END; padded to a multiple of 8 bytes
     ...
     zeros    space for the next steps, so that a sync need not allocate any
 
-A head contains its own offset and the checksum of the previous head, and its checksum is seeded with that of the
-header. So a step is valid only in its place: neither a step of another file nor a leftover of an earlier write is
-accepted.
+Synced bytes are never written again.
+
+The head is the step's own header. It contains its offset and the checksum of the previous head, and its checksum is
+seeded with the checksum of the file header. So a step is valid only in its place: neither a step of another file nor a
+leftover of an earlier write is accepted.
 
 Checksums are CRC-32 (IEEE 802.3). They detect any change within 32 consecutive bits, and any two changed bits within
 512 MiB; one in 4 billion other changes goes undetected.
@@ -33,17 +35,19 @@ from geraft.storage.disk import RESTORE_ADVICE
 from geraft.storage.formats import check_format
 
 FORMAT_VERSION: Final = 2
-"""Format of new segments. Format 1 has the same layout, but releases that write format 1 misread the entries of later
-releases."""
+"""Format version of new segments. Format 1 has the same layout. The number was raised because releases that write
+format 1 would misread the entries of later releases."""
 OLDEST_FORMAT: Final = 1
 MAGIC: Final = b"geraftlg"
 HEADER: Final = struct.Struct("<8sIIQ16s")
-"""Magic, format version, 0, sequence number, id of the log. The checksum of these follows."""
+"""Layout of the file header: magic, format version, a zero, sequence number, id of the log. A checksum of these
+fields follows."""
 HEADER_BYTES: Final = 64
 
 STEP_MAGIC: Final = b"step"
 HEAD: Final = struct.Struct("<4sIQQII")
-"""Magic, size of the Step, size of the batches, offset, checksum of the previous head, checksum of the Step."""
+"""Layout of the header of a write record (step): magic, size of the encoded Step, size of the batches, offset,
+checksum of the previous record's header, checksum of the encoded Step."""
 HEAD_BYTES: Final = HEAD.size + 4
 END: Final = b"\xed"
 ALIGNMENT: Final = 8
@@ -51,7 +55,8 @@ ALIGNMENT: Final = 8
 SECTOR_BYTES: Final = 512
 """Unit in which a disk writes. A power failure during a write may leave only the first part of a sector."""
 AHEAD_BYTES: Final = 256 * 1024
-"""Zeros that are appended when a step exceeds the allocated space. The sync of that step covers them."""
+"""Number of zero bytes that are preallocated when a write exceeds the allocated space. They are synced together with
+that write."""
 CHUNK_BYTES: Final = 64 * 1024
 STEP_BYTES_MAX: Final = 2**32 - 1
 
@@ -63,7 +68,10 @@ def file_name(sequence: int) -> str:
 
 
 class Head(NamedTuple):
-    """The head of a step, and its offset. checksum: of the head itself."""
+    """The header of one write record (step) in a segment file, and the offset of the record.
+
+    checksum: the checksum of this header itself.
+    """
 
     offset: int
     step_bytes: int
@@ -82,12 +90,12 @@ class Head(NamedTuple):
 
     @property
     def end(self) -> int:
-        """Offset of the next step."""
+        """File offset at which the next write record (step) begins."""
         return -(-(self.last_byte + 1) // ALIGNMENT) * ALIGNMENT
 
 
 class Segment:
-    """An open segment file. Closed when the last reference goes, so that readers can finish."""
+    """An open segment file. It is closed only when the last reference is dropped, so that readers can finish."""
 
     def __init__(self, path: str, sequence: int, log_id: bytes, descriptor: int, version: int) -> None:
         self.path: Final = path
@@ -108,7 +116,12 @@ class Segment:
     def pack(
         self, step: store_pb.Step, batches: list[bytes | Pieces], offset: int, previous: int
     ) -> tuple[Head, list[bytes]]:
-        """Return the head of a step at offset, and the step's bytes in pieces. batches: encoded, in order."""
+        """Encode a write record (step) for the given file offset. Return its header, and its bytes as a list of
+        buffers.
+
+        batches: the encoded batches of the step, in order.
+        previous: the checksum of the previous step's header.
+        """
         encoded = step.SerializeToString()
         batches_bytes = sum(map(len, batches))
         if batches_bytes + len(encoded) > STEP_BYTES_MAX:
@@ -127,9 +140,10 @@ class Segment:
         return head, [*buffers, END.ljust(head.end - head.last_byte, b"\0")]
 
     def write(self, pieces: list[bytes], offset: int, room_end: int) -> None:
-        """Write the pieces in a row from offset on. Raises OSError.
+        """Write the buffers consecutively, starting at offset. Raises OSError.
 
-        room_end: if the allocated space runs out, more is allocated for later steps, up to this offset.
+        room_end: the file offset up to which space may be preallocated for later writes, if the allocated space runs
+        out.
         """
         end = offset + sum(map(len, pieces))
         write_all(self.descriptor, pieces, offset)
@@ -141,9 +155,10 @@ class Segment:
         sync_content(self.descriptor)
 
     def _make_room(self, end: int, room_bytes: int) -> None:
-        """Append zeros behind `end`: a sync that need not allocate space is twice as fast.
+        """Preallocate space by writing zeros after offset `end`. A sync that need not allocate space is twice as
+        fast.
 
-        Errors are ignored here, as the write of the next step will raise them.
+        Errors are ignored here, because the next write will raise them.
         """
         self._room = end
         if room_bytes > 0:
@@ -151,7 +166,10 @@ class Segment:
                 self._room += os.pwrite(self.descriptor, bytes(room_bytes), end)
 
     def give_back_room(self) -> None:
-        """Truncate the file to its steps, because no other step follows. An error only wastes space."""
+        """Release the preallocated space at the end of a segment that gets no more writes.
+
+        Errors are ignored, because they only waste space.
+        """
         with contextlib.suppress(OSError):
             os.ftruncate(self.descriptor, self._written)
 
@@ -168,7 +186,7 @@ class Segment:
 
 
 class Window:
-    """Reads a segment in large chunks. For one reader."""
+    """A buffered reader that reads a segment file in large chunks. It must not be shared between threads."""
 
     def __init__(self, segment: Segment) -> None:
         self.segment = segment
@@ -195,7 +213,7 @@ class Window:
         return pieces[0] if len(pieces) == 1 else b"".join(pieces)
 
     def head_at(self, offset: int) -> Head | None:
-        """Return the head of the step at offset; None if there is none, or it is damaged."""
+        """Return the header of the write record (step) at offset; None if there is none, or it is damaged."""
         packed = self.read(offset, HEAD_BYTES)
         if len(packed) < HEAD_BYTES:
             return None
@@ -206,7 +224,7 @@ class Window:
         return Head(offset, step_bytes, batches_bytes, previous, step_checksum, checksum)
 
     def step_of(self, head: Head) -> store_pb.Step | None:
-        """Return the step of that head; None if it is damaged."""
+        """Return the decoded write record (step) that follows this header; None if it is damaged."""
         encoded = self.read(head.offset + HEAD_BYTES, head.step_bytes)
         if len(encoded) < head.step_bytes or crc32(encoded) != head.step_checksum:
             return None
@@ -216,7 +234,10 @@ class Window:
             return None
 
     def damaged_batch(self, head: Head, step: store_pb.Step) -> int | None:
-        """Return the offset of the first damaged batch of the step, or of its damaged END; None if all are intact."""
+        """Check the batches and the END byte of a write record (step).
+
+        Returns the offset of the first damaged part; None if all are intact.
+        """
         offset = head.batches_offset
         for batch in step.batches:
             checksum, left, position = 0, batch.size_bytes, offset
@@ -243,7 +264,10 @@ class Window:
         return used
 
     def step_follows(self, offset: int) -> bool:
-        """Whether the head of another step follows anywhere. If so, the step at offset was synced before it."""
+        """Whether the header of another write record (step) occurs anywhere after offset.
+
+        If so, the step at offset was complete and synced before the later step was written.
+        """
         position = offset
         while len(piece := self.read(position, 1024 * 1024)) >= HEAD_BYTES:
             at = piece.find(STEP_MAGIC)
@@ -281,7 +305,10 @@ class Window:
 
 
 def create_segment(directory: str, sequence: int, log_id: bytes, first_step: store_pb.Step) -> tuple[Segment, Head]:
-    """Create a segment file that begins with the step, atomically and durably. Raises OSError."""
+    """Create a segment file with first_step as its first record, atomically and durably.
+
+    Returns the segment and the header of that record. Raises OSError.
+    """
     path = os.path.join(directory, file_name(sequence))
     with new_file(path, path + ".new") as descriptor:
         segment = Segment(path, sequence, log_id, descriptor, FORMAT_VERSION)

@@ -18,8 +18,10 @@ from geraft.files import make_directory, make_private, new_file, open_file, sync
 
 CHUNK_BYTES = 256 * 1024
 UNSYNCED_BYTES_MAX = 4 * 1024 * 1024
-"""A snapshot file is synced each time it has grown by this much. While the disk works off one large sync, the syncs of
-the log wait, and so do all writes."""
+"""Number of bytes after which a growing snapshot file is synced.
+
+One large sync at the end would occupy the disk, and so delay the syncs of the log and all writes to the cluster.
+"""
 
 
 class SnapshotRepository(ABC):
@@ -27,9 +29,11 @@ class SnapshotRepository(ABC):
 
     durable: whether saved snapshots survive the end of the process. If False, the repository suits only a log in
     memory.
-    local_directory: directory of its files on this machine, "" if it has none. Two running nodes can't share one.
+    local_directory: the directory of its files on this machine; "" if it has none. Two running nodes can't share a
+    directory.
 
-    A repository needs no checksum, as the node has its own. An exception counts as a failed snapshot.
+    A repository needs no checksum, because the node verifies snapshots with its own. If a method raises an exception,
+    the node treats the snapshot as failed.
     """
 
     durable: bool = True
@@ -179,15 +183,15 @@ class FsspecRepository(SnapshotRepository):
 
         FsspecRepository("s3://bucket/cluster/n1", key=..., secret=...)
 
-    url: must belong to this node alone; created if necessary.
+    url: the location of the snapshots, which is created if necessary. It must belong to this node alone.
     options: arguments of the fsspec file system.
 
     Writes each file under a temporary name first. Every file ends with its length and checksum, so a partial file is
     never read as a snapshot. On the local file system files are synced; elsewhere durability depends on the file
     system.
 
-    Raises ConfigError if fsspec or the package for the URL's protocol is missing. Also for a network file system in a
-    process patched by gevent, where the event loop of fsspec does not work.
+    Raises ConfigError if fsspec or the package for the URL's protocol is missing. Also raises ConfigError for a network
+    file system in a process patched by gevent, because the event loop of fsspec does not work there.
     """
 
     def __init__(self, url: str, **options: Any) -> None:
@@ -274,7 +278,12 @@ class FsspecRepository(SnapshotRepository):
 
     @contextlib.contextmanager
     def _errors(self, done: str) -> Iterator[None]:
-        """Raise StorageFailed for the OSErrors of file systems. Errors of geraft and of the chunks' source pass."""
+        """Convert an OSError of the file system to StorageFailed.
+
+        Errors of geraft, and other errors of the code that produces the chunks, propagate unchanged.
+
+        done: the past participle for the error message, such as "read".
+        """
         try:
             yield
         except FileNotFoundError as error:
@@ -284,7 +293,7 @@ class FsspecRepository(SnapshotRepository):
 
 
 def _framed(chunks: Iterable[bytes]) -> Iterator[bytes]:
-    """Content of a snapshot file: MAGIC, the snapshot, and TRAILER, by which reading detects damage."""
+    """Yield the content of a snapshot file: MAGIC, the chunks, and a TRAILER that lets readers detect damage."""
     length, checksum = 0, 0
     yield MAGIC
     for chunk in chunks:
@@ -295,7 +304,10 @@ def _framed(chunks: Iterable[bytes]) -> Iterator[bytes]:
 
 
 def _blocks(pieces: Iterable[bytes]) -> Iterator[bytes]:
-    """Join small pieces into blocks of at least CHUNK_BYTES, except for the last: an app may yield single rows."""
+    """Join small pieces into blocks of at least CHUNK_BYTES; only the last block may be smaller.
+
+    This avoids many small writes if an app yields its snapshot row by row.
+    """
     waiting: list[bytes] = []
     size_bytes = 0
     for piece in pieces:
@@ -308,7 +320,8 @@ def _blocks(pieces: Iterable[bytes]) -> Iterator[bytes]:
 
 
 def _with_syncs(pieces: Iterable[bytes], path: str) -> Iterator[bytes]:
-    """Pass the pieces on to the code that writes the file, and sync the file after each UNSYNCED_BYTES_MAX."""
+    """Yield the pieces unchanged to the code that writes the file, and sync the file after every UNSYNCED_BYTES_MAX
+    bytes."""
     unsynced_bytes = 0
     for piece in pieces:
         yield piece
@@ -319,12 +332,13 @@ def _with_syncs(pieces: Iterable[bytes], path: str) -> Iterator[bytes]:
 
 
 def is_local_file_system(files: Any) -> bool:
-    """Whether an fsspec file system is that of this machine, without a cache or directory in front of it."""
+    """Whether an fsspec file system is the plain local one, not wrapped in a caching or directory file system."""
     return getattr(files, "fs", None) is None and "file" in _protocols(files)
 
 
 def _protocols(files: Any) -> set[str]:
-    """Protocols of an fsspec file system, and of those that it wraps, as a cache or a directory does."""
+    """Return the protocols of an fsspec file system. For a wrapper such as a cache, include the protocols of the
+    wrapped file systems."""
     protocols: set[str] = set()
     while files is not None:
         protocols |= {files.protocol} if isinstance(files.protocol, str) else set(files.protocol)

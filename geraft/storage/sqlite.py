@@ -14,10 +14,14 @@ holds them.
 
 The views `batches` and `entries` (sqlite_schema.py) are for people; geraft does not read them.
 
-Every row has a checksum, so damaged data is refused and never served. SQLite checks its WAL itself, but takes a damaged
-frame for the torn end that a crash leaves, and drops all that follows. The stamp that each write leaves in `log` or
-`checkpoint` distinguishes the two cases (write_numbers.py). A B-tree page that has lost its last rows looks like a
-shorter log; the checkpoint row reveals it.
+Every row has a checksum, so damaged data is refused and never served. Two kinds of damage need further checks:
+
+SQLite checks its WAL itself, but treats a damaged frame as a write that a crash has torn, and drops all later frames.
+To distinguish damage from a torn write, each write stores its sequence number, the stamp, in `log` or `checkpoint`
+(write_numbers.py).
+
+If a B-tree page loses its last rows, the log merely looks shorter. The last entry recorded in `checkpoint` reveals that
+loss.
 """
 
 from __future__ import annotations
@@ -92,17 +96,24 @@ BatchRow = tuple[int, int, int, int, int, bytes, bytes | Pieces]
 """A row of `log`."""
 
 WAL_BYTES_MAX: Final = 4 * 1024 * 1024
-"""WAL growth after which its pages are moved into the file. With a larger value a single move takes longer, and delays
-the write that starts it. With a smaller one, pages that change often are moved more often."""
+"""Number of bytes written to the WAL after which a checkpoint moves its pages into the database file.
+
+With a larger value each checkpoint takes longer, and delays the write that starts it. With a smaller value, frequently
+changed pages are copied more often.
+"""
 AHEAD_BYTES: Final = 512 * 1024
-"""Zeros appended to the WAL at a time: a sync that need not allocate space is twice as fast."""
+"""Number of zero bytes that are preallocated in the WAL at a time. A sync that need not allocate space is twice as
+fast."""
 BACKLOG_BYTES_MAX: Final = 4 * WAL_BYTES_MAX
-"""If more bytes than this wait in the WAL, a background thread moves them into the file, so that writes go on. The WAL
-grows as long as a SQL tool reads, and afterwards all of it must be moved."""
+"""WAL backlog above which the checkpoint runs in a background thread, so that it does not block writes.
+
+Such a backlog builds up while an external SQL tool reads the store, because a reader holds checkpoints back.
+"""
 WAL_BYTES_KEPT: Final = 16 * 1024 * 1024
 """Size to which SQLite truncates a WAL that one huge entry has enlarged."""
 TOOL_SECONDS_MAX: Final = 60.0
-"""Time for which a write waits for a SQL tool. A node gives up earlier, after Config.storage_stall_seconds."""
+"""How long a write waits for an external SQL tool to release its lock on the file. A node gives up earlier, after
+Config.storage_stall_seconds."""
 
 # Errors of the device or the system, in contrast to damaged data.
 DEVICE_ERRORS: Final = {
@@ -129,12 +140,14 @@ INSERT_BATCH: Final = (
     "INSERT INTO log (first_index, last_index, term, kind, checksum, stamp, entries) VALUES (?, ?, ?, ?, ?, ?, ?)"
 )
 INSERT_LARGE_BATCH: Final = INSERT_BATCH.removesuffix("?)") + "zeroblob(?))"
-"""Inserts the row of a large batch without its entries, which are then written in pieces. As a parameter of the
-statement, SQLite would copy them twice."""
+"""SQL that inserts the row of a large batch with an empty blob, into which the entries are then written in pieces.
+
+If the entries were a parameter of the statement, SQLite would copy them twice.
+"""
 INSERT_CONFIGURATION: Final = "INSERT INTO configurations (entry_index, checksum, configuration) VALUES (?, ?, ?)"
 CHECKPOINTING: Final = "moving the WAL into the file"
 UPDATE_STAMP: Final = "UPDATE checkpoint SET stamp = ?"
-"""Stores the stamp of a write that adds no row to `log`."""
+"""SQL that stores the sequence number (stamp) of a write that adds no row to `log`."""
 UPDATE_BALLOT: Final = "UPDATE ballot SET term = ?, voted_for = ?, silent_seconds = ?, checksum = ?"
 UPDATE_BASE: Final = "UPDATE base SET term = ?, entry_index = ?, snapshots = ?, checksum = ?"
 INSERT_SNAPSHOT: Final = (
@@ -153,21 +166,21 @@ SELECT_RANGE: Final = (
 
 
 class SqliteStorage(DiskStorage):
-    """A durable store in one SQLite file. The file and its directory are created if there are none.
+    """A durable store in one SQLite file. The file and its directory are created if necessary.
 
     synchronous: "FULL" waits for the disk in every write, as Raft requires. With "NORMAL" and "OFF" the store survives
-    a crash of the process but not one of the machine: the node may then lose a vote or an acknowledged entry, and must
-    not be started with this store again.
+    a crash of the process, but not a crash of the machine. After a machine crash the node may have lost a vote or an
+    acknowledged entry, and must not be started with this store again.
 
-    One process at a time, ensured by an flock on PATH.lock: use a local file system. To copy a store, close it first or
-    use SQLite's backup.
+    An flock on PATH.lock ensures that only one process uses the store, so use a local file system. To copy a store,
+    close it first or use SQLite's backup.
 
-    Each byte is written twice: to the WAL, and then to the file. The longest pauses occur while the WAL is moved into
-    the file, every 4 MiB. Later entries reuse the pages that compaction has freed.
+    Each byte is written twice: to the WAL, and then to the file. The longest pauses occur at checkpoints, which move
+    the WAL into the file every 4 MiB. Later entries reuse the pages that compaction has freed.
 
     Other tools must only read the file. In SQLite before 3.51.3, two connections that write or checkpoint at the same
-    moment can damage it (3.50.7 and 3.44.6 also have the correction). The view `entries` reads each batch, which is
-    slow for a log of gigabytes.
+    moment can damage it (3.50.7 and 3.44.6 also have the fix). A query on the view `entries` reads every batch, which
+    is slow for a log of gigabytes.
     """
 
     native = True
@@ -197,7 +210,8 @@ class SqliteStorage(DiskStorage):
     def peek_node_id(self) -> str:
         """Return the id of the store's node; "" if it has none or can't be read.
 
-        Works while another process has the store open. Reads as a SQL tool does, and leaves all checks to `open`.
+        Works while another process has the store open. It reads the file like an external SQL tool, without the checks
+        of open().
         """
         if self.was_open_in_parent:
             return ""
@@ -243,7 +257,7 @@ class SqliteStorage(DiskStorage):
         return state
 
     def _migrate(self, version: int) -> None:
-        """Migrate to INITIAL_FORMAT, completely or not at all. The old bytes stay until the change is durable."""
+        """Migrate the store to INITIAL_FORMAT atomically. The old data stays on disk until the change is durable."""
         self._check_wal_header()
         with contextlib.closing(self._connect("rw")) as writer:
             writer.execute("PRAGMA synchronous = FULL")
@@ -386,9 +400,11 @@ class SqliteStorage(DiskStorage):
             self._checkpoint(writer, after.last_entry.index)
 
     def _append_row(self, state: StoredState, batch: EntryBatch) -> bool:
-        """Write a batch that needs nothing but one more row in `log`, as most do. Returns False for any other batch.
+        """Try the fast path for a write that only appends one row to `log`, as most writes do.
 
-        One statement is a transaction by itself, which saves a quarter of the CPU time.
+        Returns True if the batch was written. Returns False, and writes nothing, if the batch needs the general path.
+
+        The fast path is a single INSERT without BEGIN and COMMIT, which saves a quarter of the CPU time.
         """
         if not (
             batch.first_index == state.last_entry.index + 1
@@ -414,21 +430,27 @@ class SqliteStorage(DiskStorage):
         return True
 
     def _raise_format(self, writer: sqlite3.Connection, due: bool) -> None:
-        """Raise the store's format if necessary, so that releases which could not apply this transaction's entries
-        refuse the store."""
+        """Increase the store's format version if `due` is set.
+
+        Earlier releases, which could not apply the entries of this transaction, then refuse to open the store.
+        """
         if due:
             raise_format(writer)
             # No rollback needed: after a failed transaction the store accepts no more writes.
             self._format = FORMAT_VERSION
 
     def _make_room(self) -> None:
-        """Allocate space at the end of the WAL. Within a transaction, so that no SQL tool writes there meanwhile."""
+        """Preallocate space at the end of the WAL. Call it within a transaction, so that no external SQL tool writes
+        to the WAL meanwhile."""
         self._room_bytes = self._wal_bytes + AHEAD_BYTES
         with contextlib.suppress(OSError):  # else the WAL grows by itself
             lengthen(self.path + "-wal", AHEAD_BYTES, WAL_BYTES_MAX)
 
     def _sync_in_full(self) -> None:
-        """Make the last transaction durable on macOS, whose SQLite only keeps writes in order, even with fullfsync."""
+        """Flush the last transaction to the disk on macOS.
+
+        The SQLite of macOS only guarantees the order of writes, not their durability, even with PRAGMA fullfsync.
+        """
         if self._synchronous == "FULL":
             sync_through_library(self.path)
 
@@ -440,9 +462,12 @@ class SqliteStorage(DiskStorage):
 
     @contextlib.contextmanager
     def _transaction(self, *, after: StoredState, cuts: bool, wal_bytes: int) -> Iterator[sqlite3.Connection]:
-        """Run the statements of the with block in one durable transaction. `after` is then the state of the store.
+        """Run the statements of the with block in one durable transaction. Yields the connection for these
+        statements.
 
-        cuts: whether entries are removed. wal_bytes: approximate growth of the WAL.
+        after: the state of the store after the transaction.
+        cuts: whether the transaction removes entries.
+        wal_bytes: the approximate number of bytes by which the WAL grows.
         """
         self._writable_state()
         writer = self._connected()
@@ -499,7 +524,8 @@ class SqliteStorage(DiskStorage):
                     writer.execute(INSERT_CONFIGURATION, _configuration_row(index, configuration))
 
     def _rewrite_outline(self, writer: sqlite3.Connection, after: StoredState) -> None:
-        """Rewrite base, terms and configurations. There are few of them."""
+        """Rewrite the tables `base`, `terms` and `configurations` from the state `after`. These tables have few
+        rows."""
         writer.execute(UPDATE_BASE, _base_row(after))
         writer.execute("DELETE FROM terms")
         writer.executemany("INSERT INTO terms VALUES (?, ?, ?)", [(*each, checksum_of(*each)) for each in after.terms])
@@ -509,8 +535,10 @@ class SqliteStorage(DiskStorage):
     def _execute_with_retries(
         self, writer: sqlite3.Connection, statement: str, values: Sequence[object] = ()
     ) -> sqlite3.Cursor:
-        """Execute a statement of a write, and wait if a SQL tool holds the write lock. Only a write's first statement
-        may wait."""
+        """Execute a write statement, and retry it while an external SQL tool holds SQLite's write lock.
+
+        Only the first statement of a write can have to wait, because the store holds the lock from then on.
+        """
         while True:
             try:
                 cursor = writer.execute(statement, values)
@@ -524,9 +552,10 @@ class SqliteStorage(DiskStorage):
                 return cursor
 
     def _checkpoint(self, writer: sqlite3.Connection, last_index: int) -> None:
-        """Move the pages of the WAL into the file, so that the WAL starts over. Does not wait for readers or SQL tools.
+        """Checkpoint the WAL into the database file, so that the WAL starts over. Does not wait for readers or
+        external SQL tools.
 
-        The last write is durable already, so an error here is raised by the next write.
+        An error is not raised here, because the last write is already durable. The next write raises it instead.
         """
         if self._background_move is not None:
             return
@@ -551,7 +580,7 @@ class SqliteStorage(DiskStorage):
         self._backlog_bytes = (frames - moved) * PAGE_BYTES
 
     def _checkpoint_in_background(self) -> None:
-        """The thread that moves a large backlog."""
+        """Checkpoint a large WAL backlog. Runs on a background thread."""
         background_move = self._background_move
         try:
             with contextlib.closing(self._connect("rw")) as connection:
@@ -565,7 +594,8 @@ class SqliteStorage(DiskStorage):
             background_move.release()
 
     def _write_checkpoint(self, writer: sqlite3.Connection, last_index: int) -> None:
-        """Update the checkpoint row, within a transaction or as one of its own."""
+        """Update the row of the table `checkpoint`, in the open transaction if there is one, else in autocommit
+        mode."""
         self._execute_with_retries(
             writer,
             "UPDATE checkpoint SET last_index = ?, checksum = ?, stamp = ?",
@@ -585,10 +615,10 @@ class SqliteStorage(DiskStorage):
     # Reading ---------------------------------------------------------------------------------------------------------
 
     def _select(self, first_index: int, last_index: int, bytes_max: int) -> tuple[list[EntryBatch], bool]:
-        """Return the selected batches, and whether none is missing. Batches that were omitted because of bytes_max do
-        not count.
+        """Read the batches with the entries [first_index, last_index], up to about bytes_max.
 
-        All rows come from one snapshot of the file.
+        Returns the batches, and True if no requested entry is missing from the store. Entries that were left out
+        because of bytes_max do not count as missing. All rows come from one snapshot of the file.
         """
         try:
             reader = self._idle_readers.pop()
@@ -717,7 +747,12 @@ class SqliteStorage(DiskStorage):
     def _checked(
         self, reader: sqlite3.Connection, table: str, columns: str, rows: int | None = None
     ) -> list[tuple[Any, ...]]:
-        """Return the rows of a small table in the order of their key. Raises StorageCorrupt for a wrong checksum."""
+        """Return the rows of a small table in rowid order, after verifying their checksums.
+
+        rows: the expected number of rows; None for any number.
+
+        Raises StorageCorrupt for a wrong checksum or a wrong number of rows.
+        """
         found = reader.execute(f"SELECT {columns}, checksum FROM {table} ORDER BY rowid").fetchall()
         if rows is not None and len(found) != rows:
             raise self._corrupt(f"its table {table} has {len(found)} rows instead of {rows}")
@@ -759,10 +794,13 @@ class SqliteStorage(DiskStorage):
             )
 
     def _rewrite_wal(self) -> None:
-        """Make the contents durable before they are relied on. Called with SQLite's write lock.
+        """Write the whole WAL again and sync it, so that its contents are durable before the node relies on them.
 
-        A process killed between a write and its sync leaves a transaction that exists only in the page cache. After a
-        failed sync the page cache counts as clean, and only bytes that are written again reach the disk.
+        If a process is killed between a write and its sync, the transaction exists only in the page cache. A sync alone
+        would not be enough: after a failed sync the kernel marks the cached pages as clean, so they reach the disk only
+        if they are written again.
+
+        The caller must hold SQLite's write lock.
         """
         if self._synchronous != "FULL":
             return
@@ -794,18 +832,23 @@ class SqliteStorage(DiskStorage):
             self._check_wal(32 + frames * (24 + PAGE_BYTES) if frames else 0)
 
     def _check_wal_header(self) -> None:
-        """Raise StorageCorrupt if SQLite would ignore the whole WAL. SQLite syncs the header before anything else."""
+        """Raise StorageCorrupt if the WAL header is damaged, in which case SQLite would ignore the whole WAL.
+
+        A crash can't explain such damage, because SQLite syncs the header before it writes anything else.
+        """
         with contextlib.suppress(FileNotFoundError), open(self.path + "-wal", "rb") as wal:
             header = wal.read(33)
             if len(header) > 32 and not has_wal_checksum(header[:32]):
                 raise self._corrupt("the header of its WAL is damaged, so the newest entries are lost")
 
     def _check_wal(self, end: int) -> None:
-        """Raise StorageCorrupt if SQLite dropped synced writes from the WAL. end: the end of the part that SQLite
-        accepted.
+        """Raise StorageCorrupt if SQLite has dropped synced writes from the WAL.
 
-        The last write is taken from that part, not from the tables: newer pages may have been moved into the file
-        already, and older ones in the WAL hide them.
+        end: the offset at which the part of the WAL that SQLite accepted ends.
+
+        The number of the last valid write is read from the accepted part of the WAL, not from the tables. The tables
+        are not reliable here: a checkpoint may already have moved newer pages into the file, and older copies of these
+        pages in the WAL then hide them.
         """
         wal = self.path + "-wal"
         with contextlib.suppress(FileNotFoundError):

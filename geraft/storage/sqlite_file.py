@@ -19,7 +19,7 @@ from geraft.storage.sqlite_schema import APPLICATION_ID, FORMAT_VERSION, OLDEST_
 
 PAGE_BYTES: Final = 4096
 BUSY_TIMEOUT_SECONDS: Final = 5.0
-"""Time for which SQLite itself waits, at each statement, for a SQL tool that holds the file."""
+"""SQLite's busy timeout: how long each statement waits for an external SQL tool that has locked the file."""
 
 
 def create_store(path: str) -> None:
@@ -101,11 +101,13 @@ def connect(database: str, *, uri: bool = False) -> sqlite3.Connection:
 
 
 class WalGuard:
-    """Locks that keep SQL tools from deleting the WAL of an open store.
+    """Locks that keep external SQL tools from deleting the WAL of an open store.
 
     SQLite's own locks belong to the process, and the system drops them when the process closes any descriptor of the
-    file, for example after copying it. The next SQL tool that ends would then consider itself the last user, and delete
-    the WAL that the store still writes to. These locks cover the same bytes but belong to descriptors of their own.
+    file, for example after copying it. The next SQL tool to close the database would then consider itself the last
+    user, and delete the WAL that the store still writes to. The locks of this class cover the same bytes, but belong to
+    their own file descriptors and so are not dropped.
+
     Source: https://www.sqlite.org/howtocorrupt.html, section 2.2; fcntl(2), open file description locks.
     """
 

@@ -1,9 +1,9 @@
 """The tables and views of a SqliteStorage, and migrations from earlier formats.
 
-format 1   the log without stamps; at first also without base and snapshots
-format 2   a stamp in each write; later the ballot has silent_seconds
-format 3   the same tables, with a number that all earlier releases refuse with a clear message
-format 4   the same tables, in a cluster of feature level 2 or above; release 0.1.0 refuses them
+format 1   writes have no sequence numbers; early stores also lack the tables `base` and `snapshots`
+format 2   each write stores its sequence number (stamp); later stores also have the column ballot.silent_seconds
+format 3   the same tables; the number was raised so that all earlier releases refuse the store with a clear message
+format 4   the same tables, in a cluster of feature level 2 or above; release 0.1.0 refuses the store
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from zlib import crc32
 from geraft.storage.write_numbers import WriteNumber
 
 FORMAT_VERSION: Final = 4
-"""Stored as PRAGMA user_version."""
+"""The newest format version that this release supports. A store keeps its version in PRAGMA user_version."""
 INITIAL_FORMAT: Final = 3
 """Format of a new store, until the cluster's feature level exceeds 1. Release 0.1.0 can open it."""
 OLDEST_FORMAT: Final = 1
@@ -30,9 +30,10 @@ def checksum_of(*values: object) -> int:
 
 
 class Table(NamedTuple):
-    """A table. columns: the key first; the others are NOT NULL.
+    """The definition of one table of the store.
 
-    first_row: the row in a new store. A migration fills missing columns with its values.
+    columns: the Python type of each column, by name. The first column is the primary key, and the others are NOT NULL.
+    first_row: the row that the table has in a new store. A migration also uses its values for missing columns.
     """
 
     columns: dict[str, type[Any]]
@@ -154,7 +155,8 @@ def _set_format(connection: sqlite3.Connection, version: int) -> None:
 def migrate(connection: sqlite3.Connection) -> str:
     """Migrate a store of an earlier format to INITIAL_FORMAT in one transaction. Its contents stay the same.
 
-    Returns a description of damage, in which case nothing has changed, or "". Raises sqlite3.Error.
+    Returns "" on success. If the store is damaged, changes nothing and returns a description of the damage. Raises
+    sqlite3.Error.
     """
     with _transaction_on(connection):
         if damaged := _damaged(connection):
@@ -183,7 +185,8 @@ def _columns_of(connection: sqlite3.Connection, table: str) -> list[str]:
 
 
 def _damaged(connection: sqlite3.Connection) -> str:
-    """Return the name of a damaged table whose checksum the migration would rewrite; "" if there is none."""
+    """Verify the tables whose checksums a migration rewrites. Return the name of a damaged table; "" if there is
+    none."""
     silence = ", silent_seconds" if "silent_seconds" in _columns_of(connection, "ballot") else ""
     for table, columns in (
         ("meta", "format_version, cluster_id, node_id, store_id"),
@@ -230,7 +233,7 @@ ORDER BY first_index
 
 
 def _varint_bytes(number: str) -> str:
-    """SQL for the size of a protobuf varint of that column."""
+    """Return SQL for the number of bytes that the column `number` takes as a protobuf varint."""
     sizes = " ".join(f"WHEN {number} < {1 << 7 * size} THEN {size}" for size in range(1, 9))
     return f"(CASE {sizes} ELSE 9 END)"
 
@@ -242,7 +245,10 @@ def _byte(number: int) -> str:
 
 
 def _length() -> tuple[str, str]:
-    """Return SQL for the size and the value of the varint, of up to four bytes, at the beginning of `length_hex`."""
+    """Return two SQL expressions for the varint at the beginning of `length_hex`: its size in bytes, and its value.
+
+    The varint may have up to four bytes.
+    """
     first, second, third, fourth = (_byte(number) for number in range(1, 5))
     size = f"(CASE WHEN {first} < 128 THEN 1 WHEN {second} < 128 THEN 2 WHEN {third} < 128 THEN 3 ELSE 4 END)"
     two = f"{first} % 128 + {second} % 128 * 128"

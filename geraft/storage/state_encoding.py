@@ -1,4 +1,5 @@
-"""StoredState and its parts as protobuf (proto/file_store.proto), and the steps of a FileStorage that change it."""
+"""Protobuf encoding of StoredState (proto/file_store.proto), and the effect of a FileStorage's write records (steps)
+on that state."""
 
 from __future__ import annotations
 
@@ -37,7 +38,10 @@ class StoredBatchInfo(NamedTuple):
 
 
 def after_step(state: StoredState, step: store_pb.Step, batches: Sequence[StoredBatchInfo]) -> StoredState:
-    """Return the state after the step. batches: those of the step."""
+    """Return the state that results from applying one write record (step) of a FileStorage.
+
+    batches: the metadata of the batches that the step contains.
+    """
     identity = _decode_identity(step.identity) if step.HasField("identity") else None
     ballot = decode_ballot(step.ballot) if step.HasField("ballot") else None
     if batches or identity is not None or ballot is not None:

@@ -1,5 +1,7 @@
-"""Locks of stores: lock files that name their holder, and claims, which keep a store locked before and between
-opens."""
+"""File locks for stores. Each lock file names the process that holds it.
+
+A process can also claim a store, that is, keep it locked before it is opened and between two opens.
+"""
 
 from __future__ import annotations
 
@@ -21,8 +23,10 @@ class FileLock:
         self._shared: FileLock | None = None
 
     def share(self) -> FileLock | None:
-        """Return a second FileLock on the file, which stays locked until both are released. None if it is shared
-        already."""
+        """Return a second FileLock for the same lock. The file stays locked until both objects are released.
+
+        Returns None if this lock is already shared or has been released.
+        """
         if self._descriptor is None or (self._shared is not None and self._shared._descriptor is not None):
             return None
         self._shared = FileLock(os.dup(self._descriptor))
@@ -58,9 +62,11 @@ def _locked_error(path: str, holder: int, address: str) -> StorageLocked:
 
 
 def lock_store(name: str, path: str) -> FileLock:
-    """Lock the file `name` for the store at path, with this process's claim if there is one.
+    """Acquire the lock file `name` for the store at path. If this process has claimed the store, reuse the lock of
+    the claim.
 
-    Creates the file and its directory if needed. Raises StorageLocked with the holder and how to reach its node.
+    Creates the file and its directory if needed. Raises StorageLocked, which names the holding process and the address
+    of its node.
     """
     claimed = _claims.get(name)
     return (claimed.share() if claimed is not None else None) or lock_ignoring_claims(name, path)
@@ -122,7 +128,8 @@ def _write_holder(descriptor: int) -> None:
 
 
 def _read_holder(descriptor: int) -> tuple[int, str]:
-    """Return the process id in a lock file, 0 if unknown, and the address of its node, "" if it runs none."""
+    """Return the process id and the node address in a lock file. The id is 0 if it is unknown, and the address is ""
+    if the process runs no node."""
     holder, _, address = os.pread(descriptor, 1000, 0).decode("ascii", "replace").strip().partition("\n")
     return int(holder) if holder.isdigit() else 0, address if is_address(address) else ""
 
@@ -162,7 +169,8 @@ def is_held(name: str) -> bool:
 # processes out in between.
 
 _claims: dict[str, FileLock] = {}
-"""Path of a lock file -> the lock for the store that this process opens next."""
+"""Locks that this process has acquired in advance, by the path of the lock file. The next open of the store uses the
+lock."""
 
 _locks_without_store: weakref.WeakSet[FileLock] = weakref.WeakSet()
 """Locks that belong to no store. A forked child must release them, or it would hold them for its whole life. Stores
@@ -186,17 +194,22 @@ os.register_at_fork(after_in_child=_release_after_fork)
 
 
 def claim(name: str, path: str) -> None:
-    """Lock the store at path now, for the next open in this process, until drop_claim. Raises as lock_store does."""
+    """Lock the store at path in advance, so that only this process can open it. The lock is held until drop_claim().
+
+    name: the path of the lock file.
+
+    Raises the errors of lock_store().
+    """
     claim_with_lock(name, lock_ignoring_claims(name, path))
 
 
 def claim_with_lock(name: str, lock: FileLock) -> None:
-    """Claim a store with a lock that this process already holds."""
+    """Reserve a store for the next open in this process, like claim(), with a lock that the process already holds."""
     _claims[name] = release_in_children(lock)
 
 
 def drop_claim(name: str) -> None:
-    """End the claim. If the store was opened meanwhile, it keeps its own lock."""
+    """Release the lock that claim() acquired in advance. If the store was opened meanwhile, it keeps its own lock."""
     lock = _claims.pop(name, None)
     if lock is not None:
         lock.release()

@@ -54,7 +54,7 @@ def resolve_overlaps(batches: Sequence[EntryBatch]) -> Sequence[EntryBatch]:
 
 
 def check_no_gap(state: StoredState, batches: Sequence[EntryBatch], *, path: str = "") -> None:
-    """Raise LogGap if one of the batches, each in turn, would not join the log."""
+    """Raise LogGap unless each batch, written in order, would start after the base and leave no gap in the log."""
     last_index = state.last_entry.index
     for batch in batches:
         if not state.first_index <= batch.first_index <= last_index + 1:
@@ -72,7 +72,10 @@ def check_no_gap(state: StoredState, batches: Sequence[EntryBatch], *, path: str
 def after_write(
     state: StoredState, identity: Identity | None, ballot: Ballot | None, resolved: Sequence[BatchInfo]
 ) -> StoredState:
-    """Return the state after a write of batches without overlaps. Unchanged tuples stay the same objects."""
+    """Return the state after a write. Tuples that do not change remain the same objects.
+
+    resolved: the written batches, which must not overlap (see resolve_overlaps).
+    """
     terms, configurations, last_entry = state.terms, state.configurations, state.last_entry
     if resolved and resolved[0].first_index <= last_entry.index:
         terms, configurations = truncated_outline(resolved[0].first_index, terms, configurations)

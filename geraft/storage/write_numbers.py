@@ -1,8 +1,8 @@
 """Sequence numbers for the writes to a write-ahead log (WAL). They reveal a lost write.
 
-SQLite and RocksDB take damaged bytes in their WAL for the torn end that a crash leaves, and silently drop all that
-follows. But geraft syncs each write before the next one begins, so a crash can tear only the last one. If the WAL
-contains a write that comes two or more after the last readable one, a synced write was lost in between.
+SQLite and RocksDB treat damaged bytes in their WAL as a write that a crash has torn, and silently drop all that
+follows. But geraft syncs each write before the next one begins, so a crash can tear only the last write. Let N be the
+number of the last readable write. If the WAL also contains write N + 2 or a later one, a synced write was lost.
 """
 
 from __future__ import annotations
@@ -18,8 +18,10 @@ CHUNK_BYTES: Final = 1024 * 1024
 
 
 class WriteNumber(NamedTuple):
-    """The number of a write. series: random bytes that identify the store, so that no other bytes are mistaken for a
-    stamp."""
+    """The sequence number of one write to a store. Its encoded form in the WAL is called a stamp.
+
+    series: random bytes that identify the store, so that other data in the WAL is not mistaken for a stamp.
+    """
 
     series: bytes
     number: int
@@ -30,7 +32,7 @@ class WriteNumber(NamedTuple):
 
     @classmethod
     def of(cls, stamp: object) -> Self | None:
-        """Decode a stamp; None if the bytes are not a stamp."""
+        """Decode the result of the property `stamp`; return None if the value is not a valid stamp."""
         if not isinstance(stamp, bytes) or len(stamp) != STAMP_BYTES or crc32(stamp[:-4]) != _number(stamp[-4:]):
             return None
         return cls(stamp[:SERIES_BYTES], _number(stamp[SERIES_BYTES:-4]))
@@ -41,7 +43,7 @@ class WriteNumber(NamedTuple):
 
     @property
     def stamp(self) -> bytes:
-        """The bytes that the write adds to the WAL."""
+        """This write number, encoded with a checksum. The write stores these bytes in the WAL."""
         head = self.series + self.number.to_bytes(8, "big")
         return head + crc32(head).to_bytes(4, "big")
 
@@ -58,7 +60,10 @@ class WriteNumber(NamedTuple):
 
 
 def newest_in(chunks: Iterable[bytes], last: WriteNumber) -> int:
-    """Return the highest write number anywhere in a file, given in chunks, of the store that `last` belongs to."""
+    """Scan a file, given in chunks, and return the highest write number in it.
+
+    last: any write number of the store. Only numbers of the same series count.
+    """
     newest, kept = 0, b""
     for chunk in chunks:
         content = kept + chunk

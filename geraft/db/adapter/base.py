@@ -1,6 +1,5 @@
-"""BaseConnection: the part of a connection that cursors use. It has opening, transaction control, and hooks for
-subclasses.
-"""
+"""BaseConnection: the part of a connection that cursors use. It opens the database, controls transactions, and
+provides hooks for subclasses."""
 
 from __future__ import annotations
 
@@ -86,16 +85,20 @@ class BaseConnection:
     # Methods for a subclass
 
     def _run(self, step: Callable[[], T], keyword: str) -> T:
-        """Call `step`, which starts one statement or otherwise accesses the file. See `ParsedStatement` for `keyword`.
+        """Call `step` and return its result. Subclasses override this hook to wrap each access to the database file.
 
-        `step` raises APSW's errors, and may be called again after BusyError. It runs a statement that writes to its
-        end. A read-only statement stays open, in `_open_cursors`, if more rows may follow its first batch. For a
-        ROLLBACK, an override may return None without calling `step`. A user function can cause a nested call.
+        step: a function that starts one statement or otherwise accesses the file. It raises APSW's errors, and may be
+        called again after BusyError.
+        keyword: the kind of the statement, as in `ParsedStatement.keyword`.
+
+        If the statement writes, `step` runs it to completion. A read-only statement stays open, in `_open_cursors`, if
+        more rows may follow its first batch of rows. For a ROLLBACK, an override may return None without calling
+        `step`. A user-defined SQL function can cause a nested call of this method.
         """
         return step()
 
     def _fetch(self, step: Callable[[], T]) -> T:
-        """Call `step`, which fetches a further batch of an open statement."""
+        """Call `step`, a function that fetches the next batch of rows from an open statement, and return its result."""
         return step()
 
     def _is_in_transaction(self) -> bool:
@@ -114,15 +117,18 @@ class BaseConnection:
             cursor._drain()
 
     def _abort_cursors(self, error: Exception) -> None:
-        """Close the open statements. Their cursors raise a copy of the error after the rows that they have fetched."""
+        """Close the open statements. Each affected cursor first returns its buffered rows, and then raises a copy of
+        the error."""
         for cursor in self._prune_open_cursors():
             cursor._abort(error)
 
     # Open statements
 
     def _add_open_cursor(self, cursor: object, raw: apsw.Cursor) -> None:
-        """Keep a reference to the cursor's open statement, because the garbage collector may free the cursor on any
-        thread and at any moment.
+        """Register the cursor's open statement with the connection.
+
+        The connection keeps its own reference to the statement, because the garbage collector may free the cursor on
+        any thread and at any moment.
         """
         turns, close = self._turns, partial(close_statement, self._open_cursors, raw)
         self._open_cursors[raw] = weakref.ref(cursor, lambda _: call_if_idle(turns, close))
@@ -283,7 +289,7 @@ class BaseConnection:
 
 
 def close_statement(open_cursors: dict[apsw.Cursor, Any], raw: apsw.Cursor) -> None:
-    """Close a statement of `_open_cursors`, and remove it."""
+    """Close the APSW cursor `raw`, and remove it from `open_cursors`."""
     raw.close(True)
     open_cursors.pop(raw, None)
 

@@ -125,7 +125,8 @@ def wrap_progress_handler(handler: Callback) -> Callable[[], bool]:
 
 
 class Tracer:
-    """APSW's execution tracer for one statement. It reports the statement once, also if its step is repeated."""
+    """APSW's execution tracer for one statement. It calls the trace callback only once, even if the statement is
+    retried."""
 
     def __init__(self, callback: Callback | None) -> None:
         self._callback = callback

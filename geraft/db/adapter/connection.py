@@ -183,8 +183,10 @@ class SqliteConnection(BaseConnection):
         name: str = "main",
         sleep: float = 0.25,
     ) -> None:
-        """Copy the database to the target through a temporary file. The copy is made in steps only if the target is a
-        connection of `sqlite3`.
+        """Copy the database to the target through a temporary file.
+
+        `pages` and `sleep` take effect only if the target is a `sqlite3.Connection`. Any other target is written in a
+        single step.
         """
         self._check_usable()
         if not isinstance(target, SqliteConnection | sqlite3.Connection):

@@ -48,7 +48,8 @@ _INTERRUPTED = "an earlier exception ended this result before its last row: exec
 class Cursor:
     """A cursor with the interface of `sqlite3.Cursor`.
 
-    The rest of a result is `_rows`, then the rows of `_open_statement` or `_spilled`, then `_error`.
+    A fetch first returns the rows buffered in `_rows`, and then the rows of `_open_statement` or `_spilled`. After the
+    last row it raises `_error`, if that is set.
     """
 
     arraysize = 1
@@ -223,7 +224,7 @@ class Cursor:
     def _begin_and_run(
         self, run: Callable[[ParsedStatement, Any, Tracer], T], statement: ParsedStatement, bindings: Any
     ) -> T:
-        """Open a transaction for the statement, unless it cannot be prepared."""
+        """Begin a transaction and run the statement. If the statement can't be prepared, roll the transaction back."""
         connection = self._connection
         connection._begin()
         tracer = Tracer(connection._trace)
@@ -360,7 +361,8 @@ class Cursor:
                 self._close_statement()
 
     def _read_ahead(self, raw: apsw.Cursor, rows: deque[RawRow] | list[RawRow], wanted: int = 0) -> bool:
-        """Buffer the `wanted` number of rows and one further batch. Return whether the statement is still open."""
+        """Append `wanted` rows and one further batch of rows from `raw` to `rows`. Return whether the statement is
+        still open."""
         try:
             if wanted:
                 rows.extend(islice(raw, wanted))
@@ -402,7 +404,7 @@ class Cursor:
             self._close_statement()
 
     def _abort(self, error: Exception) -> None:
-        """Close the open statement. The cursor raises the error after the rows that it has fetched."""
+        """Close the open statement. The cursor first returns its buffered rows, and then raises the error."""
         self._error = copy_error(error)
         if not self._is_stepping:
             self._close_statement()
@@ -416,8 +418,10 @@ class Cursor:
         self._rows.clear()
 
     def _close_statement(self, is_safe: bool = True) -> None:
-        """Close the open statement. If a step is running, as when a signal handler calls this, the connection closes
-        the statement later.
+        """Close the open statement.
+
+        If is_safe is False and the connection is executing a statement, only detach the statement from this cursor; the
+        connection closes it later. This case occurs when a signal handler calls the method.
         """
         raw = self._open_statement
         if raw is not None:
@@ -453,7 +457,7 @@ def _row_error(error: Exception) -> Exception:
 def _describe_and_run(
     raw: apsw.Cursor, statement: ParsedStatement, bindings: Any, tracer: Tracer | None, must_write: bool = False
 ) -> RawColumns:
-    """Run the statement up to its first row. Return the columns that it had before it started."""
+    """Run the statement up to its first row. Return the description of its columns, as read before the execution."""
     columns: RawColumns = ()
 
     def describe(cursor: apsw.Cursor, sql: str, values: object) -> bool:
@@ -470,7 +474,7 @@ def _describe_and_run(
 
 
 def _describe_without_running(raw: apsw.Cursor, statement: ParsedStatement, bindings: Any) -> RawColumns:
-    """Return the columns of a query. APSW reports none once a statement has ended."""
+    """Return the columns of a query without running it. APSW can't describe a statement that has already finished."""
     columns: RawColumns = ()
 
     def describe(cursor: apsw.Cursor, sql: str, values: object) -> bool:

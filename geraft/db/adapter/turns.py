@@ -1,7 +1,8 @@
 """Mutual exclusion for threads and greenlets that share a connection.
 
-`sqlite3` lets them share one, because each call waits for SQLite's mutex and never yields to another greenlet. APSW
-raises an error if that mutex is held, and a subclass may yield in the middle of a statement.
+With `sqlite3`, sharing a connection is safe, because each call waits for SQLite's mutex and never yields to another
+greenlet. This adapter needs its own lock for two reasons: APSW raises an error if that mutex is held, and a connection
+subclass may yield in the middle of a statement.
 """
 
 from __future__ import annotations
@@ -27,10 +28,10 @@ _POLL_SECONDS = 0.0002
 
 
 def in_turn(method: Method) -> Method:
-    """Decorate a method so that it waits until the calling greenlet is first in the dict `self._turns`. Calls may be
-    nested.
+    """Decorate a method so that only one thread or greenlet at a time uses the connection. Calls may be nested.
 
-    Unlike a reentrant lock that is written in Python, the dict stays valid when a signal handler raises an exception.
+    The dict `self._turns` is the queue of callers, and the first caller in it runs. A dict is used because it stays
+    valid when a signal handler raises an exception, unlike a reentrant lock that is written in Python.
     """
 
     @wraps(method)

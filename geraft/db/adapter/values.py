@@ -67,7 +67,8 @@ def _adapt(value: Any, label: int | str) -> Any:
 
 
 class _NamedParameters(Mapping[str, Any]):
-    """Adapts each value at its first use, because a dict may hold values that the statement does not use."""
+    """Named parameters that are adapted lazily, at their first use. The caller's dict may hold values that the
+    statement does not use."""
 
     def __init__(self, given: dict[str, Any]) -> None:
         self._given = given

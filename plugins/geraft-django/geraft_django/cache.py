@@ -34,15 +34,16 @@ T = TypeVar("T")
 MAX_ENTRIES = 10_000
 """Default of the option MAX_ENTRIES."""
 NUMBERS = (int, float, Decimal)
-"""Types that are stored as numbers, so that nodes can add to them. All other values are stored as bytes."""
+"""Types that are stored as numbers, so that nodes can increment them. All other values are stored as bytes."""
 SALT = "geraft_django.cache"
 DELETE_KEYS_MAX = 1000
 DELETE_CHARACTERS_MAX = 32 * 1024
-"""delete_pattern starts a new write when its keys reach this number or this total length."""
+"""Maximum total length of the keys that delete_pattern deletes in one write. DELETE_KEYS_MAX limits their number."""
 
 
 class _Items(NamedTuple):
-    """A cache in the cluster, with the keys that sign its values."""
+    """A cache in the cluster, together with the signer that pickles its values and signs them with the site's secret
+    keys."""
 
     cache: Cache[Any]
     pickles: SignedPickles
@@ -51,7 +52,8 @@ class _Items(NamedTuple):
         return value if type(value) in NUMBERS else self.pickles.dumps(place_of(self.cache.name, made_key), value)
 
     def value_of(self, made_key: str, data: Any, default: Any) -> Any:
-        """Return the value of stored data; default if there is no data, or if its signature is not valid."""
+        """Decode the data that is stored under a key. Return default if there is no data, or if its signature is not
+        valid."""
         if data is None:
             return default
         try:
@@ -72,16 +74,22 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
 
         CACHES = {"default": {"BACKEND": "geraft_django.cache.GeraftCache"}}
 
-    LOCATION names the cache, as a site may have several. Sites with other secret keys have other caches. OPTIONS:
-    MAX_ENTRIES (10,000; 0: no limit) and CULL_FREQUENCY; TIMEOUT_SECONDS, the time limit of a call; CONSISTENCY,
-    "stale" for reads of this node's state without a request to the leader. Timeouts use log time, so an item expires on
-    all nodes at once.
+    LOCATION names the cache, because a site may have several. Sites with different secret keys get separate caches.
 
-    Values other than numbers are pickled, and signed with SECRET_KEY. So access to the port of a node is not enough to
-    run code in a worker, or to move a value to another key, such as another visitor's session. A value with the
-    signature of another secret or key counts as missing.
+    OPTIONS:
 
-    The methods beyond those of Django have the arguments and results of django-redis.
+    MAX_ENTRIES: the maximum number of items; 10,000 by default, 0 for no limit.
+    CULL_FREQUENCY: the same as in Django's caches.
+    TIMEOUT_SECONDS: the time limit of a call to the cluster.
+    CONSISTENCY: "stale" reads the state of this node, without a request to the leader.
+
+    Expiry uses log time, so an item expires on all nodes at once.
+
+    Values other than numbers are pickled, and signed with SECRET_KEY. So an attacker with access to the port of a node
+    can neither run code in a worker, nor move a value to another key, such as another visitor's session. A value counts
+    as missing if it was signed with another secret or for another cache key.
+
+    The methods that Django's cache interface lacks have the same arguments and results as in django-redis.
     """
 
     def __init__(self, location: str, params: Mapping[str, Any]) -> None:
@@ -96,7 +104,7 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
         self._reverse_key: Callable[[str], str] | None = import_string(reverse) if isinstance(reverse, str) else reverse
 
     def _items(self) -> _Items:
-        """Return the items in the cluster. Backends with equal options share the object."""
+        """Return the cache in the cluster with its signer. Backends with equal options share the returned object."""
         site = opened_site()
         options = (
             type(self),
@@ -124,9 +132,8 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
 
     @property
     def _latest(self) -> Cache[Any]:
-        """The cache with linearizable reads. Use it for reads on which a write depends, as a lagging node must not
-        answer them.
-        """
+        """The cache with linearizable reads. Use it for any read that a write depends on, because a lagging node
+        could return an outdated value."""
         cache = self._cache
         return Cache(cache.store.with_options(consistency="linearizable"), cache.name)
 
@@ -143,7 +150,9 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
     def set(
         self, key: str, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None, *, nx: bool = False
     ) -> bool:
-        """Store the value, and return whether it was stored. nx: only if the key is missing, like `add`.
+        """Store the value, and return whether it was stored.
+
+        nx: store the value only if the key is missing, like `add`.
 
         A timeout of 0 deletes the key; the result is then whether it was deleted.
         """
@@ -213,12 +222,13 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
     ) -> CacheLock:
         """Return a lock for all processes of the cluster: with cache.lock("report"): ...
 
-        timeout: the lock becomes free this many seconds after it was acquired. Without one, a living holder keeps it,
-        and it becomes free lease_seconds after its holder has died.
-        blocking, blocking_timeout: whether and how long to wait for other holders; a with block then raises LockError.
-        sleep: ignored, as a release wakes the waiters.
+        timeout: the number of seconds after which an acquired lock is released automatically. With None, the lock is
+        held as long as its holder lives, and is released lease_seconds after the holder has died.
+        blocking, blocking_timeout: whether and how long to wait for another holder. If the lock is not acquired, a with
+        block raises LockError.
+        sleep: ignored, because a release wakes the waiters.
 
-        While the cluster can't be reached, taking it raises the same errors as any call, such as NoLeader.
+        While the cluster can't be reached, acquiring the lock raises the same errors as any call, such as NoLeader.
         """
         name = f"{self._cache.name} {self.make_and_validate_key(key, version)}"
         kind = CacheLock
@@ -278,11 +288,13 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
         return list(self.iter_keys(search, version=version))
 
     def iter_keys(self, search: str, itersize: int | None = None, *, version: int | None = None) -> Iterator[str]:
-        """Iterate over the matching keys.
+        """Iterate over the keys that match the glob pattern `search`.
 
         A key that exists throughout the iteration is returned once; keys that are added or removed meanwhile may be
-        missed. A node scans the whole cache once for every 10,000 keys (or 256 KiB of keys) that begin with the text
-        before the first wildcard.
+        missed.
+
+        Cost: the node selects the keys that begin with the pattern's text before its first wildcard. It returns them in
+        pages of 10,000 keys or 256 KiB, and scans the whole cache for each page.
         """
         for made_key in self._matching(self._cache, search, version, None):
             yield self._key_of(made_key, version)
@@ -290,9 +302,11 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
     def delete_pattern(
         self, pattern: str, version: int | None = None, prefix: str | None = None, *, itersize: int | None = None
     ) -> int:
-        """Delete the matching keys, and return their number. prefix: replaces KEY_PREFIX.
+        """Delete the keys that match the glob pattern, and return their number.
 
-        The keys are found as by iter_keys. Each write deletes up to 1,000 of them.
+        prefix: a key prefix to use instead of KEY_PREFIX.
+
+        The keys are found in the same way as by iter_keys. Each write deletes up to 1,000 of them.
         """
         cache, deleted = self._latest, 0
         batch, characters = [], 0
@@ -305,8 +319,9 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
         return deleted + (cache.delete_many(batch) if batch else 0)
 
     def _matching(self, cache: Cache[Any], glob: str, version: int | None, prefix: str | None) -> Iterator[str]:
-        """Iterate over the matching keys, in the form that make_key returns. The nodes only compare prefixes, so no
-        pattern can slow them down.
+        """Iterate over the keys that match the glob pattern, in the form that make_key returns.
+
+        The pattern is matched in this process. The nodes only compare prefixes, so no pattern can slow them down.
         """
         if not isinstance(glob, str):
             raise TypeError(f"a pattern must be text, not {type(glob).__name__}")
@@ -319,7 +334,10 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
         return filter(pattern.matches, cache.iter_keys(pattern.prefix))
 
     def _key_of(self, made_key: str, version: int | None) -> str:
-        """Reverse make_key: by REVERSE_KEY_FUNCTION, or else by removing the text that it puts around a key."""
+        """Return the original key for a result of make_key.
+
+        Uses REVERSE_KEY_FUNCTION if it is set. Otherwise removes the text that make_key adds before and after a key.
+        """
         if self._reverse_key is not None:
             return self._reverse_key(made_key)
         before, found, after = self.make_key("\0", version).partition("\0")
@@ -371,7 +389,7 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
         self._cache.clear()
 
     def _ttl_seconds(self, timeout: Any) -> float | None:
-        """Return the time to live; None: for ever, 0: expired at once."""
+        """Convert a Django timeout to a time to live in seconds. None means no expiry, and 0 means expired at once."""
         if timeout is DEFAULT_TIMEOUT:
             timeout = self.default_timeout
         return None if timeout is None or timeout > SECONDS_MAX else max(float(timeout), 0.0)
@@ -399,7 +417,10 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
 
 
 def _seconds_left(cache: Cache[Any], made_key: str) -> float | None:
-    """Return the seconds from the cluster's last write until the key expires; None: never, 0: it is missing."""
+    """Return the key's remaining time to live in seconds, counted from the cluster's last write.
+
+    Returns None if the key never expires, and 0 if it is missing.
+    """
     seconds = cache.ttl_seconds(made_key)
     if seconds is not None:
         return seconds
@@ -407,11 +428,18 @@ def _seconds_left(cache: Cache[Any], made_key: str) -> float | None:
 
 
 def encode(place: str, value: Any) -> Any:
-    """Encode a value for storage. Its signature binds it to `place`. Raises the errors of pickle."""
+    """Encode a value for storage. Raises the errors of pickle.
+
+    place: a text that names where the value is stored. The signature covers it, so the value is not valid anywhere
+    else.
+    """
     return value if type(value) in NUMBERS else SignedPickles(SALT, [settings.SECRET_KEY]).dumps(place, value)
 
 
 def decode(place: str, data: Any) -> Any:
-    """Decode the value stored at `place`. Raises BadSignature before anything is unpickled."""
+    """Decode data from encode(), which must have been given the same `place`.
+
+    Raises BadSignature, before anything is unpickled, if the signature is not valid.
+    """
     secret_keys = settings.SECRET_KEY, *settings.SECRET_KEY_FALLBACKS
     return data if type(data) in NUMBERS else SignedPickles(SALT, secret_keys).loads(place, data)

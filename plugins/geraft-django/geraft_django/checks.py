@@ -40,7 +40,8 @@ def check_settings(app_configs: Any, **_: Any) -> list[CheckMessage]:
 
 
 def _node(given: SiteSettings) -> Iterator[CheckMessage]:
-    """Create a node without starting it, so that it checks its settings. This has no side effects."""
+    """Yield the errors in the node's settings. To find them, a node is created but not started, which has no side
+    effects."""
     from geraft import MemoryStorage, RaftNode, ReplicatedObject, to_raft_app
     from geraft.objects.app import ObjectApp
     from geraft.structures import Structures
@@ -79,7 +80,7 @@ def _node(given: SiteSettings) -> Iterator[CheckMessage]:
 
 
 def _directory(directory: Any) -> Iterator[CheckMessage]:
-    """Reject directories that are served to the public, as the node stores sessions."""
+    """Yield an error if the node's directory is served to the public, because the node stores sessions there."""
     path = os.path.realpath(directory)
     for name in ("STATIC_ROOT", "MEDIA_ROOT"):
         served = getattr(settings, name, None)
@@ -121,7 +122,7 @@ def _backends() -> list[str]:
 
 
 def _caches() -> Iterator[CheckMessage]:
-    """Check the options of caches, as Django ignores unknown ones."""
+    """Yield errors for invalid cache options. Django itself ignores unknown options."""
     for alias, one in settings.CACHES.items():
         for key, value in one.get("OPTIONS", {}).items() if one.get("BACKEND") == BACKEND else ():
             try:

@@ -41,9 +41,10 @@ def read_settings() -> SiteSettings:
 
 
 def _with_hidden_secret(given: Any) -> dict[str, Any]:
-    """Return a copy of the setting for local variables, which the debug page shows; {} if it is no dict.
+    """Return a copy of the setting GERAFT with its secret hidden; {} if the setting is not a dict.
 
-    The value of a misspelled key is hidden too.
+    The copy is safe to keep in local variables, which Django's debug page shows. Values of unknown keys are hidden too,
+    because such a key may be a misspelling of SECRET.
     """
     if not isinstance(given, Mapping):
         return {}
@@ -60,9 +61,9 @@ def site_of(given: SiteSettings) -> Site:
 
 
 def read_app() -> Callable[[], Any]:
-    """Return the class of the cluster's object, or a function that creates it: APP, by default Structures.
+    """Return the class of the cluster's replicated object, or a function that creates the object.
 
-    Raises ImproperlyConfigured if it can't be found.
+    The value comes from GERAFT["APP"], and is Structures by default. Raises ImproperlyConfigured if it can't be found.
     """
     from geraft.structures import Structures
 

@@ -29,9 +29,8 @@ class LockNotOwnedError(LockError, LeaseLost):
 
 
 class ViewLock(Lock):
-    """A lock that raises an error while the cluster can't be reached. An ordinary Lock would wait, and could block all
-    threads of a site.
-    """
+    """A lock for use in views: it raises an error while the cluster can't be reached. An ordinary Lock would wait,
+    and could block all threads of a site."""
 
     def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
         if blocking and timeout == -1 and super().acquire(blocking=False):
@@ -71,7 +70,8 @@ class CacheLock(ViewLock):
     ) -> bool:
         """Block until the lock is held, for at most blocking_timeout seconds; return whether it is held.
 
-        timeout: the name of blocking_timeout in threading.Lock. sleep: ignored, as a release wakes the waiters.
+        timeout: an alias of blocking_timeout, for compatibility with threading.Lock.
+        sleep: ignored, because a release wakes the waiters.
         """
         if timeout != -1 and blocking_timeout is not None:
             raise ValueError("give timeout or blocking_timeout, not both")
@@ -120,8 +120,11 @@ class CacheLock(ViewLock):
 class TimedLock(CacheLock):
     """A lock with a timeout: its lease lasts lease_seconds, and is not renewed even if the holder is alive.
 
-    Only the object that has acquired it can release it, as the next holder may be in the same process. Waiters do not
-    queue: a queued claim needs renewals, and a late renewal would change the timeout after the claim was granted.
+    Only the object that has acquired the lock can release it, because after the timeout another object in the same
+    process may hold it.
+
+    Waiters do not queue. A place in the queue would need lease renewals, and a renewal that arrives after the lock was
+    granted would change the timeout.
     """
 
     def __init__(
@@ -148,7 +151,11 @@ class TimedLock(CacheLock):
         """
 
     def extend(self, additional_time: float, replace_ttl: bool = False) -> bool:
-        """Add seconds to the time that is left, or replace it. Raises the errors of release."""
+        """Add additional_time seconds to the lock's remaining time. With replace_ttl, set the remaining time to that
+        value.
+
+        Raises the same errors as release().
+        """
         lease = self._own()
         if lease is None:
             raise LockError(f"the lock {self.name!r} can't be extended, as the caller has not acquired it")
@@ -161,7 +168,7 @@ class TimedLock(CacheLock):
         return True
 
     def reacquire(self) -> bool:
-        """Start the timeout again. Raises the errors of release."""
+        """Reset the lock's remaining time to its full timeout. Raises the same errors as release()."""
         return self.extend(self.lease_seconds, replace_ttl=True)
 
     def _leases(self) -> list[Lease]:
@@ -185,7 +192,7 @@ class TimedLock(CacheLock):
             raise
 
     def _hold(self, lease: Lease, seconds: float) -> bool:
-        """Hold the lock for this long from now on; return False if it has another holder."""
+        """Acquire or keep the lock for `seconds` from now. Return False if it has another holder."""
         asked_at = monotonic()
         standing = retry_idempotent(
             lambda: call_store(self.store.claim, self.kind, self.name, lease.claim, seconds, True, 0, False, None),
@@ -197,8 +204,9 @@ class TimedLock(CacheLock):
         return bool(standing)
 
     def _give_back(self, lease: Lease) -> None:
-        """End the claim without checking the lease locally. The local estimate ends early, so only the cluster knows
-        whether the timeout has passed.
+        """Release the lock in the cluster, without first checking locally whether the lease has expired.
+
+        The local estimate of the lease ends early, so only the cluster can decide whether the timeout has passed.
         """
         if lease.gone:
             lease.check()

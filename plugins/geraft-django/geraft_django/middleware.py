@@ -23,17 +23,20 @@ from geraft_django.opened import visits
 log = Logger(__name__)
 
 RAISED = "_geraft_error"
-"""Attribute of a request for the exception that another middleware raised."""
+"""Name of the request attribute that holds an exception raised by another middleware."""
 COOKIE = "geraft"
 """Cookie with the index of the visitor's last write; set only with CONSISTENCY "own_writes"."""
 SALT = "geraft own writes"
 
 
 class GeraftMiddleware:
-    """Responds with 503 and Retry-After if nothing happened, 504 if the write may have happened, 409 if it was refused.
+    """Middleware that turns errors of geraft into HTTP responses.
 
-    Put it first in MIDDLEWARE: it then also handles exceptions of other middlewares, such as that of sessions, and its
-    cookie covers their writes.
+    The status is 503 with Retry-After if the call had no effect, 504 if a write may have happened, and 409 if a write
+    was refused.
+
+    Put it first in MIDDLEWARE. It then also handles the exceptions of other middlewares, such as the session
+    middleware, and its read-your-writes cookie covers their writes.
     """
 
     sync_capable = True
@@ -71,7 +74,8 @@ class GeraftMiddleware:
         return HttpResponse(body, content_type, answer.status, headers=answer.headers)
 
     def _answered(self, request: HttpRequest, response: HttpResponse) -> HttpResponse:
-        """Replace the response 500 that Django has created for an exception of another middleware."""
+        """Return the response, unless it is Django's 500 for a geraft error in another middleware. In that case,
+        return the proper response for that error."""
         error = getattr(request, RAISED, None)
         if error is not None and response.status_code == 500:
             return self.process_exception(request, error) or response
@@ -79,7 +83,7 @@ class GeraftMiddleware:
 
 
 def _unwrapped(error: BaseException) -> BaseException:
-    """Return the error of geraft that caused a database error, which Django raises as a class of its own."""
+    """Return the geraft error that Django has wrapped in one of its database errors; any other error unchanged."""
     cause: BaseException | None = error
     while isinstance(cause, OperationalError | sqlite3.OperationalError) and not isinstance(cause, GeraftError):
         cause = cause.__cause__

@@ -17,11 +17,16 @@ Object = TypeVar("Object", bound=geraft.ReplicatedObject)
 
 
 visits = Visits()
-"""The visits of the requests in progress, one for each."""
+"""The read-your-writes state of the requests in progress."""
 
 
 def with_call_options(given: SiteSettings, held: Any, cluster: Any) -> Any:
-    """Return the object with the call options of the settings. cluster: the node or client that holds it."""
+    """Return a view of the replicated object with the timeout, consistency and exactly-once options from the
+    settings.
+
+    held: the replicated object.
+    cluster: the node or client through which the object is called.
+    """
     consistency = given.consistency
     if consistency == OWN_WRITES:
         held, consistency = type(held).over(visits.through(cluster)), "stale"
@@ -41,7 +46,7 @@ def _open() -> Any:
 
 _opened: geraft.PerProcess[Any] = geraft.PerProcess(_open)
 _in_tests: list[Any] = []
-"""Clusters in memory that replace the real one during tests; the last one counts."""
+"""Stack of in-memory clusters that replace the real cluster during tests. The last one is in use."""
 
 
 @overload
@@ -49,12 +54,13 @@ def store() -> Structures: ...
 @overload
 def store(kind: type[Object]) -> Object: ...
 def store(kind: type[Any] = Structures) -> Any:
-    """Return the object of the cluster: store().dict("accounts"), store().lock("report") ...
+    """Return the cluster's replicated object: store().dict("accounts"), store().lock("report") ...
 
-    kind: the class in the setting APP, if it is one of yours; for editors and type checkers.
+    kind: your own class, if the setting APP names one. It gives editors and type checkers the type of the result.
 
-    The first call in a process blocks until the node runs, or until the process that runs it is reached. So call it
-    where you need it, not while a module is imported. Raises ImproperlyConfigured, and the errors of geraft.open.
+    The first call in a process blocks until the node runs, or until the process that runs it is reached. So call this
+    function where you need it, not while a module is imported. Raises ImproperlyConfigured, and the errors of
+    geraft.open.
     """
     found = _in_tests[-1] if _in_tests else _opened.get()
     if not isinstance(found, kind):
@@ -74,10 +80,9 @@ class OpenedSite:
 
 
 def opened_site() -> OpenedSite:
-    """Return the OpenedSite of this process. It is replaced when the store or a secret key changes, as in a forked
-    child or a test.
+    """Return the OpenedSite of this process. Opens the store at the first use.
 
-    Opens the store at the first use.
+    A new OpenedSite is created when the store or a secret key changes, for example in a forked child or a test.
     """
     global _site
     site, held = _site, _in_tests[-1] if _in_tests else _opened.get()
@@ -91,17 +96,23 @@ _site: OpenedSite | None = None
 
 
 def own_name(name: str, *, lasting: bool = False) -> str:
-    """Return the cluster-wide name of a structure of this site. Other sites may use the same short name.
+    """Return the cluster-wide name for a structure of this site, so that it does not collide with the structures of
+    other sites.
 
-    Opens the store at the first use. lasting: as in SiteNames.own.
+    name: the short name within the site.
+    lasting: whether the structure holds data that must survive a change of SECRET_KEY. Pass the same value at each use
+    of a name.
+
+    Opens the store at the first use.
     """
     return opened_site().names.own(name, lasting=lasting)
 
 
 def _program() -> str:
-    """Describe the site by its modules, hosts and database, which a new SECRET_KEY does not change.
+    """Return a text that identifies the site even after its SECRET_KEY has changed. It names the site's modules,
+    hosts and database.
 
-    Passwords are left out, as they change together with a key that has leaked.
+    Passwords are left out, because after a leak they are changed together with the key.
     """
     database = settings.DATABASES.get("default", {})
     place = [str(database.get(key) or "") for key in ("ENGINE", "NAME", "HOST", "PORT", "USER")]

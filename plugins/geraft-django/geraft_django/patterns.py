@@ -17,10 +17,10 @@ _CHOICES = re.compile(rb"\\(.)|(.)-(.)|(.)", re.DOTALL)
 
 
 class KeyPattern:
-    """A pattern with *, ?, [abc], [a-c], [^abc], and a backslash before a character that stands for itself.
+    """A glob pattern with *, ?, [abc], [a-c] and [^abc]. A backslash escapes the next character.
 
-    As in Redis, every text is a valid pattern, and ? and [...] match one byte of UTF-8. A match takes at most time in
-    proportion to the length of the key times the length of the pattern.
+    As in Redis, every text is a valid pattern, and ? and [...] match one byte of UTF-8. A match takes O(key length *
+    pattern length) time at most.
     """
 
     def __init__(self, pattern: str) -> None:
@@ -50,7 +50,7 @@ def escaped(text: str) -> str:
 
 
 def _expression_of(part: re.Match[bytes]) -> bytes:
-    """Return the regular expression for a part of a pattern that matches one byte."""
+    """Translate one single-byte element of a glob pattern, such as ? or [a-c], to a regular expression."""
     if part["any"]:
         return b"."
     if part["literal"] is not None:

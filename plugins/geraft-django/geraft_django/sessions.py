@@ -19,8 +19,10 @@ class SessionCache(GeraftCache):
         super().__init__("sessions", {"OPTIONS": {"MAX_ENTRIES": 0}})
 
     def _own_name(self, site: OpenedSite) -> str:
-        """Return the same name for all sites. This is safe because signatures separate their sessions, and this cache
-        is never cleared.
+        """Return the name of the session cache in the cluster, which is the same for all sites.
+
+        Sharing the cache is safe: each site accepts only sessions with its own signature, and the cache is never
+        cleared.
         """
         return self._name
 
@@ -29,8 +31,12 @@ class SessionCache(GeraftCache):
 
 
 class SessionStore(CacheSessionStore):  # type: ignore[misc]
-    """Like Django's sessions in a cache, but raises an error while the cluster can't be reached. Django would log the
-    visitor out; geraft_django.middleware returns a response instead."""
+    """A session store like Django's cache-based one, except that it raises an error while the cluster can't be
+    reached.
+
+    Django's own store would log the visitor out in that case. geraft_django.middleware turns the error into an HTTP
+    response.
+    """
 
     cache_key_prefix = "geraft_django.session"
 

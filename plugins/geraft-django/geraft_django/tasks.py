@@ -46,25 +46,30 @@ log = Logger(__name__)
 RESULT_SECONDS = 24 * 3600
 """How long results are kept by default."""
 ATTEMPTS_MAX = 3
-"""Default number of attempts of a task whose workers die."""
+"""Default for the maximum number of times that a task is started if its workers keep dying."""
 FINAL = (TaskResultStatus.SUCCESSFUL, TaskResultStatus.FAILED)
 
 Keep = Callable[..., bool]
-"""The type of GeraftTasks._keep_outcome, wrapped so that it is repeated during an outage."""
+"""Type of a function that stores the final result of a task: GeraftTasks._keep_outcome, wrapped to retry during an
+outage."""
 
 
 class GeraftTasks(BaseTaskBackend):  # type: ignore[misc]
     """Stores tasks with priorities, earliest start times and results, in the cluster of the setting GERAFT.
 
-    A task runs once. If its worker dies, another one runs it again, up to ATTEMPTS_MAX times; then it is FAILED. A task
-    that raises is FAILED at once, also after SystemExit. A task that a worker can't import waits for another one.
+    A task normally runs once. If its worker dies, another worker runs it again. After ATTEMPTS_MAX such attempts the
+    task is FAILED. A task that raises an exception, including SystemExit, is FAILED at once. A task that a worker can't
+    import waits for another worker.
+
     OPTIONS: RESULT_SECONDS, ATTEMPTS_MAX.
 
     The command `geraft tasks` of geraft-jobs depends on the names of the structures and on the form of the results.
 
-    A worker that has lost its lease does not replace SUCCESSFUL by its own failure, unless the other worker succeeds
-    between its check and its write. A message that is not a task becomes a dead letter after ATTEMPTS_MAX and seven
-    more deliveries.
+    If a worker loses its lease, a second worker may run the same task. Before the first worker stores a failure, it
+    checks that the task is not SUCCESSFUL. The check and the write are not atomic, so a success between them is
+    overwritten.
+
+    A message that is not a task becomes a dead letter after ATTEMPTS_MAX + 7 deliveries.
     """
 
     supports_defer = True
@@ -81,7 +86,7 @@ class GeraftTasks(BaseTaskBackend):  # type: ignore[misc]
         self._attempts_max = self.options.get("ATTEMPTS_MAX", ATTEMPTS_MAX)
         self._unknown = UnknownTasks()
         self.is_running = False
-        """Whether run_next runs a task, rather than waits for one."""
+        """Whether run_next() is executing a task. False while it waits for one."""
 
     def enqueue(self, task: Task, args: Any, kwargs: Any) -> TaskResult:
         """Queue the task. Blocks until a majority of the nodes has it on disk."""
@@ -113,7 +118,7 @@ class GeraftTasks(BaseTaskBackend):  # type: ignore[misc]
         return self._result_of(result_id, held)
 
     def _result_of(self, result_id: str, held: Mapping[str, Any]) -> TaskResult:
-        """Return the result that is stored as `held`. Imports the task, and raises whatever that raises."""
+        """Build a TaskResult from its stored form `held`. Imports the task, and raises any error of that import."""
         task = import_string(held["task"])
         found = TaskResult(
             task=task.using(**held["using"], backend=self.alias),
@@ -165,7 +170,11 @@ class GeraftTasks(BaseTaskBackend):  # type: ignore[misc]
             self.is_running = False
 
     def _result_to_run(self, message: Message[str]) -> TaskResult | None:
-        """Return the result of the message's task; None if the task has ended, or if the message was released."""
+        """Load the TaskResult of the task that the message names, in order to run the task.
+
+        Returns None if the task must not run here: it has already ended or expired, or the message was returned to its
+        queue.
+        """
         try:
             held = self._results.get(message.value)
             if held is not None and held["status"] == TaskResultStatus.FAILED:  # `geraft tasks` may be requeuing it

@@ -28,7 +28,8 @@ class GeraftTestMixin:
     @staticmethod
     @contextmanager
     def cluster_in_memory() -> Iterator[MemoryCluster[Any]]:
-        """Provide the same cluster for a block, for example in a fixture of pytest."""
+        """Use an in-memory cluster within the block, like GeraftTestMixin does, for example in a pytest fixture.
+        Yields the cluster."""
         given = conf.read_settings()
         cluster = MemoryCluster(conf.read_app())
         opened._in_tests.append(opened.with_call_options(given, cluster.object(), cluster))

@@ -15,8 +15,8 @@ log = Logger(__name__)
 
 @never_cache  # type: ignore[untyped-decorator]
 def ready(request: HttpRequest) -> JsonResponse:
-    """Respond with 200 if this node can serve requests, else 503. The first call blocks some seconds, until the node
-    runs."""
+    """Respond with 200 if this node can serve requests, else 503. The first call blocks for a few seconds, until the
+    node runs."""
     status, why = web.readiness(lambda: store(ReplicatedObject).node, log.warning)
     return JsonResponse(why, status=status)
 

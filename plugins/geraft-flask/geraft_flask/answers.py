@@ -42,8 +42,11 @@ def answer_errors(app: Flask) -> None:
     handle_exception = app.handle_exception
 
     def handle(*given: Any) -> Response:
-        """Handle errors outside of views, for which Flask calls no handler, such as a session that can't be read or
-        saved."""
+        """Turn a geraft error that was raised outside of a view into a response. Flask calls no error handler in
+        that case.
+
+        An example is an error while the session is read or saved.
+        """
         error = _wrapped_in(given[-1]) or given[-1]
         if isinstance(error, GeraftError) and answer_to(error) is not None:
             return answer(error)  # without after_request, which would save the session again and fail again
@@ -70,7 +73,7 @@ def _unwrap_errors(app: Flask) -> None:
 
 
 def _wrapped_in(error: BaseException) -> GeraftError | None:
-    """Return the error of geraft that SQLAlchemy has wrapped, if it has an HTTP answer."""
+    """Return the geraft error that SQLAlchemy has wrapped, if an HTTP response is defined for it; otherwise None."""
     wrapped = getattr(error, "orig", None)
     return wrapped if isinstance(wrapped, GeraftError) and answer_to(wrapped) is not None else None
 

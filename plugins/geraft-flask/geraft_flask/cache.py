@@ -6,7 +6,8 @@
     app.config["SESSION_CACHELIB"] = GeraftCache("sessions")
 
 A value is stored in one of two forms. The signed form is a pickle with a signature, and needs a secret key. The plain
-form has only the types of replicated objects: releases before 0.3.0 and caches without a key write it.
+form contains only the types that replicated objects support. Releases before 0.3.0 write the plain form, and so do
+caches without a secret key.
 """
 
 from __future__ import annotations
@@ -47,13 +48,13 @@ For example, flash(Markup(...)) puts safe HTML into a session.
 NAMED = "flask named tuple"
 """Tag of the tuple that encodes a named tuple, inside a value tagged with MARKUP."""
 ENUM = "flask enum"
-"""Tag of the tuple that encodes a member of an enum, inside a value tagged with MARKUP. Used only if exact types are
-kept.
-"""
+"""Tag of the tuple that encodes an enum member, inside a value tagged with MARKUP. Only caches that preserve exact
+types use it."""
 SIGNED = "signed"
-"""The last item of the signed form, which is (MARKUP, copy, signed pickle, SIGNED).
+"""Tag at the end of the tuple that stores a signed value: (MARKUP, copy, signed pickle, SIGNED).
 
-Releases before 0.3.0 read only the copy. It is the result of _marked, or None, which they treat as a missing value.
+`copy` exists for releases before 0.3.0, which can't read the pickle. It is either the value converted to plain types by
+_marked, or None, which these releases treat as a missing value.
 """
 SALT = "geraft_flask.cache"
 
@@ -63,7 +64,7 @@ SEQUENCES = (list, tuple, set, frozenset, deque)
 BUILT_IN = (*SCALARS, *DICTS, *SEQUENCES, date, datetime)
 
 RENEWAL = 0.1
-"""An unchanged session is written again once this share of its lifetime has passed."""
+"""Fraction of its lifetime after which an unchanged session is written again."""
 
 PREFIX = "flask_cache_"
 """Default prefix of Flask-Caching."""
@@ -74,7 +75,10 @@ _MISSING = object()
 
 
 class _Items(NamedTuple):
-    """A cache in the cluster, with the keys that sign its values; None if there are no keys."""
+    """A cache in the cluster, together with the signer of its values.
+
+    pickles: the object that pickles and signs values; None if there is no secret key.
+    """
 
     cache: Cache[Any]
     pickles: SignedPickles | None
@@ -83,19 +87,23 @@ class _Items(NamedTuple):
 class GeraftCache(BaseCache):
     """A cache in the cluster, which all processes share and which survives the loss of any of them.
 
-    name: the name of the cache; sites with different secret keys get separate caches under the same name. store: the
-    Structures that hold the cache, by default the object of the current site; with a store of your own, all sites share
-    the cache of a name. maxsize: beyond this number the oldest items are removed; 0: no limit.
+    name: the name of the cache. Sites with different secret keys get separate caches under the same name.
+    store: the Structures object that holds the cache, by default the object of the current site. If you pass a store,
+    all sites that use the same name share one cache.
+    maxsize: the number of items above which the oldest ones are removed; 0 for no limit.
+    secret_key: the key that signs the values. The default is the site's SECRET_KEY, or no key if you pass a store.
+    signed_only: treat values without a valid signature as missing, including values written by releases before 0.3.0.
+    Without this option, anyone with access to the cluster can forge a value, such as a session. With it, calls raise
+    ConfigError if there is no key.
 
-    Values other than numbers are pickled and signed, so that access to the cluster is not enough to run code here.
-    secret_key: signs them; by default the SECRET_KEY of the site, and none with a store of your own. Without a key
-    nothing is pickled: values may be those of replicated objects, responses, and exceptions of abort(). signed_only:
-    values without a valid signature count as missing, also those of releases before 0.3.0. Without this option, anyone
-    with access to the cluster can forge a value, such as a session. Calls raise ConfigError if there is no key.
+    Values other than numbers are pickled and signed, so that access to the cluster is not enough to run code in this
+    process. Without a key nothing is pickled. The cache then accepts only the types that replicated objects support,
+    responses, and the exceptions of abort().
 
-    By default, sessions of plain types are written unsigned, and other sessions also have an unsigned copy if they can
-    be converted. Unsigned values are never unpickled. Numbers are stored unsigned, so that nodes can add to them. Sites
-    with different keys and the same GERAFT_SITE treat each other's signed values as missing.
+    By default, sessions that contain only plain types are written unsigned. Other sessions are signed, and also get an
+    unsigned copy if they can be converted to plain types. Unsigned values are never unpickled. Numbers are stored
+    unsigned, so that nodes can increment them. Sites with different keys and the same GERAFT_SITE treat each other's
+    signed values as missing.
     """
 
     _keeps_types = False
@@ -142,7 +150,8 @@ class GeraftCache(BaseCache):
         return self._items().cache
 
     def _ttl_seconds(self, timeout: Timeout) -> float | None:
-        """Return the time to live; None: for ever, 0 or less: expired already."""
+        """Convert a cachelib timeout to a time to live in seconds. None means no expiry, and 0 or less means expired
+        already."""
         if timeout is None:
             timeout = self.default_timeout
         seconds = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
@@ -162,7 +171,8 @@ class GeraftCache(BaseCache):
         return self._value_of(items, key, items.cache.get(key, _MISSING), _MISSING) is not _MISSING
 
     def _value_of(self, items: _Items, key: str, stored: Any, default: Any) -> Any:
-        """Return the value of a stored form; default if there is none, or if it can't be trusted or decoded."""
+        """Decode the data that is stored under a key. Return default if there is none, or if it can't be trusted or
+        decoded."""
         if stored is _MISSING:
             return default
         if type(stored) in NUMBERS:
@@ -189,7 +199,8 @@ class GeraftCache(BaseCache):
         return bool(self.set_many({key: value}, timeout))
 
     def _stored_forms(self, items: _Items, mapping: dict[str, Any]) -> dict[str, Any]:
-        """Return the items that this cache accepts, in the form in which the cluster stores them."""
+        """Encode the values of the mapping for storage, and return them by key. Values that would lose their type
+        are left out."""
         forms, is_session = {}, self._holds_sessions()
         for key, value in mapping.items():
             try:
@@ -220,8 +231,9 @@ class GeraftCache(BaseCache):
         return MARKUP, copy, signed, SIGNED
 
     def _holds_sessions(self) -> bool:
-        """Whether Flask-Session uses this cache. Flask-Session saves each session at each request, to extend its
-        lifetime.
+        """Whether Flask-Session uses this cache.
+
+        This matters because Flask-Session saves each session at each request, to extend its lifetime.
         """
         return has_app_context() and getattr(current_app.session_interface, "cache", None) is self
 
@@ -295,7 +307,8 @@ def add_up(cache: Cache[Any], key: str, amount: int, ttl_seconds: float | None) 
 
 
 def _unpickled(items: _Items, key: str, signed: Any) -> Any:
-    """Return the value of a signed pickle, which holds either the value or its plain form. Raises BadSignature."""
+    """Verify and unpickle a signed value. If the pickle holds the value converted to plain types, convert it back.
+    Raises BadSignature."""
     if items.pickles is None:
         raise BadSignature
     is_plain_form, value = items.pickles.loads(place_of(items.cache.name, key), signed)
@@ -303,7 +316,7 @@ def _unpickled(items: _Items, key: str, signed: Any) -> Any:
 
 
 def _plain_copy(value: Any) -> Any:
-    """Return the value as _marked converts it; None if the cluster can't store the result."""
+    """Return the value converted to plain types by _marked; None if the cluster can't store the result."""
     try:
         copy = _marked(value, False)
         pack(copy)
@@ -316,7 +329,7 @@ def _plain_copy(value: Any) -> Any:
 
 
 class _TypeLost(Exception):
-    """A value would come back with another type."""
+    """Raised if a cached value would be read back with another type."""
 
     def __init__(self, class_name: str) -> None:
         super().__init__(class_name)
@@ -324,7 +337,10 @@ class _TypeLost(Exception):
 
 
 def _to_plain_form(value: Any, exact: bool = False) -> Any:
-    """Return the plain form of the value. exact: as in _marked."""
+    """Encode the value without pickle, using only types that the cluster can store.
+
+    exact: whether the exact types must be preserved; see _marked.
+    """
     if isinstance(value, Response):
         return RESPONSE, value.status, value.headers.to_wsgi_list(), value.get_data()
     if isinstance(value, HTTPException) and value.code in default_exceptions:
@@ -337,7 +353,7 @@ def _to_plain_form(value: Any, exact: bool = False) -> Any:
 
 
 def _from_plain_form(value: Any) -> Any:
-    """Return the value of a plain form. Raises _TypeLost."""
+    """Decode a result of _to_plain_form. Raises _TypeLost if a type can't be restored."""
     if type(value) is not tuple or len(value) != 4 or value[0] not in (RESPONSE, ABORT, MARKUP):
         return value
     kind, status, about, body = value
@@ -349,13 +365,14 @@ def _from_plain_form(value: Any) -> Any:
 
 
 def _marked(value: Any, exact: bool) -> Any:
-    """Return the value in types that the cluster can hold; the same object if it needs no change.
+    """Convert the value to types that the cluster can store. Return the same object if it needs no change.
 
-    The conversions are those of Flask's own sessions: lazy text becomes text, a subclass of dict a dict. Tuples stand
-    for safe HTML and for named tuples. A value without such a form is returned unchanged, and the cluster refuses it
-    with an error that names it.
+    The conversions are the same as in Flask's own sessions: lazy text becomes str, and a subclass of dict becomes dict.
+    Safe HTML and named tuples are encoded as tagged tuples. A value that can't be converted is returned unchanged, and
+    the cluster then rejects it with an error that names it.
 
-    exact: members of enums are stored by name, and other subclasses of built-in types raise _TypeLost.
+    exact: preserve exact types. Enum members are then stored by name, and other subclasses of built-in types raise
+    _TypeLost.
     """
     kind = type(value)
     if kind in SCALARS or kind in by_kind:
@@ -393,7 +410,10 @@ def _has_only_fields(kind: type) -> bool:
 
 
 def _member(module: str, qualified_name: str, name: str) -> Enum:
-    """Return the member of an enum that this process has loaded. Imports and calls nothing. Raises _TypeLost."""
+    """Look up an enum member by name, in a module that this process has already loaded.
+
+    Imports nothing and calls nothing. Raises _TypeLost if the member is not found.
+    """
     found: Any = sys.modules.get(module)
     for part in qualified_name.split("."):
         found = vars(found).get(part) if isinstance(found, ModuleType | type) else None
@@ -404,7 +424,10 @@ def _member(module: str, qualified_name: str, name: str) -> Enum:
 
 
 def _plain(value: Any) -> Any:
-    """Return an instance of a subclass of text, number or datetime as the plain type; any other value unchanged."""
+    """Convert an instance of a subclass of str, bytes, int, float, date or datetime to that base type.
+
+    Lazy text becomes str. Any other value is returned unchanged.
+    """
     if isinstance(value, str):
         return str.__str__(value)  # str() of an enum would return its name
     if isinstance(value, int):
@@ -450,7 +473,8 @@ def _named_tuple(name: str, fields: tuple[str, ...]) -> Any:
 class _CacheOfSite(GeraftCache):
     """The cache of Flask-Caching for one site, which also works outside of requests.
 
-    A hit stands in for the result of a function, so a value that would come back with another type is not cached.
+    A cache hit must be interchangeable with the result of the cached function. So a value that would be read back with
+    another type is not cached.
     """
 
     _keeps_types = True
@@ -461,10 +485,10 @@ class _CacheOfSite(GeraftCache):
 
 
 def flask_caching(app: Flask, config: dict[str, Any], args: list[Any], options: dict[str, Any]) -> GeraftCache:
-    """Create the cache for Flask-Caching, as its CACHE_TYPE. CACHE_THRESHOLD is the maxsize, CACHE_ARGS may have the
-    name, and CACHE_OPTIONS other arguments of GeraftCache.
+    """Create the cache for Flask-Caching. Name this function in the setting CACHE_TYPE.
 
-    Sites of one cluster with different CACHE_KEY_PREFIX have separate caches.
+    CACHE_THRESHOLD sets maxsize. CACHE_ARGS may contain the name of the cache, and CACHE_OPTIONS other arguments of
+    GeraftCache. Sites of one cluster with different CACHE_KEY_PREFIX have separate caches.
     """
     prefix = config["CACHE_KEY_PREFIX"]
     name = args[0] if args else "cache" if prefix in (None, "", PREFIX) else f"cache {prefix}"

@@ -13,7 +13,8 @@ from geraft_flask.settings import read_settings
 
 
 def command_for(app: Flask, make: Callable[[], Any], prefix: str) -> click.Command:
-    """Return the command `geraft`, or one named after the prefix of another extension."""
+    """Return the click command for `flask geraft`. If the extension has a custom prefix, the command is named after
+    that prefix."""
     name = prefix.lower()
 
     @click.command(

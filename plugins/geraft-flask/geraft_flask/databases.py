@@ -24,7 +24,7 @@ SHARED = "geraft nodes"
 
 
 class SharedNode:
-    """The node of one extension of a site."""
+    """The node of one Geraft extension in a Flask site, made available to geraft:// database URLs."""
 
     def __init__(self, app: Flask, prefix: str) -> None:
         self._app = app
@@ -48,7 +48,8 @@ _all: WeakValueDictionary[int, SharedNode] = WeakValueDictionary()
 
 
 def share_node(app: Flask, prefix: str) -> None:
-    """Let the URLs that name the extension's directory use its node, and mark the requests of the site."""
+    """Make the extension's node available to database URLs that name its directory, and notify geraft.db of the
+    start and end of each request."""
     if SHARED not in app.extensions:
         app.extensions[SHARED] = []
         _mark_requests(app)
@@ -58,7 +59,11 @@ def share_node(app: Flask, prefix: str) -> None:
 
 
 def _mark_requests(app: Flask) -> None:
-    """Let only the first read of a request ask for the newest version. A streamed body is outside of the request."""
+    """Notify geraft.db of the start and end of each request.
+
+    Within a request, only the first read then asks the cluster for the newest version of a database. A streamed
+    response body does not count as part of the request.
+    """
     serve: Callable[[WSGIEnvironment, StartResponse], Iterable[bytes]] = app.wsgi_app
 
     def marked(environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
@@ -74,7 +79,8 @@ def _mark_requests(app: Flask) -> None:
 def _find_node(directory: str) -> SiteNode | None:
     """Find the node for a database URL; see NODE_FINDERS.
 
-    The current site is tried first. A thread without a current site uses the newest site that has the directory.
+    The current site is tried first. In a thread without a current site, the most recently initialised site that uses
+    the directory is chosen.
     """
     if has_app_context():
         of_site: list[SharedNode] = current_app.extensions.get(SHARED, [])

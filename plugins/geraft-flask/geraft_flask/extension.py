@@ -33,8 +33,11 @@ class Geraft(Generic[Object]):
         geraft = Geraft(app, Bank)                # your own ReplicatedObject
         geraft = Geraft(); geraft.init_app(app)   # later, for an application factory
 
-    make: the class, or a function that creates the object. prefix: the beginning of the names of its settings; two
-    extensions of one site need different ones. Importing the site opens nothing.
+    make: the class of the object, or a function that creates the object.
+    prefix: the prefix of the extension's settings, GERAFT by default. Two extensions in one site need different
+    prefixes.
+
+    Importing the site does not open the node.
     """
 
     @overload
@@ -139,9 +142,11 @@ class Geraft(Generic[Object]):
 
 
 def own_name(name: str, app: Flask | None = None) -> str:
-    """Return the cluster-wide name of a structure of the site. Other sites may use the same short name.
+    """Return the cluster-wide name for a structure of the site, so that it does not collide with the structures of
+    other sites.
 
-    app: the site, by default the current one. Opens its object at the first use.
+    name: the short name within the site.
+    app: the site, by default the current one. Its replicated object is opened at the first use.
     """
     app = app or cast(Any, current_app)._get_current_object()
     store = object_of(app)
@@ -152,7 +157,7 @@ def own_name(name: str, app: Flask | None = None) -> str:
 
 
 def secret_keys_of(app: Flask) -> list[str | bytes]:
-    """Return the SECRET_KEY of the site, then the keys that it replaced."""
+    """Return the site's secret keys: SECRET_KEY first, then the earlier keys in SECRET_KEY_FALLBACKS."""
     return [key for key in (app.secret_key, *(app.config.get("SECRET_KEY_FALLBACKS") or ())) if key]
 
 

@@ -17,9 +17,12 @@ if TYPE_CHECKING:
 
 
 def watch_visits(app: Flask, name: str) -> Visits:
-    """Let the site read and set the cookie, which is named `geraft` like the extension. Raises ConfigError.
+    """Wrap the site's WSGI app so that it reads and sets the read-your-writes cookie. Raises ConfigError.
 
-    The cookie is set when the response begins, because sessions are saved after the view and after_request.
+    name: the name of the cookie, which is that of the extension, `geraft` by default.
+
+    The cookie is set only when the response starts. It then also covers the write of the session, which Flask saves
+    after the view and after_request.
     """
     if not app.secret_key:
         raise ConfigError("own_writes needs a signed cookie: set SECRET_KEY, the same on all hosts, before init_app")

@@ -25,11 +25,11 @@ STORAGE_URI = "geraft://"
 
 
 class GeraftStorage(Storage, SlidingWindowCounterSupport, TimestampedSlidingWindow):
-    """A storage of `limits` that keeps its counters in the cluster, for the strategies fixed-window and
-    sliding-window-counter.
+    """A storage for the package `limits` that keeps its counters in the cluster. It supports the strategies
+    fixed-window and sliding-window-counter.
 
-    store: the Structures that hold the counters, by default the object of the current site. name: the name of the cache
-    that holds them.
+    store: the Structures object that holds the counters, by default the object of the current site.
+    name: the name of the cache that holds the counters.
     """
 
     STORAGE_SCHEME = ["geraft"]  # noqa: RUF012  as the base class has it
@@ -106,7 +106,8 @@ class GeraftStorage(Storage, SlidingWindowCounterSupport, TimestampedSlidingWind
         self._counts.delete_many(self.sliding_window_keys(key, expiry, time.time()))
 
     def _windows(self, key: str, expiry: int, now: float) -> tuple[int, float, int, float]:
-        """Return count and remaining seconds of the previous window, and of the present one."""
+        """Return four values: the count and the remaining seconds of the previous window, then the same for the
+        present window."""
         keys = self.sliding_window_keys(key, expiry, now)
         found = self._counts.get_many(keys)
         before, present = (found.get(one, 0) for one in keys)

@@ -29,23 +29,30 @@ from geraft_jobs.stores import Given, store_of
 PATIENCE_SECONDS = 30.0
 """How long a run waits for a cluster without a leader."""
 DATES_SECONDS = 3600.0
-"""How long the cluster stores that a job with a single date has run. Schedulers of other processes ask much earlier."""
+"""How long the cluster keeps the record that a one-time job has run.
+
+The schedulers of other processes check that record long before it expires.
+"""
 DAY_SECONDS = 86400.0
 CLOCK_CHANGE_SECONDS = 2 * 3600.0
-"""Upper bound for the time by which a day can be shorter than 24 hours."""
+"""Maximum time by which a clock change, such as daylight saving time, can shorten a day."""
 
 
 class GeraftExecutor(ThreadPoolExecutor):  # type: ignore[misc]
-    """Runs jobs in threads. Of all processes that schedule a run, the first one executes it.
+    """Runs jobs in threads. If several processes schedule the same run of a job, only the first one executes it.
 
-    Every process has a scheduler of its own, to which it adds the same jobs. store: the Structures that geraft.open
-    returned, a function that returns them, or "package.module:name" of either. name: prefix of the names of the
-    structures that this executor uses; each application of a cluster needs its own. max_workers, pool_kwargs: as for
-    ThreadPoolExecutor.
+    Every process has a scheduler of its own, to which it adds the same jobs.
 
-    Processes identify a job by its id; without one, by its function, trigger and arguments. A job without an id whose
-    trigger is a date belongs to the process that added it. max_instances counts the runs of all processes together.
-    While the cluster has no leader, a run waits up to PATIENCE_SECONDS, and then counts as missed.
+    store: the Structures object that geraft.open returned, a function that returns it, or "package.module:name" of
+    either.
+    name: the prefix for the names of the structures that this executor uses. Each application of a cluster needs its
+    own.
+    max_workers, pool_kwargs: the same as for ThreadPoolExecutor.
+
+    Processes identify a job by its id. A job without an id is identified by its function, trigger and arguments. If a
+    job has no id and its trigger is a date, it runs only in the process that added it. max_instances counts the runs of
+    all processes together. While the cluster has no leader, a run waits up to PATIENCE_SECONDS, and then counts as
+    missed.
     """
 
     def __init__(
@@ -143,8 +150,10 @@ class GeraftExecutor(ThreadPoolExecutor):  # type: ignore[misc]
 
 
 class InTime:
-    """A proxy for a job whose run began in time. It keeps APScheduler from skipping the run if the cluster was slow to
-    assign it.
+    """A proxy for a job that disables APScheduler's misfire check.
+
+    It is used for a run that began in time, so that APScheduler does not skip the run if the cluster was slow to assign
+    it to this process.
     """
 
     misfire_grace_time = None
@@ -160,12 +169,13 @@ class InTime:
 
 
 def has_an_id(job: Any) -> bool:
-    """Whether the user chose the id. Otherwise it is a random one of APScheduler, different in each process."""
+    """Whether the user chose the job's id. Otherwise APScheduler has generated a random id, which differs in each
+    process."""
     return re.fullmatch("[0-9a-f]{32}", job.id) is None
 
 
 def is_of_one_process(job: Any) -> bool:
-    """Whether only this process has the job, as when a view schedules a single run."""
+    """Whether the job exists only in this process, for example because a view has scheduled it for a single run."""
     return isinstance(job.trigger, DateTrigger) and not has_an_id(job)
 
 
@@ -185,10 +195,10 @@ def name_of(job: Any) -> str:
 
 
 def apart_seconds(trigger: Any) -> float:
-    """Return the shortest time between two runs. A time that follows the last run more closely counts as the same run,
-    scheduled by another process.
+    """Return the minimum number of seconds between two distinct runs of the trigger.
 
-    The run times of processes differ: intervals begin at the start of each process, and jitter is random.
+    Processes compute different times for the same run, because intervals begin at the start of each process and jitter
+    is random. So two run times that are closer than this minimum count as the same run.
     """
     if isinstance(trigger, IntervalTrigger):
         return max(float(trigger.interval_length) - 0.001, 0.0)

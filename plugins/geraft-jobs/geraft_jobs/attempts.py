@@ -1,4 +1,5 @@
-"""Attempt: the time limits and the outcome of one run of a Celery task, as needed for its writes to the cluster."""
+"""Attempt: one run of a Celery task. It tracks how long the run's writes to the cluster may block, and whether one
+has failed."""
 
 from __future__ import annotations
 
@@ -13,10 +14,12 @@ from geraft_jobs import late_acks
 log = get_logger(__name__)
 
 MARGIN_SECONDS = 2.0
-"""A task stops waiting this long before its time limit, or at half the limit if that is later."""
+"""Safety margin before a task's time limit, at which the task stops waiting for the cluster. The margin is at most
+half of the limit."""
 LAST_MARGIN_SECONDS = 0.3
-"""Every wait ends at least this long before a time limit. Otherwise Celery would interrupt the wait, and the write
-would be lost.
+"""Minimum margin between the end of any wait for the cluster and a task's time limit.
+
+Without it, Celery would interrupt the wait, and the write would be lost.
 """
 
 Limits = tuple[float | None, float | None]
@@ -24,9 +27,10 @@ Limits = tuple[float | None, float | None]
 
 
 class Attempt:
-    """The run of the task that is starting in the calling thread. Safe in any thread.
+    """One run of a Celery task. Create it in the thread in which the task is starting; any thread may use it
+    afterwards.
 
-    default_limits: the worker's default time limits.
+    default_limits: the worker's default hard and soft time limits.
     """
 
     def __init__(self, task: Any, default_limits: Limits) -> None:
@@ -36,11 +40,11 @@ class Attempt:
         self._limits = [float(next(filter(None, one), inf)) for one in given]
         name = (task.request.properties or {}).get(late_acks.PROPERTY)
         self.marker = late_acks.Marker(str(name)) if name else None
-        """The marker that delays the acknowledgement until the task's writes are stored; None without acks_late."""
+        """The marker file that delays the task's acknowledgement until its writes are stored; None without
+        acks_late."""
         self.has_failed = False
-        """Whether fail() was called. Further writes are then dropped, as the task would not have made them after an
-        exception.
-        """
+        """Whether fail() was called. The task's further writes are then dropped, because the task would not have
+        made them if the error had been raised inside it."""
 
     @property
     def is_current(self) -> bool:
@@ -48,8 +52,9 @@ class Attempt:
         return any(request is self._request for request in self._task.request_stack.stack)
 
     def wait_deadline(self, seconds_min: float = 0) -> float:
-        """Return the time until which the task may block. seconds_min: the shortest wait, which only a nearer time
-        limit reduces.
+        """Return the monotonic time until which the task may block while it waits for the cluster.
+
+        seconds_min: the minimum wait from now. It is shortened only if a time limit of the task would pass earlier.
         """
         now, limit = monotonic(), min(self._limits)
         ahead = [self._began_at + one - LAST_MARGIN_SECONDS for one in self._limits if self._began_at + one > now]

@@ -40,7 +40,7 @@ class Background:
                 self._runs = True
 
     def wait_until_done(self, timeout_seconds: float) -> bool:
-        """Block until all calls have ended, at most for this time. Returns whether they have."""
+        """Block until all calls have ended, for at most timeout_seconds. Returns whether all have ended."""
         with self._changed:
             return self._changed.wait_for(lambda: not self._calls, timeout_seconds)
 

@@ -36,21 +36,26 @@ LOOK_SECONDS = 0.1
 PAUSE_SECONDS = 1.0
 """Pause after an error."""
 RESIGN_SECONDS = 2.0
-"""Time limit for handing over at the end of a beat."""
+"""Time limit for resigning from the election when a Celery beat process stops, so that another one can take over."""
 
 Runs = list[float]
-"""When a task was sent last, in Unix time, and how often it was sent."""
+"""A list of two numbers for a scheduled task: the Unix time at which it was last sent, and how often it was sent."""
 
 
 class GeraftScheduler(Scheduler):  # type: ignore[misc]
-    """Sends the tasks of beat_schedule while this beat is the active one of the cluster. Run one on each machine.
+    """A scheduler for Celery beat that sends the tasks of beat_schedule only while it is the active beat of the
+    cluster. Run one on each machine.
 
-    The cluster stores when each task was sent last, so the next active beat continues there. A run is stored before it
-    is sent, and only one beat can store it: each run is sent once, or not at all if the beat dies between the two
-    steps.
+    The cluster stores when each task was last sent, so the next active beat continues from there. Each run is recorded
+    before its task is sent, and only one beat can record it. So a run is sent once, or not at all if the beat dies
+    between the two steps.
 
-    Settings of the Celery app: geraft_store, the Structures that geraft.open returned, a function that returns them, or
-    "package.module:name" of either; geraft_name, different for each app of a cluster; geraft_lease_seconds.
+    Settings of the Celery app:
+
+    geraft_store: the Structures object that geraft.open returned, a function that returns it, or "package.module:name"
+    of either.
+    geraft_name: a name that must differ for each app of a cluster.
+    geraft_lease_seconds: the time after the death of the active beat until another one can take over.
     """
 
     def __init__(self, app: Any, *args: Any, **kwargs: Any) -> None:
@@ -63,7 +68,8 @@ class GeraftScheduler(Scheduler):  # type: ignore[misc]
         self._held: Election | None = None
         """The election that this beat has won; None while another beat may be active."""
         self._known: dict[str, Runs] | None = None
-        """Stored runs of each task; None if they must be read before the next task is sent."""
+        """The last send time and the run count of each task, cached from the cluster. None if they must be read
+        again before the next task is sent."""
         super().__init__(app, *args, **kwargs)
 
     @property
@@ -88,7 +94,8 @@ class GeraftScheduler(Scheduler):  # type: ignore[misc]
         return PAUSE_SECONDS
 
     def reserve(self, entry: ScheduleEntry) -> ScheduleEntry:
-        """Store that the task runs now. Raises Conflict if another beat has stored this run."""
+        """Record in the cluster that the task runs now. Raises Conflict if another beat has already recorded this
+        run."""
         assert self._known is not None
         following = next(entry)
         runs = runs_of(following)
@@ -142,8 +149,10 @@ class GeraftScheduler(Scheduler):  # type: ignore[misc]
         return self._store.get().dict(f"{self._name} runs")
 
     def _read_runs(self) -> dict[str, Runs]:
-        """Return the runs stored by the last active beat. Adds tasks that are new in the schedule, and deletes removed
-        ones."""
+        """Return each task's last send time and run count, as the last active beat stored them.
+
+        Also adds records for tasks that are new in the schedule, and deletes the records of removed tasks.
+        """
         held = self._runs
         known = held.copy()
         for name in known.keys() - self.schedule.keys():

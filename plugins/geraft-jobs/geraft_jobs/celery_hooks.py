@@ -26,17 +26,17 @@ def adapt_worker(driver_type: str) -> None:
 
 
 def count_waiting_tasks() -> int:
-    """Return the number of tasks that wait for room in the pool of this process's worker; 0 without a worker."""
+    """Return the number of tasks that wait for a free slot in this process's worker pool; 0 if there is no worker."""
     state = sys.modules.get("celery.worker.state")
     return 0 if state is None else len(state.reserved_requests) - len(state.active_requests)
 
 
 def keep_begun_tasks(sender: Any, **_: Any) -> None:
-    """Make the prefork pool keep track of each task that it has sent to a process, even during a shutdown.
+    """Make the prefork pool keep track of each task that it has sent to a child process, even during a shutdown.
 
-    At a shutdown, the pool's flush() normally drops the tasks that no process has reported as started. A task that is
-    already in the pipe to a process runs nevertheless. It would never be acknowledged, and run again on another worker.
-    If the task is only partly in the pipe, the process would wait for the rest for ever.
+    At a shutdown, the pool's flush() normally drops the tasks that no child has reported as started. That causes two
+    problems. A task that is already in the pipe to a child still runs but is never acknowledged, so it runs again on
+    another worker. And if a task is only partly in the pipe, the child waits for the rest for ever.
     """
     flush, pool = sender.pool.flush, getattr(sender.pool, "_pool", None)
     if flush is None or pool is None or not hasattr(pool, "_active_writers"):
@@ -66,7 +66,10 @@ def finish_sending(process: Any, writer: Iterator[None]) -> None:
 
 
 def name_marker(request: Any, **_: Any) -> None:
-    """Pass the name of the task's marker to the channel and to the process that runs the task; see late_acks.py."""
+    """Assign a marker file name to a task with acks_late; see late_acks.py.
+
+    The name is stored in the message, where both the channel and the process that runs the task find it.
+    """
     message = request.message
     if request.task.acks_late and hasattr(message.channel, "late_acks"):
         message.marker = message.properties[PROPERTY] = message.delivery_tag

@@ -9,14 +9,15 @@ from geraft_jobs.running import Runnable, attempt, conclude
 
 
 class WatchedCluster(MemoryCluster[Structures]):
-    """A cluster in memory that also has wait_until_applied, which Run.get needs for its watch."""
+    """An in-memory cluster with the additional method wait_until_applied(), which Run.get needs to watch for the
+    result."""
 
     def wait_until_applied(self, index: int, timeout_seconds: float = 0.0) -> int:
         return self.index
 
 
 class Immediate:
-    """The state of one block of Tasks.immediately."""
+    """The state of one `with Tasks.immediately()` block, in which tasks run at once in the caller."""
 
     def __init__(self) -> None:
         self.records = Records(WatchedCluster(Structures).object())

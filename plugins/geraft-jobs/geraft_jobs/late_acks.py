@@ -22,7 +22,8 @@ from time import monotonic, sleep
 from geraft_jobs.background import Background
 
 PROPERTY = "geraft_marker"
-"""The property of a received message that names its marker. The name is random, so other users can't guess it."""
+"""Key of the message property that holds the name of the task's marker file. The file name is random, so other users
+can't guess it."""
 LOOK_SECONDS = 0.05
 END_SECONDS = 10.0
 """How long a closing channel waits for unfinished writes."""
@@ -43,8 +44,10 @@ def remove_marker(name: str) -> None:
 
 
 class Marker:
-    """Counts the unfinished writes of one run of a task. name: the name of the marker file; None if no other process
-    needs one. Any thread.
+    """Counts the unfinished writes of one run of a task, and shows them to other processes through a marker file.
+    Thread-safe.
+
+    name: the name of the marker file; None if no other process needs the file.
     """
 
     def __init__(self, name: str | None) -> None:
@@ -73,7 +76,8 @@ class Marker:
 
 
 of_event_loop = Marker(None)
-"""The marker for writes of the worker's event loop, such as the failure of a task that was killed at its time limit."""
+"""Counter of the unfinished writes that the worker's event loop makes itself. An example is storing the failure of a
+task that was killed at its time limit."""
 
 
 def _are_stored(name: str) -> bool | None:
@@ -91,7 +95,8 @@ def _are_stored(name: str) -> bool | None:
 
 
 class LateAcks:
-    """The acknowledgements of a channel that wait for writes. A thread checks their markers."""
+    """Holds back the acknowledgements of a channel until the writes of their tasks have ended. A thread polls the
+    tasks' marker files."""
 
     def __init__(self) -> None:
         self._waiting: dict[str, Callable[[bool], None]] = {}
@@ -99,7 +104,10 @@ class LateAcks:
         self._looking = Background("late acknowledgements")
 
     def add(self, name: str, settle: Callable[[bool], None]) -> None:
-        """Call settle(are_stored) when the writes of this marker have ended: at once if there are none."""
+        """Call settle(are_stored) once the task's background writes have ended, or immediately if it has none.
+
+        name: the name of the task's marker file.
+        """
         if _are_stored(name):
             settle(True)
         else:
@@ -108,7 +116,11 @@ class LateAcks:
                 self._looking.add(self._look_until_done)
 
     def close(self) -> None:
-        """Settle the messages whose writes end within END_SECONDS. The caller returns the others to their queues."""
+        """Wait up to END_SECONDS for unfinished writes, and acknowledge or requeue each message whose writes end in
+        that time.
+
+        The caller returns the remaining messages to their queues.
+        """
         self._look_until_done(monotonic() + END_SECONDS)
         with self._lock:
             self._waiting.clear()

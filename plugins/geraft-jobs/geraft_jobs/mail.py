@@ -1,7 +1,8 @@
-"""Mailboxes: bindings of queues to exchanges, and broadcasts to queues that live as long as their consumer.
+"""Mailboxes: bindings of queues to exchanges, and broadcasts to short-lived queues.
 
-Remote control and events of Celery use such short-lived queues. A broadcast to any number of them is one write to a
-dict of the cluster. Each process watches this dict and keeps the messages for its own queues.
+A short-lived queue exists only as long as its consumer. Celery uses such queues for remote control and events. A
+broadcast to any number of these queues takes one write to a dict of the cluster. Each process watches this dict, and
+keeps the messages for its own queues.
 """
 
 from __future__ import annotations
@@ -23,11 +24,11 @@ from geraft.structures import Structures
 log = get_logger(__name__)
 
 BINDING_SECONDS = 600.0
-"""Time after the death of its consumer until the binding of a short-lived queue expires."""
+"""How long the binding of a short-lived queue remains after the queue's consumer has died."""
 MAIL_SECONDS = 60.0
-"""Time until a broadcast is deleted. It allows for processes that are slow or attached to a lagging node."""
+"""How long a broadcast is kept, so that slow processes and processes on a lagging node can still read it."""
 ARRIVED_MAX = 10_000
-"""Limit for received broadcasts that wait for consumers of one connection; further ones are dropped."""
+"""Maximum number of received broadcasts that wait for the consumers of one connection. Further ones are dropped."""
 LOOK_SECONDS = 60.0
 """Interval at which the watching thread checks whether the connection was closed."""
 RENEWAL_LOOK_SECONDS = 10.0
@@ -35,15 +36,24 @@ RENEWAL_LOOK_SECONDS = 10.0
 TROUBLE_SECONDS = 0.5
 
 Binding = list[Any]
-"""[routing key, pattern, queue, Unix time at which it expires or 0 for never, whether broadcasts arrive by mail]."""
+"""A stored binding, as a list: [routing key, pattern, queue name, expiry, by_mail].
+
+expiry: the Unix time at which the binding expires; 0 for never.
+by_mail: whether the queue receives its messages as broadcasts.
+"""
 
 
 class Mailboxes:
-    """Bindings of all exchanges, and received broadcasts for the queues of one connection. Any thread.
+    """The bindings of all exchanges, and the received broadcasts for the queues of one connection. Thread-safe.
 
-    short_lived: queues declared on this connection that end with their consumer. own: the short-lived queues that
-    receive broadcasts. known: all queues of the cluster that receive broadcasts, as far as this process has read their
-    bindings. queue_name: returns the name of a queue in the cluster. ring: called when broadcasts have arrived.
+    queue_name: a function that maps kombu's name of a queue to its name in the cluster.
+    ring: a function that is called when broadcasts have arrived.
+
+    These attributes are sets of queue names:
+
+    short_lived: the queues declared on this connection that end with their consumer.
+    own: the subset of short_lived that receives broadcasts.
+    known: all queues of the cluster that receive broadcasts, as far as this process has read their bindings.
     """
 
     def __init__(
@@ -57,8 +67,10 @@ class Mailboxes:
         self._mail = store.dict(f"{name} mail")
         self._queue_name = queue_name
         self._bound: dict[tuple[str, str, str], list[Any]] = {}
-        """[pattern, by_mail, time of the last write] by (exchange, routing key, queue), for short-lived queues of this
-        connection."""
+        """The bindings of this connection's short-lived queues.
+
+        Each key is (exchange, routing key, queue), and each value is [pattern, by_mail, time of the last write].
+        """
         self._arrived: list[tuple[int, int, str, dict[str, Any]]] = []
         """Heap of received broadcasts: by priority, then in the order of arrival."""
         self._count = 0
@@ -70,7 +82,11 @@ class Mailboxes:
     # Bindings
 
     def bind(self, exchange: str, routing_key: str, pattern: str, queue: str, *, by_mail: bool) -> None:
-        """Bind the queue to the exchange. by_mail: a short-lived queue receives messages as broadcasts."""
+        """Bind the queue to the exchange.
+
+        by_mail: whether the queue receives its messages as broadcasts. Applies only to a queue that ends with its
+        consumer.
+        """
         is_short_lived = queue in self.short_lived
         if is_short_lived and by_mail:
             self._watch()  # before the binding exists, so that no message is missed
@@ -87,7 +103,7 @@ class Mailboxes:
             self._write(exchange, [routing_key, pattern, queue, 0, False])
 
     def _write(self, exchange: str, binding: Binding) -> None:
-        """Store the binding, and delete the expired ones of the exchange with their queues."""
+        """Store the binding. Also delete the exchange's expired bindings and their queues."""
         routing_key, _, queue, *_ = binding
         abandoned: list[str] = []
 
@@ -103,7 +119,8 @@ class Mailboxes:
             self._store.delete(self._queue_name(one))
 
     def unbind(self, exchange: str, queue: str, routing_key: str | None = None) -> None:
-        """Remove the queue's binding with this routing key, or all its bindings without one."""
+        """Remove the queue's binding with this routing key. If routing_key is None, remove all its bindings to the
+        exchange."""
         for bound in [one for one in list(self._bound) if (one[0], one[2]) == (exchange, queue)]:
             if routing_key in (None, bound[1]):
                 self._bound.pop(bound, None)

@@ -1,16 +1,18 @@
-"""How a worker of Celery waits out an outage of the cluster. Other processes get the error instead.
+"""How a Celery worker waits out an outage of the cluster. Processes that are not workers get the error instead.
 
 A worker's write blocks its task until the cluster is back, so that the task is not acknowledged too early. If the wait
 would exceed the task's time limit or block the worker's event loop, the caller continues and a background thread
-completes the write; late_acks.py then holds the acknowledgement back. A worker that is asked to end gives up after
-END_SECONDS.
+completes the write. late_acks.py then holds the acknowledgement back.
 
-The thread takes over a write two seconds before the task's time limit, or after one second of waiting if that is later,
-and at the latest 0.3 s before the limit. In the prefork pool this also holds for threads that the task starts. If that
-write raises an error, the task fails with it, and its further writes are dropped.
+The background thread takes a write over two seconds before the task's time limit. The task first waits at least one
+second, but never beyond 0.3 s before the limit. In the prefork pool the same rules apply to threads that the task
+starts. If the background write raises an error, the task fails with that error, and its further writes are dropped.
 
-Writes that are sent with retry=False do not wait for the cluster. A task waits for only one attempt to store its
-progress. A worker that is asked to end logs the writes that it could not store, and ends within about 30 s.
+Writes that are sent with retry=False do not wait for the cluster. When a task stores its progress, it waits only for
+the first try.
+
+A worker that is asked to shut down stops waiting after END_SECONDS. It logs the writes that it could not store, and
+exits within about 30 s.
 """
 
 from __future__ import annotations
@@ -41,24 +43,29 @@ log = get_logger(__name__)
 R = TypeVar("R")
 
 END_SECONDS = 10.0
-"""How long a worker that was asked to end still waits for the cluster."""
+"""How long a worker still waits for the cluster after it was asked to shut down."""
 LOOP_SECONDS = 1.0
-"""How long a write blocks the worker's event loop, or a task that has reached its time limit."""
+"""Maximum time for which a write blocks the worker's event loop, or blocks a task that has reached its time limit."""
 PAUSE_SECONDS = 0.2
-"""Pause between attempts, and interval at which waiting callers check whether the worker ends."""
+"""Pause between retries of a call. Waiting callers also check at this interval whether the worker is shutting down."""
 UNLIMITED_SECONDS = 365 * 24 * 3600.0
-"""Practically unlimited time for a write that the caller must not repeat. Its session retries the write, and applies it
-once.
+"""A practically unlimited timeout, for a write that the caller must not repeat.
+
+The client session retries such a write during an outage, and the cluster applies it only once.
 """
 
 _TIME = Struct("d")
 _asked_to_end_at = mmap.mmap(-1, _TIME.size)
-"""When the worker was asked to end, or 0. Shared with the processes of its pool, which do not get the signal."""
+"""Shared memory that holds the time at which the worker was asked to shut down, or 0. The processes of the pool read
+it, because they do not get the signal."""
 
 
 class _OnlyTask(NamedTuple):
-    """The current task of a process that runs one task at a time. earlier_threads: the threads that existed when it
-    started.
+    """The current task in a process that runs only one task at a time.
+
+    attempt: the time limits and the outcome of this run of the task.
+    backlog: the task's unfinished background writes.
+    earlier_threads: the threads that already existed when the task started.
     """
 
     attempt: Attempt
@@ -67,27 +74,36 @@ class _OnlyTask(NamedTuple):
 
 
 class _Worker:
-    """The worker that this process belongs to. limits: its default hard and soft time limit of tasks."""
+    """The state of the Celery worker that this process belongs to.
+
+    limits: the worker's default hard and soft time limits for tasks.
+    """
 
     def __init__(self, limits: Limits) -> None:
         self.limits = limits
         self.backlogs: set[_Backlog] = set()
-        """The backlogs that have unfinished writes."""
+        """The queues of background writes that are not empty at present."""
         self.local = threading.local()
-        """For each thread or greenlet: its backlog, the attempt of its task, is_loop and is_background."""
+        """State that is local to each thread or greenlet.
+
+        backlog: its queue of unfinished background writes.
+        attempt: the run of the task that it executes.
+        is_loop: set in the worker's event loop.
+        is_background: set in a thread that completes background writes.
+        """
         self.runs_one_task = False
         self.only_task: _OnlyTask | None = None
-        """The current task, in a process that runs one task at a time. Threads that the task starts count as part of
-        it.
-        """
+        """The current task, if this process runs only one task at a time. Threads that the task starts count as part
+        of the task."""
 
     def task_of_thread(self) -> _OnlyTask | None:
-        """Return only_task if that task has started the calling thread; otherwise None."""
+        """Return the task that has started the calling thread, if this process runs only one task at a time;
+        otherwise None."""
         task = self.only_task
         return None if task is None or threading.current_thread() in task.earlier_threads else task
 
     def backlog(self) -> _Backlog:
-        """Return the caller's backlog."""
+        """Return the caller's queue of unfinished background writes."""
         if task := self.task_of_thread():
             return task.backlog
         if not hasattr(self.local, "backlog"):
@@ -100,7 +116,8 @@ class _Worker:
         return hasattr(self.local, "is_loop") and _state.get_current_worker_task() is None
 
     def attempt(self) -> Attempt | None:
-        """Return the run of the caller's task; None if the caller belongs to no task, or to an unknown one."""
+        """Return the Attempt for the task that the caller is running; None if the caller belongs to no task, or to
+        an unknown one."""
         own: Attempt | None = getattr(self.local, "attempt", None)
         if own is not None and own.is_current:
             return own
@@ -114,7 +131,10 @@ class _Worker:
         return bool(asked_at) and monotonic() > max(asked_at, waits_since) + END_SECONDS
 
     def wait_deadline(self, seconds_min: float = 0) -> float:
-        """Return the time until which the caller may block. seconds_min: as for Attempt.wait_deadline."""
+        """Return the monotonic time until which the caller may block while it waits for the cluster.
+
+        seconds_min: the minimum wait from now; see Attempt.wait_deadline.
+        """
         if self.is_in_loop():
             return monotonic() + LOOP_SECONDS
         attempt = self.attempt()
@@ -125,7 +145,7 @@ _worker: _Worker | None = None
 
 
 class _Write:
-    """A write that a background thread completes, as part of the caller's task."""
+    """A write that a background thread completes on behalf of a task."""
 
     def __init__(self, step: Callable[[], object], worker: _Worker) -> None:
         self._step = step
@@ -160,10 +180,10 @@ class _Write:
             self._marker.finish(has_failed=is_lost)
 
     def leave(self) -> bool:
-        """Stop waiting for the write. Returns False if the write has already ended; the caller must then raise its
-        error, if any.
+        """Stop waiting for the write, and let it continue in the background.
 
-        Raises Reject if the acknowledgement can't be held back.
+        Returns False if the write has already ended; the caller must then raise the write's error, if any. Raises
+        Reject if the task's acknowledgement can't be delayed until the write ends.
         """
         with self._lock:
             if self.done.is_set():
@@ -217,7 +237,7 @@ def is_behind() -> bool:
 
 
 def may_block(seconds: float) -> bool:
-    """Return whether the caller has this much time to wait for the cluster."""
+    """Return whether the caller may block for `seconds` while it waits for the cluster."""
     return _worker is None or monotonic() + seconds < _worker.wait_deadline()
 
 
@@ -229,11 +249,14 @@ def is_outage(error: BaseException | None) -> bool:
 
 
 def complete(step: Callable[[], object], attempt_seconds: float = inf, *, wait: bool = True) -> None:
-    """Call step(), which writes to the cluster. In a worker, repeat it until the cluster is back.
+    """Call step(), a function that writes to the cluster. In a worker, retry it until the cluster is back.
 
-    attempt_seconds: how long the step takes in an outage. If the caller has that much time, it makes the first attempt
-    itself. wait: False if the caller need not wait for later attempts. Raises the other errors of the step, and
-    Reject if the worker ends first, so that the task is not acknowledged.
+    attempt_seconds: how long one call of step() blocks during an outage. If the caller may block that long, it makes
+    the first call itself. Otherwise a background thread does.
+    wait: whether the caller waits for the retries.
+
+    Raises any error of step() that does not mean an outage. Raises Reject if the worker shuts down before the write is
+    stored, so that the task is not acknowledged.
     """
     worker = _worker
     if worker is None:
@@ -276,8 +299,9 @@ def complete(step: Callable[[], object], attempt_seconds: float = inf, *, wait: 
 
 
 def read(step: Callable[[], R]) -> R:
-    """Call step(), which reads from the cluster, and return its result. In a worker, retry it for as long as a write
-    would block.
+    """Call step(), a function that reads from the cluster, and return its result.
+
+    In a worker, the read is retried during an outage, up to the same deadline that applies to a blocking write.
     """
     worker = _worker
     if worker is None:
@@ -289,8 +313,9 @@ def read(step: Callable[[], R]) -> R:
 
 
 def as_caller(function: Callable[[], None]) -> Callable[[], None]:
-    """Wrap a function for another thread, so that its writes keep the order and the time limits of the
-    caller's writes.
+    """Wrap a function so that it can run in another thread on behalf of the caller.
+
+    The function's writes are then ordered with the caller's writes, and have the same time limits.
     """
     worker = _worker
     if worker is None:
@@ -319,7 +344,8 @@ def _repeat(step: Callable[[], R], gives_up: Callable[[], bool]) -> R:
 
 @contextmanager
 def _as_task(task: Any, request: Any) -> Iterator[None]:
-    """Make the task the current one of this thread: messages inherit ids and priority from it."""
+    """Make the task Celery's current task in this thread, so that messages sent in the block inherit its ids and
+    priority."""
     if task is None:
         yield
         return

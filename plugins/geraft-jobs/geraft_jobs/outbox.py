@@ -13,7 +13,10 @@ from geraft.structures import Structures
 
 
 class Put(NamedTuple):
-    """A collected message. queue: the name of its queue in the cluster."""
+    """A message that waits in an Outbox.
+
+    queue: the name of the message's queue in the cluster.
+    """
 
     queue: str
     text: str
@@ -21,10 +24,10 @@ class Put(NamedTuple):
 
 
 class Outbox:
-    """Collected messages, which the owner of this object puts into their queues later.
+    """A buffer of published messages. The owner of this object puts them into their queues later.
 
-    store: only messages for this store are collected; None selects the store of the first message. count: the number of
-    all messages collected so far.
+    store: the store whose messages are collected. With None, the first message determines the store.
+    count: the total number of messages collected so far.
     """
 
     def __init__(self, store: Structures | None = None) -> None:
@@ -57,7 +60,11 @@ def collecting(box: Outbox) -> Iterator[None]:
 
 
 def collect(store: Structures, queue: str, text: str, priority: float) -> bool:
-    """Add the message to the caller's outbox; False if there is none for this store, so that the caller must put it."""
+    """Add the message to the caller's outbox, and return True.
+
+    Returns False if the caller has no outbox for this store. The caller must then put the message into its queue
+    itself.
+    """
     box = outbox.get()
     if box is None or not box.accepts(store):
         return False
@@ -66,10 +73,10 @@ def collect(store: Structures, queue: str, text: str, priority: float) -> bool:
 
 
 def put_all(store: Structures, puts: list[Put]) -> None:
-    """Put the messages in order: in one entry, or in several if they are too large or the feature level is 1.
+    """Put the messages into their queues, in order.
 
-    Removes the stored messages from the list, so that after NothingHappened another call can put the rest. Raises the
-    errors of a write.
+    All messages share one log entry, unless they are too large or the cluster's feature level is 1. Stored messages are
+    removed from `puts`, so after NothingHappened another call can put the rest. Raises the errors of a write.
     """
     count = len(puts)
     while puts:

@@ -24,15 +24,20 @@ from geraft_jobs.records import FAILED_SUFFIX, NAME, PENDING_SUFFIX, RESULTS_SUF
 
 DECORATOR, DJANGO, CELERY = "task", "django", "celery"
 DJANGO_QUEUES, DJANGO_RESULTS = "django tasks ", "django task results "
-"""Prefixes of names in geraft_django.tasks. The alias of the backend follows."""
+"""Name prefixes of the queues and result caches of geraft_django.tasks. The alias of the backend follows the prefix."""
 CELERY_INFIX = " queue "
 RUN_ID, DJANGO_ID = re.compile("[0-9a-f]{24}"), re.compile("[0-9a-f]{32}")
 UNDECODABLE = AnswerLost, ClassMismatch
-"""The errors that a read raises if a value is an instance of a class of the application."""
+"""The errors that a read raises if a value is an instance of an application class, which this process has not
+imported."""
 
 
 class TaskQueue(NamedTuple):
-    """A queue of tasks. app: the name of the Tasks, the alias of Django's backend, or Celery's name with its prefix."""
+    """A queue of tasks.
+
+    app: the application that the queue belongs to. This is the name of the Tasks object, the alias of the Django
+    backend, or the name option of Celery's broker together with its key prefix.
+    """
 
     kind: str
     app: str
@@ -40,7 +45,11 @@ class TaskQueue(NamedTuple):
 
 
 class FailedTask(NamedTuple):
-    """A task that has failed for good. requeue and forget return False if it is no longer in that state."""
+    """A task that has failed and will not be retried.
+
+    requeue, forget: functions that queue the task again or delete it. They return False if the task is no longer in the
+    failed state.
+    """
 
     place: TaskQueue
     id: str
@@ -81,7 +90,8 @@ class Overview:
         return [name.removesuffix(suffix) for name in dicts if name.endswith(suffix) and self._holds_runs(name)]
 
     def _holds_runs(self, name: str) -> bool:
-        """Return whether the first key of the dict is the id of a run."""
+        """Return whether the named dict holds runs of tasks, judged by whether its first key has the form of a run
+        id."""
         try:
             return _matches(RUN_ID, next(iter(self._store.dict(name)), None))
         except UNDECODABLE:
@@ -130,11 +140,11 @@ class Overview:
                 )
 
     def _requeue_django_task(self, results_name: str, queue: str, id: str, held: dict[str, Any]) -> bool:
-        """Queue the task again, if its result is still `held`.
+        """Queue a failed Django task again, if its stored result still equals `held`. Return whether it was queued.
 
-        This takes two writes, as transactions do not cover caches. Between the two writes the task is still FAILED, and
-        workers drop the messages of such tasks. So a worker that finds a FAILED task first waits for the lock, and then
-        reads the result again.
+        This takes two writes, because transactions do not cover caches: one queues the task, and one resets its status.
+        Between the two writes the task is still FAILED, and workers drop the messages of failed tasks. So both writes
+        are made under a lock. A worker that finds a FAILED task waits for that lock, and then reads the result again.
         """
         results = self._store.cache(results_name)
         with result_lock(self._store, results_name, id):
@@ -181,9 +191,8 @@ def _matches(pattern: re.Pattern[str], value: Any) -> bool:
 
 
 def _id_and_task(kind: str, value: Any) -> tuple[str, str] | None:
-    """Return the id and the name of the task in a message, with "" for a missing one; None if the message is not of
-    this `kind`.
-    """
+    """Return the task id and the task name in a message, each "" if it is missing. Return None if the message is not
+    a task of this `kind`."""
     if kind == DJANGO:
         return (value, "") if _matches(DJANGO_ID, value) else None
     if kind == DECORATOR:

@@ -46,16 +46,18 @@ IDLE_OPTIONS = {
 }
 """Options that are accepted but have no effect, each with a note on the behaviour that applies instead.
 
-Sites often keep their options for Redis or RabbitMQ when they migrate, and pass the broker's options to the result
-backend too.
+They are accepted because sites that migrate often keep their options for Redis or RabbitMQ, and also pass the broker's
+options to the result backend.
 """
 
 
 class Place(NamedTuple):
-    """How a process reaches the cluster: by a directory, by seeds or by a store.
+    """How a process reaches the cluster: through a directory, seed addresses or a store object.
 
-    directory: of the node on this machine. seeds: addresses of members, without a node on this machine. store: as for
-    store_of. members: ids and addresses of the founders; without them this process never runs the node.
+    directory: the directory of the node on this machine.
+    seeds: addresses of members, for a machine without a node.
+    store: a store, in any form that store_of() accepts.
+    members: the ids and addresses of the founding members. Without them this process never runs the node.
     """
 
     directory: str = ""
@@ -66,7 +68,10 @@ class Place(NamedTuple):
     tls: str = ""
 
     def open(self, attach_seconds: float = OPEN_SECONDS) -> Structures:
-        """Open the store. attach_seconds: time limit for finding the node, if this process never runs it."""
+        """Open and return the store.
+
+        attach_seconds: the time limit for finding the node. It applies only if this process never runs the node itself.
+        """
         if self.store is not None:
             return store_of(self.store).get()
         if self.seeds:
@@ -89,17 +94,19 @@ _opened: dict[Place, ProcessLocal[Structures]] = {}
 
 
 def store_at(place: Place, attach_seconds: float = OPEN_SECONDS) -> Structures:
-    """Return the store at the place, which all connections of a process share. Opens it at its first use in each
-    process."""
+    """Return the store for this cluster location. All connections of a process share it, and each process opens it
+    at its first use."""
     return _opened.setdefault(place, ProcessLocal()).get(lambda: place.open(attach_seconds))
 
 
 def place_of(urls: Sequence[str], options: Mapping[str, Any]) -> Place:
-    """Return the place named by the URLs: one directory, or several members. Raises ConfigError.
+    """Return the cluster location that the URLs name: either one directory, or several members. Raises ConfigError.
 
-    options: store, id, members and tls, see docs/celery.md. Defaults come from GERAFT_MEMBERS and GERAFT_TLS_DIR, as
-    for geraft-flask. A database number after a member, as in the URLs of Redis, is ignored here. The broker accepts
-    only /0, as a cluster has no numbered databases.
+    options: the transport options, of which store, id, members and tls are used (docs/celery.md). Defaults come from
+    GERAFT_MEMBERS and GERAFT_TLS_DIR, as in geraft-flask.
+
+    This function ignores a Redis-style database number after a member's address. The broker accepts only /0, because a
+    cluster has no numbered databases.
     """
     if options.get("store") is not None:
         return Place(store=options["store"])
@@ -135,10 +142,11 @@ def members_of(given: Mapping[str, str] | str) -> tuple[tuple[str, str], ...]:
 
 
 def name_of(options: Mapping[str, Any], default: str) -> str:
-    """Return the prefix of the names of an application's structures: global_keyprefix, then name. Raises ConfigError.
+    """Return the prefix for the names of an application's structures: the option global_keyprefix followed by the
+    option name. Raises ConfigError.
 
-    For results, Celery's KeyValueStoreBackend adds global_keyprefix to each key, so it is not part of the name of their
-    dict.
+    The result backend leaves global_keyprefix out of the name of its dict, because Celery's KeyValueStoreBackend
+    already adds it to each key.
     """
     prefix, name = options.get("global_keyprefix") or "", options.get("name", default)
     if not isinstance(prefix, str):

@@ -23,19 +23,20 @@ log = get_logger(__name__)
 
 WAIT_SECONDS = 180.0
 MAIL_LOOK_SECONDS = 5.0
-"""Interval at which queues that receive broadcasts are also read directly. A sender that has not read their bindings
-puts its messages into the queue itself.
+"""Interval at which a queue that receives broadcasts is also polled for ordinary messages.
+
+A sender that has not read the queue's bindings yet puts its messages into the queue instead of broadcasting them.
 """
 TROUBLE_SECONDS = 0.5
 END_SECONDS = 10.0
-"""Time limit for the end of the threads when a channel is closed."""
+"""How long closing a channel waits for the receiver's threads to end."""
 TAKEN_MAX = 100
-"""Largest number of messages taken with one call."""
+"""Maximum number of messages that one call takes from the queues."""
 TAKE_INTERVAL_SECONDS = 0.025
-"""Minimum interval between two takes from a backlog while the pool is busy, so that each log entry takes several
-messages.
+"""Minimum interval between two calls that take messages, while messages are waiting and the worker pool is busy.
 
-An acknowledgement waits at most this long for the next take.
+The pause lets one call, and so one log entry, take several messages. Acknowledgements are sent with the next such call,
+so this interval is also their maximum delay.
 """
 
 Payload = dict[str, Any]
@@ -94,11 +95,13 @@ class Bell:
 
 
 class Receiver:
-    """Takes messages while the channel has room, and settles them in the background, so that the event loop never
-    waits for the cluster. Any thread.
+    """Takes messages from the cluster in a thread, so that the event loop never waits for the cluster. Thread-safe.
 
-    ring: called when messages have arrived. While there is a backlog, each take also carries the acknowledgements since
-    the last one. While the taking thread waits for messages, a second thread sends them.
+    Messages are taken as long as the channel's prefetch limit allows, and are acknowledged or returned in the
+    background. While the queues have a backlog, each call that takes messages also carries the pending
+    acknowledgements. While the taking thread waits for new messages, a second thread sends the acknowledgements.
+
+    ring: a function that is called when messages have arrived.
     """
 
     def __init__(self, channel: Consumers, ring: Callable[[], None]) -> None:
@@ -114,7 +117,8 @@ class Receiver:
         self._has_backlog = False
         self._took_at = 0.0
         self._asleep = threading.Lock()
-        """Released to wake the taking thread. Event.set would deadlock if a signal handler interrupted it."""
+        """A lock that is released to wake the thread that takes messages. An Event is not used, because Event.set
+        would deadlock if a signal handler interrupted it."""
         self._closed = False
         self._thread: threading.Thread | None = None
 
@@ -126,7 +130,7 @@ class Receiver:
         self.wake()
 
     def wake(self) -> None:
-        """Check again whether the channel has room."""
+        """Wake the thread that takes messages, so that it checks again whether the channel can accept more."""
         with suppress(RuntimeError):  # it is released already
             self._asleep.release()
 
@@ -180,7 +184,8 @@ class Receiver:
         acknowledge(self._pop_done())
 
     def _hand_over(self) -> None:
-        """Leave present and further acknowledgements to the second thread."""
+        """Let the background thread send the pending and future acknowledgements, because the taking thread will not
+        send them soon."""
         with self._lock:
             self._takes_soon = False
             if self._done:

@@ -4,11 +4,11 @@
     NAME:pending-runs    PENDING or CANCELLED by id, for each run whose call is in a queue
     NAME results         [value, ""] or [None, traceback] by id; [CANCELLED, text] for a cancelled run
     NAME:failed-runs     a Failure by id, so that the call can be queued again
-    NAME:queued-slots    the latest slots of each schedule
+    NAME:queued-slots    the latest scheduled times (slots) for which each task has been queued
 
-Processes of release 0.2.0 share the queues and the results, so the form of both is fixed. They ignore the other dicts:
-a result therefore takes precedence over PENDING, and PENDING expires. The names of those dicts have no space after
-NAME, so that no queue can have them.
+Processes of release 0.2.0 use the same queues and results, so the format of these two must not change. Such processes
+ignore the other dicts, and so do not remove a PENDING mark. Therefore a result takes precedence over PENDING, and
+PENDING expires. The names of the other dicts have no space after NAME, so they can't collide with the name of a queue.
 """
 
 from __future__ import annotations
@@ -31,16 +31,16 @@ NAME = "tasks"
 RESULT_SECONDS = 24 * 3600.0
 LEASE_SECONDS = 30.0
 DEATHS_MAX = 3
-"""A task counts as failed after this many workers have died while they ran it."""
+"""Number of workers that may die while running a task before the task counts as failed."""
 ATTEMPTS_MAX = DEATHS_MAX + SPARE_ATTEMPTS
 PENDING_SECONDS = 7 * 24 * 3600.0
-"""How long a waiting run keeps its status after its earliest start time."""
+"""How long the status of a waiting run is kept, counted from the run's earliest start time."""
 FAILED_SECONDS = 7 * 24 * 3600.0
 FAILED_MAX = 10_000
 FAILED_ERROR_CHARACTERS = 4000
-"""The list of failed runs keeps only this many characters from the end of a traceback."""
+"""Maximum number of characters of a traceback that the list of failed runs keeps. The end of the traceback is kept."""
 SLOTS_MAX = 100
-"""How many slots of a schedule are remembered as queued."""
+"""Number of recent scheduled times (slots) that are recorded for each task, so that none is queued twice."""
 
 PENDING, CANCELLED = "pending", "cancelled"
 CANCELLED_TEXT = "the task was cancelled"
@@ -50,7 +50,11 @@ Status = Literal["pending", "succeeded", "failed", "cancelled", "unknown"]
 
 
 class TaskCall(TypedDict):
-    """The message in a queue. failures: how often the function has raised. priority: for retries; 0.2.0 omits it."""
+    """The queue message for one call of a task.
+
+    failures: how often the function has raised an exception.
+    priority: the priority with which retries are queued. Release 0.2.0 omits this field.
+    """
 
     id: str
     task: str
@@ -61,7 +65,11 @@ class TaskCall(TypedDict):
 
 
 class Failure(TypedDict):
-    """A failed run. call: packed, as `geraft tasks` and other workers may lack the classes of its arguments."""
+    """The record of a failed run.
+
+    call: the serialized TaskCall. It is stored as bytes, because `geraft tasks` and other workers may lack the classes
+    of its arguments.
+    """
 
     queue: str
     task: str
@@ -90,7 +98,8 @@ def new_call(task: str, args: Iterable[Any], kwargs: dict[str, Any], priority: f
 
 
 class Records:
-    """The structures of one application. The arguments are those of Tasks."""
+    """The queues and dicts in which the cluster stores the tasks of one application. The arguments are the same as
+    for Tasks."""
 
     def __init__(
         self,
@@ -122,7 +131,10 @@ class Records:
             self.queue(queue).put(call, priority=call.get("priority", 0), delay_seconds=delay_seconds)
 
     def add_for_slot(self, queue: str, call: TaskCall, slot: float) -> None:
-        """Queue the call, unless this slot of the task's schedule has been queued. Idempotent."""
+        """Queue the call of a scheduled task, unless it has already been queued for this time. Idempotent.
+
+        slot: the scheduled time of the run.
+        """
 
         def change(transaction: Transaction) -> None:
             slots = transaction.dict(f"{self.name}:queued-slots")

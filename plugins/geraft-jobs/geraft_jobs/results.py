@@ -41,11 +41,11 @@ R = TypeVar("R")
 
 NAME = "celery"
 INTERVAL_SECONDS = 0.5
-"""Default interval at which on_interval is called while a caller waits for a result."""
+"""Default interval at which Celery's on_interval callback is called while a caller waits for a result."""
 CALL_SECONDS = 10.0
 """Default time limit of a call, long enough for an election."""
 CAUSE_CHARACTERS = 500
-"""Number of characters that are stored of an error that is too large."""
+"""Number of characters that are kept of an error's text if the whole error is too large to store."""
 
 _get_deadline: ContextVar[float | None] = ContextVar("get_deadline", default=None)
 """The deadline of the running get(); inf without a timeout. It also applies when Celery reads the results of parent
@@ -56,16 +56,19 @@ tasks.
 class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
     """Stores results in a dict of the cluster, where they expire. Waiting callers watch the dict.
 
-    result_backend_transport_options: name, the prefix of the names of the structures in the cluster; global_keyprefix,
-    the prefix of the keys; retry_policy, whose timeout is the time limit of a call; and the options of place_of.
+    Options in result_backend_transport_options, in addition to those of place_of():
+
+    name: the prefix for the names of the structures in the cluster.
+    global_keyprefix: the prefix of the keys.
+    retry_policy: a dict whose "timeout" is the time limit of a call.
 
     While the cluster can't be reached, a worker waits as outages.py describes, and get() waits until its timeout. Other
     calls raise BackendGetMetaError or BackendStoreError.
 
-    A result that is too large fails the task with BackendStoreError, and one that can't be serialized with EncodeError;
-    the task runs once. get(timeout=...) raises Celery's TimeoutError at most about a second late. A chord first writes
-    to the result backend, so in an outage even chord.apply_async(retry=False) raises BackendStoreError after the time
-    limit of a call.
+    A result that is too large fails the task with BackendStoreError, and a result that can't be serialized fails it
+    with EncodeError. In both cases the task is not run again. get(timeout=...) raises Celery's TimeoutError at most
+    about a second late. Starting a chord writes to the result backend first. So during an outage even
+    chord.apply_async(retry=False) waits for the time limit of a call, and then raises BackendStoreError.
     """
 
     supports_autoexpire = True
@@ -82,18 +85,19 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
         self._name = name_of({**self._options, "global_keyprefix": ""}, NAME)  # Celery adds the prefix to the keys
         self._call_seconds = call_seconds_of(self._options)
         self._limited: tuple[Structures, Structures] | None = None
-        """The store of this process, and a view of it with the time limit of a call."""
+        """Cached pair: the store of this process, and a view of that store whose calls have the backend's time
+        limit."""
         self._last_state: tuple[bytes, Any] = b"", None
-        """Key and value of the last state stored for a running task. The task's next state will probably replace this
-        value.
-        """
+        """Key and value of the last state stored for a running task. The next write for that task uses the value as
+        the expected value of its compare-and-set."""
         self._chord_size: tuple[str, int] = "", 0
-        """Id and size of the chord whose part was stored last."""
+        """Id and size of the chord for which this backend last stored the result of a header task."""
         adapt_get(app.AsyncResult)
 
     @property
     def _chord_seconds(self) -> float | None:
-        """How long the parts of a chord are kept. Older releases of Celery lack chord_expires."""
+        """How long the results of a chord's header tasks are kept. Older releases of Celery lack the setting
+        chord_expires."""
         return getattr(self, "chord_expires", self.expires) or None
 
     @cached_property
@@ -116,7 +120,8 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
         return super().__reduce__(args, {**(kwargs or {}), "url": self.url, "expires": self.expires})
 
     def as_uri(self, include_password: bool = False) -> str:
-        """Return the URL for the banner of a worker. Celery can't parse one with several members."""
+        """Return the URL for the startup banner of a worker. Celery's own method can't parse a URL with several
+        members."""
         parts = (self.url or "").split(";")
         return ";".join(parts if include_password else map(maybe_sanitize_url, parts))
 
@@ -126,11 +131,13 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
     # Calls
 
     def _seconds_until(self, deadline: float) -> float:
-        """Return the time limit of a call."""
+        """Return the time limit for the next call: the time until the deadline, but at least CALL_SECONDS_MIN and at
+        most the configured limit."""
         return min(max(deadline - monotonic(), CALL_SECONDS_MIN), self._call_seconds)
 
     def _read(self, query: Callable[[Dict[bytes, Any]], R]) -> R:
-        """Return query(results). Raises BackendGetMetaError, or TimeoutError within get()."""
+        """Call `query` with the dict of results, and return its value. Raises BackendGetMetaError, or TimeoutError
+        within get()."""
         deadline = _get_deadline.get()
         with raising(BackendGetMetaError):
             if deadline is None:
@@ -143,7 +150,7 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
             return until(deadline, attempt)
 
     def _write(self, step: Callable[[], object], *, wait: bool = True) -> None:
-        """Call step(), whose writes may be repeated. Raises BackendStoreError."""
+        """Call step(), a function whose writes to the cluster are safe to repeat. Raises BackendStoreError."""
         with raising(BackendStoreError):
             outages.complete(step, OPEN_SECONDS + self._call_seconds, wait=wait)
 
@@ -186,7 +193,8 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
     def mark_as_done(
         self, task_id: str, result: Any, request: Any = None, store_result: bool = True, state: str = states.SUCCESS
     ) -> None:
-        """Store the result. If the task is part of a chord, the same log entry records the part."""
+        """Store the result. If the task is in the header of a chord, the same log entry also adds the result to the
+        chord."""
         is_part = request and request.chord and request.group and request.id == task_id
         if is_part and store_result and not getattr(request, "ignore_result", False):
             self.store_result(task_id, result, state, request=request, is_chord_part=True)
@@ -204,7 +212,10 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
         is_chord_part: bool = False,
         **kwargs: Any,
     ) -> Any:
-        """Store the state unless the task has succeeded before. result: from encode_result."""
+        """Store the task's state and result, unless the task has already succeeded.
+
+        result: the result in the form that encode_result() returns.
+        """
         key = self.get_key_for_task(task_id)
         meta = self._get_result_meta(result=result, state=state, traceback=traceback, request=request)
         meta["task_id"] = bytes_to_str(task_id)
@@ -227,8 +238,9 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
         return result
 
     def _replace_state(self, key: bytes, value: Any, state: str) -> None:
-        """Set the key unless it holds a successful result. This takes one call if the key is missing or this backend
-        stored its last value.
+        """Store the value under the key, unless the key already holds a successful result.
+
+        This takes a single call to the cluster if the key is missing, or if this backend wrote the key's present value.
         """
         results, expected = self._results, self._expected_at(key)
         while not results.compare_and_set(key, expected, value, ttl_seconds=self.expires or None):
@@ -360,8 +372,9 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
         on_message: Callable[[Any], Any] | None = None,
         on_interval: Callable[[], Any] | None = None,
     ) -> Iterator[tuple[str, Any]]:
-        """Yield id and result of each task of a group. If a task before the group has failed, raise its error, as the
-        group will never run.
+        """Yield the id and the result of each task of a group.
+
+        If a task that precedes the group has failed, raises that task's error, because the group will never run.
         """
 
         def look() -> None:
@@ -391,7 +404,7 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
         self._write(lambda: self._chords.expire(f"{group_id} added", self._chord_seconds))
 
     def apply_chord(self, header_result_args: Any, body: Any, **kwargs: Any) -> None:
-        """Store the structure of the header's results if they contain groups."""
+        """Store the nesting of the chord's header results, if the header contains groups."""
         if not isinstance(header_result_args[1], _regen):
             header = self.app.GroupResult(*header_result_args)
             if any(isinstance(one, GroupResult) for one in header.results):
@@ -404,9 +417,14 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
     def _chord_step(
         self, request: Any, state: str, result: Any, with_state: tuple[bytes, Any, Callable[[], None]] | None = None
     ) -> Callable[[], None]:
-        """Return a function that stores the part, and ends the chord after the last one. It may be repeated.
+        """Return a function that adds the result of one header task to its chord. The function is safe to call
+        again.
 
-        result: from encode_result. with_state: key and value of the task's state, and a function that stores it alone.
+        After the last result of the header, the function also sends the chord's body.
+
+        result: the result in the form that encode_result() returns.
+        with_state: the task's own state, to be stored in the same write. It is a tuple of the key, the value, and a
+        fallback function that stores the state separately.
         """
         group, encoded = request.group, self.encode(result)
         place = float("inf") if request.group_index is None else request.group_index, request.id
@@ -444,10 +462,14 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
     def _add_part_of_known_chord(
         self, group: str, parts: Dict[Any, Any], place: Any, part: Any, state: tuple[bytes, Any] | None
     ) -> int | None:
-        """Store a new part and the state of its task with one call, and return the size of the chord.
+        """Store the result of a chord's header task and that task's state in one call. Return the size of the chord.
 
-        This works only if the previous part belonged to the same chord, and the chord's body has not been sent.
-        Otherwise it stores nothing and returns None.
+        parts: the dict of the chord's header results.
+        place, part: the key and the value to add to that dict.
+        state: the key and the value of the task's state, if it is to be stored too.
+
+        This fast path works only if the previous header result that this backend stored belonged to the same chord, and
+        the chord's body has not been sent. Otherwise the method stores nothing and returns None.
         """
         known, size = self._chord_size
         if known != group:
@@ -467,7 +489,10 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
             return None
 
     def _end_chord(self, group: str, parts: Dict[Any, Any], callback: Any, was_sent: list[bool]) -> None:
-        """Send the body, or report the error of the chord. was_sent: as for _send_once."""
+        """Send the body of a chord whose header is complete, or report the chord's error.
+
+        was_sent: the list that guards against sending twice; see _send_once.
+        """
         stored = parts.copy()
         try:
             results = self._results_of(group, stored)
@@ -488,7 +513,8 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
         return {key.rpartition(" ")[2]: value for key, value in found.items()}
 
     def _results_of(self, group: str, parts: dict[Any, Any]) -> Any:
-        """Return the results that the body of the chord gets. Raises ChordError if a part has failed."""
+        """Return the header results that are passed to the body of the chord. Raises ChordError if a header task has
+        failed."""
         for (_, id), (state, encoded) in parts.items():
             if state in states.PROPAGATE_STATES:
                 error = self.exception_to_python(self.decode(encoded))
@@ -509,8 +535,11 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
         """Send the body of the chord, or its error, unless that was done before.
 
         If the broker is this cluster, one log entry stores the messages and marks the chord as sent. With another
-        broker, or below feature level 2, a worker that dies between the two steps causes a second sending. was_sent: a
-        list that gets an item after the first step, so that a retry after an outage does not send again.
+        broker, or below feature level 2, sending and marking are two steps. If a worker dies between them, the body is
+        sent again.
+
+        was_sent: an initially empty list. An item is appended after sending, so that a retry after an outage does not
+        send again.
         """
         client, store = self.app.connection_for_write(), self.store
         key, seconds = f"{group} sent", self._chord_seconds
@@ -543,7 +572,8 @@ class GeraftBackend(KeyValueStoreBackend):  # type: ignore[misc]
 
 
 def call_seconds_of(options: Mapping[str, Any]) -> float:
-    """Return the time limit of a call, from the option that Celery has for Redis. Raises ConfigError."""
+    """Return the time limit of a call from retry_policy["timeout"], an option of Celery's Redis backend. Raises
+    ConfigError."""
     policy = options.get("retry_policy") or {}
     seconds = policy.get("timeout") if isinstance(policy, Mapping) else policy
     if seconds is None:
@@ -555,7 +585,7 @@ def call_seconds_of(options: Mapping[str, Any]) -> float:
 
 @contextmanager
 def raising(kind: type[BackendError]) -> Iterator[None]:
-    """Turn the errors of calls to the cluster into this error of Celery."""
+    """Convert the errors of cluster calls in the block to the Celery error class `kind`."""
     try:
         yield
     except (NothingHappened, OutcomeUnknown, CommandTooLarge) as error:
@@ -563,7 +593,8 @@ def raising(kind: type[BackendError]) -> Iterator[None]:
 
 
 def deadline_after(timeout: float | None) -> float:
-    """Return the end of a wait, which is not later than that of the running get()."""
+    """Return the monotonic deadline for a wait of `timeout` seconds. Within a get() call, it is capped at the
+    deadline of that call."""
     outer = _get_deadline.get()
     return min(inf if timeout is None else monotonic() + timeout, inf if outer is None else outer)
 
@@ -594,7 +625,8 @@ def until(deadline: float, attempt: Callable[[], R]) -> R:
 
 
 def raise_error_of_parents(result: Any) -> None:
-    """Raise the error of the earliest failed task before this result. Reads all their states with one call."""
+    """Raise the error of the earliest failed task among the parents of this result. Reads the states of all parents
+    with one call."""
     parents: list[Any] = []
     while (result := result.parent) is not None:
         parents.insert(0, result)
@@ -616,10 +648,11 @@ def tasks_of(results: Iterable[Any]) -> Iterator[Any]:
 
 
 def adapt_get(result_class: Any) -> None:
-    """Let get() read the results of earlier tasks together, and within its timeout. Celery reads them one by one,
-    before it passes the timeout to the backend.
+    """Patch get() so that it reads the results of all parent tasks in one call, and within its timeout.
 
-    result_class: app.AsyncResult, which is a subclass for that app alone.
+    Celery itself reads them one by one, before it passes the timeout to the backend.
+
+    result_class: the class to patch. Pass app.AsyncResult, which is a subclass for that app alone.
     """
     if "get" in vars(result_class):
         return

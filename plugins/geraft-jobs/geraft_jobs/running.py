@@ -23,13 +23,13 @@ from geraft_jobs.time_limits import TimeLimitExceeded, call_with_limit
 log = logging.getLogger("geraft_jobs.tasks")  # the name in the logging settings of applications
 
 SCHEDULE_PAUSE_SECONDS = 5.0
-"""Pause of a schedule after an error."""
+"""Pause after an error, before the worker tries again to queue a scheduled task."""
 SCHEDULE_END_SECONDS = 5.0
-"""How long a stopping worker waits for a schedule that is writing to the cluster."""
+"""How long a stopping worker waits for a write that queues a scheduled task."""
 
 TaskContext = Callable[[], AbstractContextManager[Any]]
 Commit = Callable[[Callable[[Transaction], None]], object]
-"""Applies a transaction: Message.acknowledge or Structures.transact."""
+"""Type of a function that applies a transaction: Message.acknowledge or Structures.transact."""
 
 
 class Runnable(Protocol):
@@ -45,7 +45,11 @@ class Runnable(Protocol):
 
 
 class Outcome(NamedTuple):
-    """The end of one attempt. error: the traceback, or "". retry_seconds: delay of the next attempt, if any."""
+    """The outcome of one execution of a task.
+
+    error: the traceback; "" if the task succeeded.
+    retry_seconds: the delay before the task is retried, if it will be retried.
+    """
 
     value: Any = None
     error: str = ""
@@ -56,7 +60,10 @@ class Outcome(NamedTuple):
 def attempt(
     task: Runnable, call: TaskCall, context: TaskContext = nullcontext, time_limit_seconds: float | None = None
 ) -> Outcome:
-    """Call the function of the task. time_limit_seconds: applies if the task has no limit of its own."""
+    """Call the function of the task once, and return the outcome.
+
+    time_limit_seconds: the time limit that applies if the task has no limit of its own.
+    """
     started_at = monotonic()
     try:
         with context():
@@ -116,8 +123,9 @@ def conclude(records: Records, queue: str, call: TaskCall, outcome: Outcome, com
 
 
 def _commit_first(commit: Commit, *changes: Callable[[Transaction], None]) -> None:
-    """Try the changes in order, and commit the first one that the cluster accepts. If it rejects all, raise the last
-    Rejected error.
+    """Try the alternative transactions in order, and commit the first one that the cluster accepts.
+
+    If the cluster rejects all of them, raises the last Rejected error.
     """
     for change in changes[:-1]:
         with suppress(Rejected):

@@ -22,14 +22,15 @@ class TaskCancelled(TaskFailed):
 
 
 class HasRecords(Protocol):
-    """The interface of Tasks that a Run uses. It looks up the store at each use, as the process may have forked."""
+    """The interface of Tasks that a Run uses. A Run looks the store up through it each time, because the process may
+    have forked."""
 
     @property
     def records(self) -> Records: ...
 
 
 class Run(Generic[R]):
-    """One call of a task that runs later. Another process gets it by its id: `task.run(id)`."""
+    """A handle for one queued call of a task. Another process can get the same handle with `task.run(id)`."""
 
     def __init__(self, tasks: HasRecords, id: str) -> None:
         self._tasks = tasks
@@ -40,7 +41,7 @@ class Run(Generic[R]):
 
     @property
     def is_done(self) -> bool:
-        """Whether get() has an outcome to return or to raise."""
+        """Whether the run has ended, so that get() would return or raise at once."""
         return self.status not in ("pending", "unknown")
 
     @property
@@ -56,16 +57,16 @@ class Run(Generic[R]):
     def cancel(self) -> bool:
         """Keep workers from starting the task. Returns False if the run has ended or is unknown.
 
-        True does not prove that the task will not run: a worker that has taken it may start or continue it. It is not
-        retried, and if it succeeds or fails for good, that outcome replaces "cancelled".
+        True does not prove that the task will not run: a worker that has already taken the task may start or continue
+        it. The task is then not retried. If it succeeds or fails for good, that outcome replaces "cancelled".
         """
         return self._tasks.records.cancel(self.id)
 
     def get(self, timeout_seconds: float | None = None) -> R:
         """Block until the task has ended, and return its result.
 
-        Raises TaskFailed, which includes TaskCancelled. Raises TimeoutError if the task does not end in time, or if its
-        result has expired.
+        Raises TaskFailed, or its subclass TaskCancelled. Raises TimeoutError if the task does not end in time, or if
+        its result has expired.
         """
         deadline = None if timeout_seconds is None else monotonic() + timeout_seconds
         pause = PAUSE_SECONDS if timeout_seconds is None else max(min(PAUSE_SECONDS, timeout_seconds), 0.001)

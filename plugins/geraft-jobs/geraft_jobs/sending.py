@@ -2,9 +2,9 @@
 
 Celery has no hooks for this, so two of its functions are wrapped. Apps with another broker are not affected.
 
-A group, or the header of a chord, is split into several entries above 8 MiB or the size limit of the cluster, after 5
-s, and when its generator pauses for 0.1 s. apply_async raises the errors of the write, and after_task_publish is sent
-before the write.
+A group, or the header of a chord, is split into several log entries in three cases: its messages exceed 8 MiB or the
+size limit of the cluster, collecting them takes more than 5 s, or its generator pauses for 0.1 s. apply_async raises
+the errors of the write. The signal after_task_publish is sent before the write.
 """
 
 from __future__ import annotations
@@ -32,22 +32,27 @@ from geraft_jobs.transport import CONNECT_SECONDS, MessageTooLarge, publishing
 log = get_logger(__name__)
 
 IDLE_SECONDS = 0.1
-"""If a group yields no task for this long, its collected tasks are sent, because its generator may be waiting for them.
-"""
+"""Time without a new task from a group's generator, after which the tasks collected so far are sent. The generator
+may be waiting for their results."""
 HELD_SECONDS_MAX = 5.0
 HELD_CHARACTERS_MAX = 8 * 2**20
-"""Limits for the age and the size of the messages that a group holds back."""
+"""Maximum total size of the messages that are buffered for a Celery group before they are sent. HELD_SECONDS_MAX
+limits their age."""
 ATTEMPT_SECONDS = 30.0
-"""How long kombu may try to connect and to declare a queue. A task with less time first checks for an outage."""
+"""How long kombu may block while it tries to connect and to declare a queue.
+
+A task that may not block that long first checks whether the cluster can be reached.
+"""
 RETRY_OPTIONS = ("max_retries", "interval_start", "interval_step", "interval_max")
 
 Send = Callable[[Structures, list[Put]], None]
 
 
 class GroupOutbox(Outbox):
-    """The outbox of a group. It sends its messages at close(), or earlier if they grow too large or the group is slow.
+    """Buffers the messages of a Celery group, and sends them at close().
 
-    An error of an earlier sending is raised by the next add() or close().
+    The messages are sent earlier if they grow too large, or if the group is slow to produce them. If such an early send
+    fails, the next add() or close() raises the error.
     """
 
     def __init__(self, send: Send) -> None:
@@ -135,7 +140,8 @@ def send_in_time(app: Any, options: dict[str, Any], store: Structures, puts: lis
 
 
 def _in_one_entry(apply_async: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap group.apply_async, which also sends the header of a chord."""
+    """Wrap group.apply_async so that the tasks of a group share one log entry. Celery also sends the header of a
+    chord through that method."""
 
     @wraps(apply_async)
     def wrapper(self: Any, *args: Any, **options: Any) -> Any:
@@ -155,11 +161,13 @@ def _in_one_entry(apply_async: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _through_outages(app: Any, send: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap send_task_message of a worker's app, through which each task is sent."""
+    """Wrap the app's send_task_message, which sends every task, so that a worker retries the send until an outage
+    ends."""
 
     def collect_in(box: Outbox, producer: Any, *args: Any, **options: Any) -> None:
-        """Make one attempt. kombu's own retries are disabled: they may never end, and their pauses block a pool of
-        greenlets.
+        """Call Celery's send function once, and collect its message in `box`.
+
+        kombu's own retries are disabled, because they may never end, and their pauses block a pool of greenlets.
         """
         producer.connection.ensure_connection(max_retries=0)
         count = box.count

@@ -30,7 +30,8 @@ def acknowledge(messages: list[Message[str]]) -> None:
 
 
 def release(messages: list[Message[str]]) -> None:
-    """Return the messages to their places without counting an attempt, with one write for each queue."""
+    """Return the messages to their old positions in their queues, with one write for each queue. This does not count
+    as a delivery attempt."""
     for some in by_queue(messages):
         try:
             some[0].queue.release_many(some)
@@ -39,9 +40,10 @@ def release(messages: list[Message[str]]) -> None:
 
 
 def requeue(message: Message[str], priority: float) -> None:
-    """Replace the message with a copy at the end of its queue, which is marked as redelivered.
+    """Replace the message with a copy at the end of its queue. The copy is marked as redelivered.
 
-    If it kept its place, a task that requeues itself until a later task has run would block that later task.
+    The message must not keep its position: a task may requeue itself to wait for a later task, and would then block
+    that task for ever.
     """
     text = dumps({**loads(message.value), "redelivered": True})
     try:
@@ -55,7 +57,8 @@ def requeue(message: Message[str], priority: float) -> None:
 
 
 def give_back(message: Message[str], why: str, *, is_delayed: bool = False) -> None:
-    """Return the message to its queue and count the attempt, so that repeated failures make it a dead letter."""
+    """Return the message to its queue, and count a failed delivery attempt. Repeated failures make the message a
+    dead letter."""
     try:
         message.give_back(delay_seconds=retry_delay_seconds(message.attempt) if is_delayed else 0, why=why)
     except GeraftError as error:

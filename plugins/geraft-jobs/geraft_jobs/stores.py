@@ -15,9 +15,11 @@ Given = Structures | Callable[[], Structures] | str
 def store_of(given: Given) -> PerProcess[Structures]:
     """Return the store, which is looked up or created at its first use in each process.
 
-    given: the Structures that geraft.open returned, a function that returns them, or "package.module:name" of either.
-    Writes are repeated until their outcome is known, so a Client must have exactly_once=True; otherwise ConfigError is
-    raised.
+    given: the Structures object that geraft.open returned, a function that returns it, or "package.module:name" of
+    either.
+
+    Writes are retried until their outcome is known. So a store that is based on a Client needs exactly_once=True;
+    otherwise ConfigError is raised.
     """
     if isinstance(given, Structures):
         given = for_schedulers(given)
@@ -41,5 +43,8 @@ def store_of(given: Given) -> PerProcess[Structures]:
 
 
 def for_schedulers(store: Structures) -> Structures:
-    """Return the store with the options that schedulers need: stale reads would return runs that have ended."""
+    """Return a view of the store with the call options that schedulers need.
+
+    In particular, reads must not be stale, because a stale read could return runs that have already ended.
+    """
     return store.with_options(exactly_once=True, consistency="linearizable")

@@ -50,8 +50,9 @@ Duration = float | timedelta
 
 
 class Task(Generic[P, R]):
-    """A function that can run in a worker. A direct call runs it in the caller; `later` queues it. Tasks.task creates
-    this object.
+    """A function that can run in a worker. Tasks.task creates this object.
+
+    Calling the object runs the function in the caller. later() queues the call for a worker.
     """
 
     def __init__(
@@ -85,9 +86,12 @@ class Task(Generic[P, R]):
     def later(self, *args: Any, delay_seconds: Duration = 0, priority: float = 0, **kwargs: Any) -> Run[R]:
         """Queue a call of the function for a worker. Returns once a majority of the nodes has the task on disk.
 
-        delay_seconds: earliest start from now, as a number or a timedelta; a negative timedelta means at once.
-        priority: the lowest comes first. Arguments have the types of replicated objects. Raises TypeError if they do
-        not fit the function.
+        delay_seconds: the minimum delay before the task starts, as a number or a timedelta. A negative timedelta means
+        no delay.
+        priority: tasks with a lower number run first.
+        args, kwargs: the arguments of the function. They must have types that replicated objects support.
+
+        Raises TypeError if the arguments do not match the function's signature.
         """
         signature_of(self.function).bind(*args, **kwargs)
         if isinstance(delay_seconds, timedelta):
@@ -106,7 +110,8 @@ class Task(Generic[P, R]):
         return Run(self._tasks.immediate or self._tasks, id)
 
     def once(self) -> Once | None:
-        """Return the job that assigns the slots of the schedule to workers; None if the task has no schedule."""
+        """Return the Once structure that assigns each scheduled time of the task to one worker; None if the task has
+        no schedule."""
         if self._schedule is None:
             return None
         records = self._tasks.records
@@ -117,10 +122,12 @@ class Task(Generic[P, R]):
 class Tasks:
     """The tasks of an application.
 
-    store: as for store_of; by default the node in the directory GERAFT_DIRECTORY. name: prefix of the names of the
-    structures in the cluster; each application needs its own. result_seconds: how long results are kept; 0 keeps none,
-    and math.inf keeps them for ever. lease_seconds: time after the death of a worker until another one runs its task.
-    failed_max: how many failed runs are kept for `geraft tasks`, each for a week; the oldest are deleted first.
+    store: the store that holds the tasks, in any form that store_of() accepts. The default is the node in the directory
+    GERAFT_DIRECTORY.
+    name: the prefix for the names of the structures in the cluster. Each application needs its own.
+    result_seconds: how long results are kept; 0 keeps none, and math.inf keeps them for ever.
+    lease_seconds: the time after the death of a worker until another worker runs its task.
+    failed_max: how many failed runs are kept for `geraft tasks`, each for a week. The oldest are deleted first.
     """
 
     def __init__(
@@ -137,13 +144,13 @@ class Tasks:
             raise ConfigError(f"result_seconds must be 0 or more, not {result_seconds!r}")
         self.known: dict[str, Task[Any, Any]] = {}
         self.immediate: Immediate | None = None
-        """Runs the tasks while a block of `immediately` is active; otherwise None."""
+        """The object that runs tasks in the caller during a `with immediately()` block; None outside such a block."""
         self._keeps_results = bool(result_seconds)
         self._settings = name, result_seconds, lease_seconds, failed_max
         self.use(store)
 
     def use(self, store: Given | None) -> None:
-        """Store tasks here from now on. Call it before the first task is queued."""
+        """Use this store for the tasks from now on. Call it before the first task is queued."""
         found = PerProcess(store_of_environment) if store is None else store_of(store)
         self._records = PerProcess(lambda: Records(found.get(), *self._settings))
 
@@ -157,7 +164,7 @@ class Tasks:
 
     @property
     def results(self) -> Any:
-        """[value, error] by id of the run."""
+        """The dict of results in the cluster. It maps the id of each run to [value, error]."""
         return self.records.results
 
     def queue(self, name: str) -> Queue[Any]:
@@ -188,16 +195,19 @@ class Tasks:
         schedule: str | Duration | None = None,
         time_zone: str | tzinfo = "UTC",
     ) -> Any:
-        """Turn a function into a task. Workers find it by its name, by default module and function. Raises ConfigError.
+        """Turn a function, which may be async, into a task. Raises ConfigError.
 
-        retries: number of further attempts if it raises, after a second, then two, four and so on, up to an hour.
-        time_limit_seconds: TimeLimitExceeded is raised in an attempt that takes longer; docs/jobs.md says what it
-        interrupts. schedule: a cron expression in time_zone, or an interval; the workers queue the task once for each
-        of its times, without arguments.
+        retries: how often the task is retried if it raises an exception. The delay is one second, then two, four and so
+        on, up to an hour.
+        queue: the name of the task's queue. Any name is allowed except "results", under which the results are stored.
+        name: the name by which workers find the task. The default is made from the module and the function name.
+        time_limit_seconds: the time after which TimeLimitExceeded is raised inside the running task. docs/jobs.md says
+        what it interrupts.
+        schedule: a cron expression in time_zone, or an interval. The workers queue the task once for each scheduled
+        time, without arguments.
 
-        `queue` may be any name except "results", under which the results are stored. The function may be async. Retries
-        keep the priority of the call. Each attempt gets the arguments as they were queued, even if an earlier attempt
-        has changed them.
+        Retries keep the priority of the call. Each retry gets the arguments as they were queued, even if an earlier
+        execution has changed them.
         """
         _check_count(retries, "retries")
         limit_seconds = _checked_limit(time_limit_seconds)
@@ -234,18 +244,19 @@ class Tasks:
         time_limit_seconds: Duration | None = None,
         context: TaskContext = nullcontext,
     ) -> Worker[Any]:
-        """Return a worker for these queues, by default for those of all known tasks.
+        """Return a worker for these queues, by default for the queues of all known tasks.
 
-        take_turns: with False, a queue is served only while all earlier ones are empty. The default is False if queues
-        are named, and True otherwise. time_limit_seconds: for tasks without a limit of their own. context: returns a
-        context manager around each task, such as app.app_context.
+        take_turns: whether the queues are served round-robin. With False, a queue is served only while all earlier ones
+        are empty. The default is False if queues are named, and True otherwise.
+        time_limit_seconds: the time limit for tasks that have no limit of their own.
+        context: a function that returns a context manager in which each task runs, such as app.app_context.
 
-        A worker of several queues waits in each of them. The write that stores a task assigns it to the idle worker
-        that has waited longest.
+        A worker with several queues waits on all of them at once. The write that stores a task also assigns it to the
+        idle worker that has waited longest.
 
-        A worker that does not know a task or the class of an argument logs that once an hour. The task is offered again
-        after 5 s, or later if many such tasks wait. A message that is not a task, or whose failure can't be stored,
-        becomes a dead letter after ten deliveries, and its run gets no result.
+        If a worker lacks the code of a task or the class of an argument, it logs that once an hour. The task is offered
+        again after 5 s, or later if many such tasks wait. A message that is not a task, or whose failure can't be
+        stored, becomes a dead letter after ten deliveries, and its run gets no result.
         """
         limit_seconds = _checked_limit(time_limit_seconds)
         named = [self._checked_queue(one) for one in queues]

@@ -37,7 +37,7 @@ from geraft_jobs.places import members_of
 
 
 class TasksGroup(VerbGroup):
-    """A group whose default verb is `queues`."""
+    """A click command group that runs the subcommand `queues` if none is given."""
 
     def parse_args(self, context: click.Context, args: list[str]) -> list[str]:
         if not args or (args[0].startswith("-") and args[0] not in context.help_option_names):
@@ -47,14 +47,16 @@ class TasksGroup(VerbGroup):
 
 @click.group(cls=TasksGroup)
 def tasks() -> None:
-    """Show the queues and the failed tasks of geraft_jobs.task, django.tasks and Celery, and queue failed tasks again.
+    """Show the queues and the failed tasks of geraft_jobs.task, django.tasks and Celery, and queue failed tasks
+    again.
 
     Without a command, it shows the queues. Without --seeds, GERAFT_DIRECTORY names the node, as for geraft worker.
 
-    The command finds queues by their names, so it may also show the sizes of another queue with a name like "print
-    queue eu". It lists and changes only dead letters that have the form of a task, or that a task worker has refused.
-    If a dead letter has an argument of a registered class, all dead letters of its queue are listed, requeued and
-    forgotten as one. For django.tasks, the command reads all results to find the failed ones.
+    The command recognises task queues by their names. So it may also show the sizes of an unrelated queue with a
+    similar name, such as "print queue eu". It lists and changes only dead letters that have the form of a task, or that
+    a task worker has refused. If one dead letter has an argument of a registered class, the command treats all dead
+    letters of that queue as a single item, which it lists, requeues or forgets as a whole. For django.tasks, the
+    command reads all results to find the failed ones.
 
     \b
     Example
@@ -69,7 +71,10 @@ def json_option(verb: Verb) -> Verb:
 
 
 def selection_options(verb: Verb) -> Verb:
-    """IDS, --kind, --app, --queue and --task, which select failed tasks."""
+    """Decorate a click command with the parameters that select failed tasks: IDS, --kind, --app, --queue and --task.
+
+    Also adds the common options for the cluster, the timeout and JSON output.
+    """
     for option in (
         click.option("--task", type=TextParam(), help="Only tasks of this name."),
         click.option("--queue", type=TextParam(), help="Only tasks of this queue."),
@@ -183,9 +188,8 @@ def _change(done: str, change: Callable[[FailedTask], object], options: dict[str
 
 
 def _client(options: dict[str, Any]) -> Client:
-    """Return a client for the cluster that the options or the site name, or else for the cluster
-    of GERAFT_DIRECTORY.
-    """
+    """Return a client for the cluster. The cluster comes from the command options or the site's settings, or else
+    from GERAFT_DIRECTORY."""
     directory = os.environ.get("GERAFT_DIRECTORY")
     has_seeds = click.get_current_context().get_parameter_source("seeds") is not click.core.ParameterSource.DEFAULT
     if not directory or has_seeds or options["group"] or current_site() is not None:

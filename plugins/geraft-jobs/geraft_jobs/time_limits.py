@@ -1,4 +1,4 @@
-"""Interrupts a task at its time limit, by the best means that the calling thread has."""
+"""Interrupts a task at its time limit, with the best mechanism that is available in the calling thread."""
 
 from __future__ import annotations
 
@@ -92,7 +92,10 @@ async def _limit_coroutine(coroutine: Coroutine[Any, Any, Any], seconds: float) 
 
 
 def _limit_by_signal(call: Callable[[], Any], seconds: float) -> Any:
-    """Interrupt Python code, and the system calls that Python repeats after a signal: sleep, sockets, locks."""
+    """Call the function with a time limit that SIGALRM enforces, and return its result.
+
+    The signal interrupts Python code, and also waits in time.sleep, sockets and locks.
+    """
 
     def interrupt(*_: Any) -> None:
         raise TimeLimitExceeded
@@ -114,7 +117,10 @@ def _limit_by_signal(call: Callable[[], Any], seconds: float) -> Any:
 
 
 def _limit_by_timer(call: Callable[[], Any], seconds: float) -> Any:
-    """Interrupt the calling thread as soon as it executes Python code."""
+    """Call the function with a time limit that a timer thread enforces, and return its result.
+
+    After the limit, the calling thread is interrupted as soon as it executes Python code.
+    """
     thread = ctypes.c_ulong(threading.get_ident())
     lock = threading.Lock()  # keeps the exception from being set after this function has returned
     is_running = True

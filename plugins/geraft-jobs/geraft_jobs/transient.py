@@ -18,12 +18,15 @@ from geraft_jobs.mail import TROUBLE_SECONDS, Mailboxes
 log = get_logger(__name__)
 
 UNSENT_MAX = 10_000
-"""Limit for the messages that wait to be sent; the oldest ones are dropped."""
+"""Maximum number of messages that wait to be sent. Beyond it, the oldest ones are dropped."""
 BATCH_CHARACTERS = 2**20
 
 
 class Transient(NamedTuple):
-    """A message for an exchange. kind: kombu's ExchangeType."""
+    """An event or reply that waits to be sent to an exchange.
+
+    kind: the type of the exchange, as kombu's ExchangeType.
+    """
 
     exchange: str
     kind: Any
@@ -33,9 +36,9 @@ class Transient(NamedTuple):
 
 
 class TransientSender:
-    """Sends messages in order and in batches. A batch whose write fails is dropped. Any thread.
+    """Sends messages in order and in batches. A batch whose write fails is dropped. Thread-safe.
 
-    queue_of: returns the queue in the cluster for a name of kombu.
+    queue_of: a function that returns the queue in the cluster for a kombu queue name.
     """
 
     def __init__(self, mailboxes: Mailboxes, queue_of: Callable[[str], Queue[str]]) -> None:
@@ -51,7 +54,7 @@ class TransientSender:
             self._sending.add(self._send_all)
 
     def close(self, timeout_seconds: float) -> None:
-        """Block until all messages are sent, at most for this time, and drop the rest."""
+        """Block until all messages are sent, for at most timeout_seconds. Then drop the unsent ones."""
         self._sending.wait_until_done(timeout_seconds)
         self._closed.set()
 

@@ -3,18 +3,23 @@
     import geraft_jobs.celery
     app = Celery("shop", broker="geraft:///srv/shop/n1")
 
-Each queue of kombu is a queue of geraft. The leases of its messages decide when an unacknowledged one is delivered
-again. Short-lived queues, such as those for remote control and events, also receive broadcasts: see mail.py.
+Each kombu queue is a geraft queue. An unacknowledged message is delivered again when its lease expires. Short-lived
+queues, such as those for remote control and events, also receive broadcasts: see mail.py.
 
-These events count as an attempt, and return the message to its place: its lease expires; Celery requeues a task with
-acks_late because its process died or its time limit passed; a write of a task with acks_late is lost. A malformed
-message counts too. It is logged, and returns after one second, then two, four and so on, up to an hour. A shutdown or a
-cancelled consumer does not count. Reject(requeue=True) and message.requeue() restart the count, and put the message
-behind the others of its priority.
+Each message has a count of failed delivery attempts. These events increase the count, and return the message to its
+position in the queue:
+
+- The message's lease expires.
+- Celery requeues a task with acks_late, because its process died or its time limit passed.
+- A write of a task with acks_late is lost.
+- The message is malformed. It is logged, and returns after one second, then two, four and so on, up to an hour.
+
+A shutdown or a cancelled consumer does not increase the count. Reject(requeue=True) and message.requeue() reset the
+count, and put the message behind the others of its priority.
 
 `redelivered` is set after an expired lease and after a requeue, but not for messages that a worker returned at its
-shutdown. Of the workers that have room, the one that has waited longest gets the next task. The queue_order_strategy
-"sorted" serves queues in the order of their names.
+shutdown. The next task goes to the worker with free capacity that has waited longest. The queue_order_strategy "sorted"
+serves queues in the order of their names.
 """
 
 from __future__ import annotations
@@ -54,18 +59,23 @@ log = get_logger(__name__)
 NAME = "kombu"
 LEASE_SECONDS = 30.0
 ATTEMPTS_MAX = 50
-"""A message becomes a dead letter after this many attempts, as it may be the cause of its workers' deaths."""
+"""Number of failed delivery attempts after which a message becomes a dead letter. The limit stops a message that
+kills its workers."""
 AT_ONCE = 10
 """Number of messages taken with one call for consumers without a prefetch limit."""
 SLICE_SECONDS = 0.1
-"""Interval at which a connection checks whether its consumers have room again."""
+"""Interval at which a connection checks whether its consumers are below their prefetch limit again."""
 MAIL_SLICE_SECONDS = 0.9
-"""Longest wait on queues with broadcasts. A longer wait would register waiting claims, which costs two writes."""
+"""Maximum duration of one blocking wait on queues that receive broadcasts.
+
+A longer wait would register the consumer as a waiter in the cluster, which costs two writes.
+"""
 CONNECT_SECONDS = 5.0
 """Time limit of a producer's call if the connection has none."""
 LAST_PAUSE_SECONDS = 0.5
-"""If a connection attempt fails less than this long before its time limit, it sleeps until the limit, so that kombu
-does not try once more.
+"""Threshold for the time that is left of a connection timeout.
+
+If connecting fails with less time left, the transport sleeps until the timeout, so that kombu does not try once more.
 """
 TRANSIENT = 1
 """The delivery mode of events and of replies to remote control."""
@@ -90,7 +100,10 @@ class QoS(virtual.QoS):  # type: ignore[misc]
     """kombu's QoS, changed to return all unacknowledged messages of a channel together."""
 
     def marker_of(self, delivery_tag: str) -> str | None:
-        """Return the name of the marker of a task with acks_late, which celery_hooks sets; else None."""
+        """Return the name of the message's marker file (late_acks.py); None unless its task has acks_late.
+
+        celery_hooks.py sets the name.
+        """
         return getattr(self._delivered.get(delivery_tag), "marker", None)
 
     def restore_unacked(self) -> list[Any]:
@@ -113,12 +126,14 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         self.held: dict[str, Message[str]] = {}
         """Messages that were taken and neither acknowledged nor returned, by delivery tag."""
         self.receiver: Receiver | None = None
-        """Takes messages in threads if the connection belongs to an event loop; else None."""
+        """The Receiver, which takes messages in background threads; None unless the connection belongs to an event
+        loop."""
         self.late_acks = LateAcks()
         self._expiring: set[str] = set()
-        """Queues that are not durable and have a short x-expires. At a fanout exchange, they end with their consumer.
+        """Names of the queues that are not durable and have a short x-expires.
 
-        Each server process of Socket.IO declares such a queue, which would otherwise grow for ever after its exit.
+        If such a queue is bound to a fanout exchange, it is treated as short-lived and ends with its consumer. Each
+        Socket.IO server process declares such a queue, which would otherwise grow for ever after the process exits.
         """
         self._group: tuple[list[str], QueueGroup[str]] | None = None
         super().__init__(connection, **kwargs)
@@ -126,7 +141,8 @@ class Channel(virtual.Channel):  # type: ignore[misc]
     # Messages
 
     def queue(self, name: str) -> Queue[str]:
-        """Return the queue in the cluster for a queue of kombu, with the time limit of a producer."""
+        """Return the queue in the cluster for a kombu queue name. Calls on it have the time limit that applies to
+        producers."""
         queue: Queue[str] = self.connection.queue(name, self.connection.limited_store)
         return queue
 
@@ -138,9 +154,9 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         """Store the message. A process with an event loop sends its events and replies in the background.
 
         A producer that has no connection yet raises OperationalError after broker_connection_timeout, whatever its
-        retry policy. A message that an exchange routes to several queues is written to one after the other, so a retry
-        may duplicate it in the first ones. A message above the size limit raises an error that is both CommandTooLarge
-        and OperationalError.
+        retry policy. If an exchange routes the message to several queues, they are written one after the other. So a
+        retry may duplicate the message in the queues that were already written. A message above the size limit raises
+        an error that is both CommandTooLarge and OperationalError.
         """
         is_transient = message["properties"].get("delivery_mode") == TRANSIENT and "task" not in message["headers"]
         if not (exchange and is_transient and has_event_loop()):
@@ -179,7 +195,10 @@ class Channel(virtual.Channel):  # type: ignore[misc]
                 return payload
 
     def open_message(self, message: Message[str]) -> Payload | None:
-        """Return the payload of a taken message for kombu; None if it has expired or is malformed. Any thread."""
+        """Decode a message that was taken from a queue, and return its payload for kombu.
+
+        Returns None if the message has expired or is malformed. Any thread may call this method.
+        """
         message.ends_with_object = True  # `held` refers to it until it is acknowledged or returned
         try:
             payload: Payload = loads(message.value)
@@ -229,8 +248,9 @@ class Channel(virtual.Channel):  # type: ignore[misc]
             self._settle(partial(give_back, held, "writes of the task were lost"))
 
     def _restore(self, message: Any) -> None:
-        """Requeue a message that its consumer has rejected. This counts as an attempt if celery_hooks has set its
-        `failure`.
+        """Requeue a message that its consumer has rejected.
+
+        This counts as a failed delivery attempt only if celery_hooks.py has set the message's attribute `failure`.
         """
         held = self.held.pop(message.delivery_tag, None)
         if held is None:
@@ -405,7 +425,8 @@ class Transport(virtual.Transport):  # type: ignore[misc]
 
     store: Structures
     limited_store: Structures
-    """The store with the time limit of the connection. All calls except those of consumers use it."""
+    """A view of the store whose calls have the connection's time limit. All calls use it, except the calls of
+    consumers."""
     mailboxes: Mailboxes
     transients: TransientSender
 
@@ -421,7 +442,8 @@ class Transport(virtual.Transport):  # type: ignore[misc]
         self._news = Event()
         """Set when messages or broadcasts have arrived."""
         self._group: tuple[list[str], QueueGroup[str]] | None = None
-        """The queues from which drain_events takes messages, without an event loop."""
+        """The names and the QueueGroup of the queues from which drain_events takes messages. Used only without an
+        event loop."""
         self._groups_made = 0
         adapt_worker(self.driver_type)
 
@@ -485,7 +507,8 @@ class Transport(virtual.Transport):  # type: ignore[misc]
         return QueueGroup(queues, take_turns=self._order == "round_robin")
 
     def warn_of_unprefixed(self, queue: str) -> None:
-        """Log a warning if messages wait under the name without global_keyprefix, as release 0.2.0 sends them."""
+        """Log a warning if messages wait in a queue of this name that lacks the global_keyprefix. Release 0.2.0
+        sends messages to such queues."""
         if self._unprefixed_name != self.name and queue not in self.mailboxes.short_lived:
             name = f"{self._unprefixed_name} queue {queue}"
             if count := sum(self.limited_store.queue(name).sizes()[:3]):
@@ -501,8 +524,8 @@ class Transport(virtual.Transport):  # type: ignore[misc]
     def drain_events(self, connection: Transport, timeout: float | None = None) -> None:
         """Deliver waiting messages to the consumers, or block until there are some, at most for `timeout` seconds.
 
-        Returns early while no consumer has room: another thread may have acknowledged a message, and its caller has to
-        continue.
+        Returns early while all consumers are at their prefetch limit. Another thread may have acknowledged a message
+        meanwhile, and the caller must get the chance to continue.
         """
         deadline = inf if timeout is None else monotonic() + timeout
         while True:
@@ -552,10 +575,10 @@ class Transport(virtual.Transport):  # type: ignore[misc]
         return has_delivered
 
     def _deliver_arrivals(self) -> bool:
-        """Deliver the received broadcasts, and one message of each receiver. Returns whether there were any.
+        """Deliver the received broadcasts, and one message from each receiver. Returns whether there were any.
 
-        The solo pool runs a task during its delivery. Celery acknowledges it, and handles signals, only in the next
-        round of the event loop.
+        Only one message is delivered at a time because of Celery's solo pool, which runs a task during its delivery.
+        Celery acknowledges the task, and handles signals, only in the next round of the event loop.
         """
         count = self.deliver(self.mailboxes.read())
         for receiver in [channel.receiver for channel in self.channels if channel.receiver is not None]:
@@ -574,7 +597,7 @@ class Transport(virtual.Transport):  # type: ignore[misc]
         return count
 
     def _ring(self) -> None:
-        """Wake the thread that delivers messages. Any thread."""
+        """Wake the thread that delivers messages. Any thread may call this method."""
         self._news.set()
         if self._bell is not None:
             self._bell.ring()
@@ -601,7 +624,10 @@ def has_event_loop() -> bool:
 
 @contextmanager
 def publishing() -> Iterator[None]:
-    """Raise OperationalError, which ends kombu's retries, if the write in the block must not be repeated."""
+    """Convert the errors of a write that must not be retried to OperationalError, which ends kombu's retries.
+
+    These errors are OutcomeUnknown and CommandTooLarge.
+    """
     try:
         yield
     except OutcomeUnknown as error:
@@ -626,13 +652,14 @@ def queue_settings(options: Mapping[str, Any]) -> tuple[float, int, str]:
 
 
 def with_expiry(message: Payload) -> Payload:
-    """Return the message, with the time at which it expires if it has an expiration."""
+    """Return the message. If it has the property `expiration`, return a copy with the Unix time of its expiry in
+    "ends_at"."""
     expiration = message["properties"].get("expiration")
     return message if expiration is None else {**message, "ends_at": time() + float(expiration) / 1000}
 
 
 def place_of_client(client: Any) -> Place:
-    """Return the place of the cluster that a connection of kombu leads to. Raises ConfigError."""
+    """Return the cluster location that a kombu connection refers to. Raises ConfigError."""
     urls = [url for url in client.alt if "://" in url] or [url_of(client)]
     for part in map(urlsplit, urls if client.transport_options.get("store") is None else ()):
         if part.netloc and (number := part.path.strip("/")).isdecimal() and int(number):

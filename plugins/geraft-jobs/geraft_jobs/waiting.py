@@ -17,18 +17,23 @@ from geraft.watches.topics import Prefixed
 
 CALL_SECONDS_MIN = 1.0
 CALL_SECONDS_MAX = 10.0
-"""Bounds for the time limit of one query. The lower bound lets a caller with a very short timeout still read an
-existing result.
+"""Upper bound for the time limit of one query.
+
+CALL_SECONDS_MIN is the lower bound, which lets a caller with a very short timeout still read an existing result.
 """
 POSITION_SECONDS = 5.0
-"""How long a watch position is reused by later waits. A node records changes for longer than this."""
+"""How long later waits may resume from a cached watch position. A node keeps its history of changes for longer than
+this."""
 GATHER_SECONDS_PER_KEY = 0.0002
 GATHER_SECONDS_MAX = 0.05
-"""A caller that waits for many keys pauses after each change, so that one query returns several."""
+"""Maximum pause after a change, for a caller that waits for many keys. The pause lets the next query return several
+changes."""
 
 _positions: dict[str, tuple[WatchPosition, float]] = {}
-"""For each dict by name: the watch position up to which this process has read its changes, and the time of that read.
-Reusing it saves one query for each wait.
+"""Cached watch positions, by the name of the dict.
+
+Each value is the position up to which this process has read the dict's changes, and the time of that read. Resuming
+from it saves one query for each wait.
 """
 
 
@@ -40,13 +45,16 @@ def found_in(
     pause_seconds: float,
     deadline: float | None = None,
 ) -> Iterator[dict[Any, Any]]:
-    """Yield the present results of the keys, and then each change of them. The iteration never ends. Yields {} after
-    each pause without a change, also while the cluster can't be reached. A value may be repeated, or be skipped for a
-    newer one.
+    """Watch the keys in `results`, and yield their values as dicts by key. The iteration never ends.
 
-    keys: the caller may remove some meanwhile. prefix: common to all keys. deadline: in monotonic time. No pause lasts
-    beyond it, and a query exceeds it by at most CALL_SECONDS_MIN. Without a deadline, the same limit applies to the end
-    of each pause.
+    The first dict has the present values, and later dicts have the changes. A value may be repeated, or be skipped in
+    favour of a newer one. An empty dict is yielded after pause_seconds without a change, also while the cluster can't
+    be reached.
+
+    keys: the keys to watch. The caller may remove keys during the iteration.
+    prefix: a prefix that all keys have in common.
+    deadline: a time on the monotonic clock. No pause lasts beyond it, and a query exceeds it by at most
+    CALL_SECONDS_MIN. Without a deadline, a query exceeds the end of the current pause by at most that amount.
     """
     name = results.name
     position, read_at = _positions.get(name, (None, -inf))

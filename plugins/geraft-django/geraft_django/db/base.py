@@ -37,7 +37,10 @@ from geraft_django.db.pool import PooledConnection
 
 
 class DatabaseFeatures(features.DatabaseFeatures):  # type: ignore[misc]
-    """Corrects the features that Django derives from the SQLite of the standard library, which only tests use."""
+    """Feature flags for the SQLite version that geraft.db uses.
+
+    Django derives some flags from the SQLite of the standard library, which this backend uses only for test databases.
+    """
 
     @cached_property
     def supports_aggregate_order_by_clause(self) -> bool:
@@ -45,8 +48,10 @@ class DatabaseFeatures(features.DatabaseFeatures):  # type: ignore[misc]
 
     @cached_property
     def supports_json_field(self) -> bool:
-        """Return True, as SQLite has JSON since 3.38. Django's own test uses a transaction, which would wait for the
-        write lease.
+        """Return whether SQLite supports JSON, which it always does from version 3.38 on.
+
+        The version is checked first, because Django's own probe uses a transaction, which would wait for the write
+        lease.
         """
         return bool(self.connection.get_database_version() >= (3, 38) or super().supports_json_field)
 
@@ -132,9 +137,8 @@ class DatabaseWrapper(base.DatabaseWrapper):  # type: ignore[misc]
         return super().create_cursor(name)
 
     def is_usable(self) -> bool:
-        """Return False after a failed transaction, which refuses all statements. Django then closes the connection at
-        the end of the request.
-        """
+        """Return False if the connection has a failed transaction and so rejects all statements. Django then closes
+        the connection at the end of the request."""
         # A statement would ask the leader, and block the worker while there is none.
         return not isinstance(self.connection, PooledConnection) or self.connection.is_usable()
 

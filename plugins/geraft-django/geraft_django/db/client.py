@@ -21,9 +21,8 @@ SCHEMA = f"SELECT sql || ';' FROM sqlite_master WHERE sql NOT NULL AND {OWN} AND
 
 class DatabaseClient(BaseDatabaseClient):  # type: ignore[misc]
     def runshell(self, parameters: Sequence[str]) -> None:
-        """Run the SQL in the arguments, or else the SQL from standard input. Without a terminal, the shell stops at the
-        first error.
-        """
+        """Run the SQL in the arguments, or else the SQL from standard input. If the input is not a terminal, the
+        shell stops at the first error."""
         wrapper = self.connection
         try:
             arguments = {**wrapper.get_connection_params(), "detect_types": 0}
@@ -101,7 +100,8 @@ def _commands_in(lines: Iterable[str]) -> Iterator[str]:
 
 
 def _text_of(value: object) -> str:
-    """Format a value. Control characters other than line ends are escaped, as visitors may have stored them."""
+    """Format a value for the terminal. Control characters other than line ends are escaped, because the value may be
+    untrusted input from a site visitor."""
     if isinstance(value, bytes):
         return f"X'{value.hex().upper()}'"
     return "" if value is None else "\n".join(map(printable, str(value).split("\n")))

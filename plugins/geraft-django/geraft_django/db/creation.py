@@ -11,8 +11,9 @@ from geraft_django.db.options import PLAIN, is_in_memory
 
 
 class DatabaseCreation(creation.DatabaseCreation):  # type: ignore[misc]
-    """Marks the settings of a test database as plain SQLite. NAME alone does not show that, as TEST["NAME"] may be any
-    file.
+    """Creates test databases, and marks their settings as plain SQLite.
+
+    The mark is needed because NAME does not identify a test database: TEST["NAME"] may be any file.
     """
 
     is_in_memory_db = staticmethod(is_in_memory)  # Django's method fails if NAME is None

@@ -1,10 +1,11 @@
-"""Connections that are kept for later requests.
+"""A pool of connections that are kept for later requests.
 
-Django closes its connection after each request, and under ASGI and gevent no thread serves a second one. A new
-connection has to read the schema, prepare its statements and fill its page cache, which costs more than most requests.
+Django closes its connection after each request. Its persistent connections belong to a thread, so they do not help
+under ASGI and gevent, where no thread serves a second request. A new connection has to read the schema, prepare its
+statements and fill its page cache, which costs more than most requests.
 
-A connection is kept only if it can't differ from a new one: it has run nothing but queries, changes of rows and
-transactions. After a pragma, a temporary table, a new function or anything else it is closed.
+A connection is kept only if it behaves like a new one, that is, if it has run only queries, row changes and transaction
+control. It is closed after anything else, such as a pragma, a temporary table or a new function.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ import geraft
 import geraft.db
 
 IDLE_MAX = 8
-"""Idle connections of one database in a process. Each has a page cache of up to 2 MB."""
+"""Maximum number of idle connections to one database in a process. Each has a page cache of up to 2 MB."""
 STATELESS = re.compile(r"[\s(]*(?:SELECT|INSERT|UPDATE|DELETE|WITH|BEGIN|SAVEPOINT|RELEASE|ROLLBACK)\b", re.IGNORECASE)
 """Matches statements that leave no state in the connection after their transaction."""
 STATELESS_ATTRIBUTES = frozenset({"commit", "rollback", "in_transaction", "isolation_level", "getlimit"})
@@ -67,7 +68,8 @@ class FormatCursor(geraft.db.Cursor):
 class PooledConnection:
     """A proxy for a geraft.db.Connection. It records whether the connection can be reused after `close`.
 
-    key: equal for connections that are interchangeable. connect: opens a connection if none is idle.
+    key: a value that is equal for connections that are interchangeable.
+    connect: a function that opens a new connection. It is called if no connection is idle.
     """
 
     __slots__ = ("_connection", "_cursors", "_idle", "_is_reusable")
