@@ -251,7 +251,7 @@ def _copy_file(path: Path, target: str, timeout: float, report: OnProgress) -> N
         source.execute("PRAGMA schema_version").fetchall()
         page_bytes = source.execute("PRAGMA page_size").fetchone()[0]
         if before.st_size % page_bytes:  # SQLite would read zeros for the rest of the last page
-            raise sqlite3.DatabaseError("it is damaged, as it ends within a page")
+            raise sqlite3.DatabaseError("it is damaged: the file ends within a page, so it may be truncated")
         copy.executescript("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF")
         source.backup(
             copy,

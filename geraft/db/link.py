@@ -104,8 +104,8 @@ class DatabaseLink:
             node = getattr(node, "_node", node)  # within the wrapper of geraft.web.Visits
         if not isinstance(node, OpenedNode | RaftNode):
             raise ConfigError(
-                f"a database is read on a node of this machine: pass the result of geraft.open(directory, Structures),"
-                f" not a {type(store).__name__}"
+                "a database connection needs a node of this machine: pass the result of"
+                f" geraft.open(directory, Structures), not a {type(store).__name__}"
             )
         if isinstance(store, ReplicatedObject) and not isinstance(store, Structures):
             raise ConfigError(f"databases need the app Structures: derive {type(store).__name__} from that class")

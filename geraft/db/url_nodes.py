@@ -108,7 +108,7 @@ class UrlNode(NamedTuple):
                 )
             if not (self.app and listed):
                 raise ConfigError(
-                    f"{self.directory} is empty, and a member of a cluster must have the class of the others: start"
+                    f"{self.directory} is empty, and a new node must run the same class as the other members: start"
                     " the site first, or name the members and add app=geraft.structures:Structures to the URL"
                 )
         if not self.app and (is_for_cluster or URL_MARKER not in names):

@@ -163,8 +163,8 @@ class DatabaseFile(_VirtualFile):
         first = self.written.get(1) if self.written is not None else None
         if first is not None and int.from_bytes(first[PAGE_SIZE]) != PAGE_BYTES:
             raise sqlite3.NotSupportedError(
-                f"a replicated database has pages of {PAGE_BYTES} bytes, so nothing was committed. Use `geraft db"
-                " import` for a file with other pages, and set no page_size before a VACUUM"
+                f"nothing was committed, because a replicated database must keep pages of {PAGE_BYTES} bytes. Use"
+                " `geraft db import` for a file with another page size, and do not set page_size before a VACUUM"
             )
 
     def differences(self) -> Iterator[bytes]:

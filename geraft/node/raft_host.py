@@ -112,7 +112,7 @@ class RaftHost(ProcessBound):
         self._dial = dial
         self._tls = tls = credentials_from(tls, secret, id)
         if tls is not None and tls.is_from_secret and not id:
-            raise ConfigError("with a secret all nodes of a host have one id: pass it to RaftHost as id")
+            raise ConfigError("a host with a secret needs one id for all its nodes: pass it to RaftHost as id")
         self._id = id
         self._lock = native_lock()
         self._nodes: dict[str, RaftNode] = {}

@@ -58,8 +58,8 @@ def _wait_for_owner(node: OpenedNode, marker: str) -> None:
     while node.raft_node is None and os.path.exists(marker):
         if monotonic() > deadline:
             raise ConfigError(
-                f"a program has founded a cluster of one node by a database URL, and still runs it ({node!r}). Stop"
-                " that program, and start this one first"
+                "another program has founded a cluster of one node through a database URL, and still runs that node"
+                f" ({node!r}). Stop that program, start this one, and only then restart the other"
             )
         sleep(OWNER_SECONDS / 100)
 

@@ -100,7 +100,10 @@ def _taking_batches(recover: Callable[..., None]) -> Callable[..., None]:
 
     def adapted(self: RaftStorage, identity: Identity, ballot: Ballot, batches: Sequence[EntryBatch]) -> None:
         if len(batches) != 1:
-            raise StorageError(f"{type(self).__name__}.recover has to take several batches at once")
+            raise StorageError(
+                f"{type(self).__name__}.recover() takes a single batch, but {len(batches)} must be written at once:"
+                " change it to accept a sequence of batches"
+            )
         recover(self, identity, ballot, batches[0])
 
     return adapted
@@ -238,7 +241,9 @@ class RaftStorage(ABC):
         Used for recovery after the loss of a quorum, and for a store that has not taken part in a cluster yet. All
         stores of geraft implement it. The default implementation raises StorageError.
         """
-        raise StorageError(f"{type(self).__name__} can't take another identity, as it lacks the method recover")
+        raise StorageError(
+            f"{type(self).__name__} can't take another identity, because it does not implement recover()"
+        )
 
     @property
     def warning(self) -> str:

@@ -218,7 +218,7 @@ class DiskStorage(RaftStorage):
         if not complete and not cuts % 2 and cuts == self._truncations:
             # No truncation removed the entries, so the file lost them.
             missing = selected[-1].last_index + 1 if selected else first_index
-            raise self._corrupt(f"entry {missing} is gone, though the log reaches to {last_index}")
+            raise self._corrupt(f"entry {missing} is gone, although the log extends to entry {last_index}")
         return selected
 
     def close(self) -> None:

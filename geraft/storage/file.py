@@ -397,7 +397,7 @@ class FileStorage(DiskStorage):
             if next_index <= stop:
                 raise window.segment.damaged(offset, f"entry {next_index} is not in the step that should hold it")
         if next_index <= last_index:
-            raise self._corrupt(f"entry {next_index} is gone, though the log reaches to {last_index}")
+            raise self._corrupt(f"entry {next_index} is gone, although the log extends to entry {last_index}")
 
     def _steps(self, view: LogView, first_index: int, last_index: int) -> Iterator[tuple[Window, int, int, int]]:
         """Locate the write records (steps) that hold the entries [first_index, last_index].

@@ -356,8 +356,8 @@ class RocksdbStorage(DiskStorage):
                 newest = newest_in(map(_without_heads, read_chunks(os.path.join(self.path, name))), self._last_write)
                 if newest > self._last_write.number + 1:
                     raise self._corrupt(
-                        f"its WAL {name} can be read up to write {self._last_write.number} and holds write {newest}, so"
-                        " the newest entries or votes are lost"
+                        f"its WAL {name} is readable only up to write {self._last_write.number} but also contains"
+                        f" write {newest}, so the newest entries or votes are lost"
                     )
 
     def _inspect(self, database: Rdict) -> StoredState:

@@ -857,8 +857,8 @@ class SqliteStorage(DiskStorage):
             newest = newest_in(read_chunks(wal, end), self._last_write)
             if newest > last + 1:
                 raise self._corrupt(
-                    f"its WAL can be read up to write {last} and holds write {newest}, so the newest entries or votes"
-                    " are lost"
+                    f"its WAL is readable only up to write {last} but also contains write {newest}, so the newest"
+                    " entries or votes are lost"
                 )
 
     # Errors ----------------------------------------------------------------------------------------------------------

@@ -70,7 +70,8 @@ def _wait_until_first(turns: Turns, caller: object) -> None:
     while not _is_first(turns, caller):
         if time.monotonic() > deadline:
             raise sqlite3.OperationalError(
-                f"another thread or greenlet has used this connection for {MAX_WAIT_SECONDS:g} s: open one for each"
+                f"another thread or greenlet has kept this connection busy for {MAX_WAIT_SECONDS:g} s: open a separate"
+                " connection for each thread or greenlet"
             )
         sleep(_POLL_SECONDS)
 

@@ -342,7 +342,9 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
             return self._reverse_key(made_key)
         before, found, after = self.make_key("\0", version).partition("\0")
         if not (found and made_key.startswith(before) and made_key.endswith(after)):
-            raise ImproperlyConfigured("the KEY_FUNCTION of this cache changes keys: set a REVERSE_KEY_FUNCTION")
+            raise ImproperlyConfigured(
+                "the original keys can't be recovered from this cache's KEY_FUNCTION: set a REVERSE_KEY_FUNCTION"
+            )
         return made_key.removeprefix(before).removesuffix(after)
 
     # Many keys, with one call of the cluster each time

@@ -493,7 +493,7 @@ DELETE FROM counter;
     ("sql", "message"),
     [
         ("SELECT missing; DELETE FROM counter", "no such column: missing"),
-        ("BEGIN; DELETE FROM counter", "rolled back: end it with COMMIT"),
+        ("BEGIN; DELETE FROM counter", "rolled back: add COMMIT at the end"),
         (".dump", "there is no command '.dump'"),
     ],
 )

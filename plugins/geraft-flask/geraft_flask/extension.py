@@ -169,7 +169,7 @@ def object_of(app: Flask) -> Any:
     """Return the object of the site's extension with the prefix GERAFT."""
     here = app.extensions.get("geraft")
     if here is None:
-        raise RuntimeError("this site has no Geraft: call Geraft(app), or init_app(app)")
+        raise RuntimeError("this site has no Geraft extension: call Geraft(app), or init_app(app)")
     return here.get()
 
 

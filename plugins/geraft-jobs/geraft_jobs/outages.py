@@ -194,7 +194,9 @@ class _Write:
                     self._marker.add()
                 except OSError as error:
                     self._marker = None
-                    raise Reject(f"the acknowledgement can't wait for a write: {error}", requeue=True) from error
+                    raise Reject(
+                        f"the task's acknowledgement can't be delayed until its write is stored: {error}", requeue=True
+                    ) from error
             return True
 
 

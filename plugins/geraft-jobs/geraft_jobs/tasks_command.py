@@ -184,7 +184,10 @@ def _change(done: str, change: Callable[[FailedTask], object], options: dict[str
     click.echo(json.dumps({done: ids}, indent=2) if options["as_json"] else f"{done}: {len(ids)}")
     if len(ids) < len(changed):
         left = ", ".join(id for id, is_changed in changed if not is_changed)
-        raise Failed(f"these tasks have changed meanwhile, or their arguments were too large to keep: {left}")
+        raise Failed(
+            "these tasks were skipped, because they have changed meanwhile or their arguments were too large to"
+            f" keep: {left}"
+        )
 
 
 def _client(options: dict[str, Any]) -> Client:

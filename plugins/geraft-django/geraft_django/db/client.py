@@ -36,7 +36,9 @@ class DatabaseClient(BaseDatabaseClient):  # type: ignore[misc]
                         if not _run_all(connection, lines):
                             break
                 if connection.in_transaction:
-                    raise CommandError("the open transaction was rolled back: end it with COMMIT")
+                    raise CommandError(
+                        "the input ended inside a transaction, which was rolled back: add COMMIT at the end"
+                    )
         except sqlite3.Error as error:
             raise CommandError(printable(str(error))) from error
 

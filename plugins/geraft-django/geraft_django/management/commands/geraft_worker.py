@@ -29,6 +29,6 @@ class Command(BaseCommand):  # type: ignore[misc]
 
         tasks = task_backends[backend]
         if not isinstance(tasks, GeraftTasks):
-            raise CommandError(f"TASKS[{backend!r}] has another BACKEND than geraft_django.tasks.GeraftTasks")
+            raise CommandError(f"the BACKEND of TASKS[{backend!r}] must be geraft_django.tasks.GeraftTasks")
         names = [queue] if isinstance(queue, str) else queue or ["default"]  # call_command passes a single name
         tasks.worker(*names, take_turns=take_turns).run(until_empty=until_empty)
