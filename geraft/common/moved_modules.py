@@ -19,25 +19,24 @@ MOVED = {
         "keepalive liveness member_support multiplexer peer peer_inbound peer_streams peer_streams_frames snapshots"
     ),
     "geraft.transport.clients": (
-        "admin admin_requests audit_log call_client call_client_frames call_server call_server_frames feed_rpcs"
-        " health http_server seeds"
+        "admin admin_requests audit_log call_client call_client_frames call_server call_server_frames feed_rpcs seeds"
     ),
     "geraft.transport.serving": (
-        "authorization grpc_server limits listening_sockets port server tls_terminator unix_socket"
+        "authorization grpc_server health http_server limits listening_sockets port server tls_terminator unix_socket"
     ),
     "geraft.transport.protocol": "dialer failures frames groups grpc_mode lazy_grpc rpcs tls_socket wire",
     "geraft.runtime.startup": "joining lifecycle node_components settings shared_runtime",
     "geraft.runtime.loop": "admin_requests call_handler callers feature_levels node_loop quiescence raft_driver ticker",
-    "geraft.runtime.applying": "app_disk applier costly_entries state_hash_checker",
+    "geraft.runtime.applying": "app_disk applier costly_entries state_hash_checker watchdog",
     "geraft.runtime.snapshots": "snapshot_catalogue snapshot_fetch snapshot_manager",
     "geraft.runtime.reads": "feeds follower_reads inline_reads key_authorizer read_workers recent_entries",
-    "geraft.runtime.reports": "measurements node_signals report signal_dispatcher status watchdog",
+    "geraft.runtime.reports": "measurements node_signals report signal_dispatcher status",
     "geraft.structures.base": "argument_checks handle hashes pages snapshots state views",
     "geraft.structures.collections": (
-        "caches counters dict_state dicts events flags limiters lists sets sorted_sets transactions"
+        "caches counters dict_state dicts events flags lists sets sorted_sets transactions"
     ),
     "geraft.structures.coordination": (
-        "barriers block_exit claim_state claims elections lease_renewer lease_state locks once schedules"
+        "barriers block_exit claim_state claims elections lease_renewer lease_state limiters locks once schedules"
     ),
     "geraft.structures.queueing": "queue_state queues workers",
 }

@@ -3,6 +3,8 @@
 items  FeedItem and Compacted, which a feed returns; FeedRequest and FeedPage, which it exchanges with nodes
 feed   Feed, the iterator that a consumer uses
 marks  FeedMarks: the positions of the consumers, in the replicated state
+
+Nodes serve feeds in runtime/reads/feeds.py, and keep the log for them in runtime/reads/feed_retention.py.
 """
 
 TYPE_CHECKING = False

@@ -13,7 +13,7 @@ from urllib.parse import quote
 from geraft.common.logs import Logger
 from geraft.errors import ConfigError
 from geraft.plugins import PAGES, find, names
-from geraft.transport.clients.http_server import WsgiApplication
+from geraft.transport.serving.http_server import WsgiApplication
 
 log = Logger(__name__)
 

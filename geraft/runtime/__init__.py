@@ -8,7 +8,7 @@ services      the interface through which the transport reaches a node
 log_io        writes and syncs the log; reads it for slow peers
 startup/      start, stop and settings; founding and joining a cluster
 loop/         the node loop: calls, effects, ticks, feature levels
-applying/     passes committed entries to the app; state hashes
+applying/     passes committed entries to the app; state hashes; detection of a stuck app
 snapshots/    creates, lists, fetches and deletes snapshots
 reads/        reads, waits for topics, feeds, access rules for keys
 reports/      status, readiness, signals, measurements

@@ -42,9 +42,9 @@ from geraft.threads.hub import HubThread, acquire_hub, release_hub
 from geraft.threads.native import native_ident
 from geraft.threads.stalls import WatchedHub, stall_detector
 from geraft.threads.uwsgi import check_threads_enabled
-from geraft.transport.clients.http_server import WsgiApplication
 from geraft.transport.clients.seeds import SeedClient
 from geraft.transport.protocol.grpc_mode import mode_for
+from geraft.transport.serving.http_server import WsgiApplication
 from geraft.transport.serving.listening_sockets import check_address_free
 from geraft.transport.serving.server import HostedHandler
 from geraft.transport.transport import Transport

@@ -41,10 +41,10 @@ from geraft.threads.backends import ThreadBackend
 from geraft.threads.native import monotonic
 from geraft.threads.waiters import Waiter, fail
 from geraft.transport.clients.audit_log import ACT_CHARACTERS_MAX
-from geraft.transport.clients.http_server import WsgiApplication
 from geraft.transport.members.keepalive import QuiesceNote
 from geraft.transport.members.member_support import MemberSupport
 from geraft.transport.services import Services
+from geraft.transport.serving.http_server import WsgiApplication
 
 log = Logger(__name__)
 

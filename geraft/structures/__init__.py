@@ -10,8 +10,8 @@ query. The state (DictState, ...) is what every node holds and changes while it 
 
 store          Structures, the app: one method for each kind of structure
 base/          the common parts of all structures: state, handles, snapshots, feature levels
-collections/   Dict, Cache, Transaction, Flags, Set, List, SortedSet, Counter, Event, RateLimiter
-coordination/  leases, locks, semaphores, elections, parties, barriers, scheduled jobs
+collections/   Dict, Cache, Transaction, Flags, Set, List, SortedSet, Counter, Event
+coordination/  leases, locks, semaphores, elections, parties, barriers, scheduled jobs, rate limits
 queueing/      Queue, QueueGroup, Worker
 """
 
@@ -22,7 +22,6 @@ if TYPE_CHECKING:
     from geraft.structures.collections.dicts import Dict
     from geraft.structures.collections.events import Event
     from geraft.structures.collections.flags import Flag, Flags
-    from geraft.structures.collections.limiters import RateLimiter
     from geraft.structures.collections.lists import List
     from geraft.structures.collections.sets import Set
     from geraft.structures.collections.sorted_sets import SortedSet
@@ -30,6 +29,7 @@ if TYPE_CHECKING:
     from geraft.structures.coordination.barriers import Barrier, DoubleBarrier
     from geraft.structures.coordination.elections import Election, Leader, Party
     from geraft.structures.coordination.lease_renewer import Token
+    from geraft.structures.coordination.limiters import RateLimiter
     from geraft.structures.coordination.locks import Lock, RLock, RWLock, Semaphore
     from geraft.structures.coordination.once import Once, Slot, Slots
     from geraft.structures.queueing.queue_state import Sizes
@@ -90,7 +90,7 @@ if not TYPE_CHECKING:
             "geraft.structures.collections.events": ["Event"],
             "geraft.structures.collections.flags": ["Flag", "Flags"],
             "geraft.structures.coordination.lease_renewer": ["Token"],
-            "geraft.structures.collections.limiters": ["RateLimiter"],
+            "geraft.structures.coordination.limiters": ["RateLimiter"],
             "geraft.structures.collections.lists": ["List"],
             "geraft.structures.coordination.locks": ["Lock", "RLock", "RWLock", "Semaphore"],
             "geraft.structures.coordination.once": ["Once", "Slot", "Slots"],

@@ -13,7 +13,6 @@ from geraft.structures.collections.dict_state import DictCommands
 from geraft.structures.collections.dicts import Dict
 from geraft.structures.collections.events import Event, EventCommands
 from geraft.structures.collections.flags import REFRESH_SECONDS, Flags
-from geraft.structures.collections.limiters import LimiterCommands, RateLimiter
 from geraft.structures.collections.lists import List, ListCommands
 from geraft.structures.collections.sets import Set, SetCommands
 from geraft.structures.collections.sorted_sets import SortedSet, SortedSetCommands
@@ -22,6 +21,7 @@ from geraft.structures.coordination.barriers import Barrier, DoubleBarrier
 from geraft.structures.coordination.claim_state import ClaimCommands
 from geraft.structures.coordination.claims import LEASE_SECONDS
 from geraft.structures.coordination.elections import Election, Party
+from geraft.structures.coordination.limiters import LimiterCommands, RateLimiter
 from geraft.structures.coordination.locks import Lock, RLock, RWLock, Semaphore
 from geraft.structures.coordination.once import LATE_SECONDS, Once, OnceCommands
 from geraft.structures.queueing.queue_exchange import ExchangeCommands

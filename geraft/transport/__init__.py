@@ -5,8 +5,8 @@ The package uses only the core's data types. It sees its node through one interf
 transport  Transport: starts, connects and stops everything below for one node
 services   the interface to the node
 members/   messages between members: links, streams, snapshots, liveness
-clients/   calls of clients: writes, reads, feeds, admin requests, health, HTTP
-serving/   the port of a node: listeners, TLS, authorization, overload protection
+clients/   calls of clients: writes, reads, feeds, admin requests
+serving/   the port of a node: listeners, TLS, authorization, overload protection, health, HTTP
 protocol/  what both ends use: protobuf, frames, outgoing connections, errors, gRPC
 """
 

@@ -19,8 +19,6 @@ from geraft.threads.native import monotonic, native_lock
 from geraft.threads.waiters import sleep
 from geraft.transport.clients.call_server_frames import FramedCallService
 from geraft.transport.clients.direct_reads_server import DirectReadService
-from geraft.transport.clients.health import HealthService, NodeHealth
-from geraft.transport.clients.http_server import HttpServer
 from geraft.transport.members.keepalive import ProcessKeepalive
 from geraft.transport.members.liveness import PeerExitDetector
 from geraft.transport.members.multiplexer import GroupServer, Multiplexer
@@ -35,6 +33,8 @@ from geraft.transport.protocol.lazy_grpc import grpc
 from geraft.transport.services import Services, SnapshotSink
 from geraft.transport.serving import port
 from geraft.transport.serving.authorization import authorizer_for
+from geraft.transport.serving.health import HealthService, NodeHealth
+from geraft.transport.serving.http_server import HttpServer
 from geraft.transport.serving.limits import WATCH_SECONDS, ServerLimits
 from geraft.transport.serving.port import FrameRouter, ServeFrames
 from geraft.transport.serving.server import SERVICE, HostedHandler, HostedServer, RaftHandlers, RaftServer

@@ -90,7 +90,7 @@ class Slow(ReplicatedObject):
 def test_status_names_the_entry_at_which_an_app_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
     """If all nodes hang at it, also after a restart, this is how an operator learns its name."""
     for limit in ("APP_SLOW_SECONDS", "STUCK_SECONDS"):
-        monkeypatch.setattr(f"geraft.runtime.reports.watchdog.{limit}", 0.1)
+        monkeypatch.setattr(f"geraft.runtime.applying.watchdog.{limit}", 0.1)
     app = ObjectApp(Slow)
     with RaftNode(to_raft_app(app), MemoryStorage(), id="n1", bootstrap={"n1": free_addresses(1)[0]}) as node:
         request = pack([seal_method("Slow", Slow._geraft_methods["wait"])])

@@ -15,12 +15,12 @@ from quiescent_nodes import World
 from geraft.calls.requests import Call, CallKind
 from geraft.core.effects import Effect
 from geraft.errors import NodeStopped, OutcomeUnknown
+from geraft.runtime.applying import watchdog
 from geraft.runtime.loop import admin_requests as administration
 from geraft.runtime.loop import call_handler as calls
 from geraft.runtime.loop import effect_handlers, node_loop, snapshot_handler
 from geraft.runtime.loop.callers import WaitingCallers
 from geraft.runtime.loop.loop_events import TICK_DUE
-from geraft.runtime.reports import watchdog
 from geraft.threads.waiters import Waiter
 
 UNKNOWN = OutcomeUnknown("it may still be committed")

@@ -38,7 +38,7 @@ from geraft.errors import (
     StorageLocked,
     TransferFailed,
 )
-from geraft.runtime.reports import watchdog
+from geraft.runtime.applying import watchdog
 from geraft.runtime.snapshots.snapshot_manager import DeleteWork
 from geraft.simple import to_raft_app
 from geraft.testing.cluster import free_addresses

@@ -250,7 +250,7 @@ def test_node_with_a_stalled_hub_reports_it_and_stops_in_time_from_a_signal_hand
     run_alone("""
 import signal
 from gevent import monkey
-from geraft.runtime.reports import watchdog
+from geraft.runtime.applying import watchdog
 watchdog.APP_SLOW_SECONDS = 1.0
 reported = []
 def ask_natively():

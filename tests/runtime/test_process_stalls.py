@@ -7,7 +7,7 @@ from runtime_parts import QUICK, wait_until
 from test_runtime_rules import Servers
 
 from geraft import Config
-from geraft.runtime.reports.watchdog import STALL_LIMIT, STALL_RECOVERY_SECONDS, STALL_WINDOW_SECONDS, StallHistory
+from geraft.runtime.applying.watchdog import STALL_LIMIT, STALL_RECOVERY_SECONDS, STALL_WINDOW_SECONDS, StallHistory
 from geraft.threads import stalls as watching
 from geraft.threads.stalls import Stall, WatchedHub
 

@@ -15,8 +15,8 @@ import pytest
 from geraft import Config, MemoryStorage, RaftNode, to_raft_app
 from geraft.kv import KeyValueApp, put
 from geraft.names import split_address
+from geraft.runtime.applying import watchdog
 from geraft.runtime.reports import readiness as checks
-from geraft.runtime.reports import watchdog
 from geraft.testing.cluster import free_addresses, wait_until
 from geraft.testing.links import Links
 from geraft.web import readiness

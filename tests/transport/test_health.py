@@ -16,7 +16,7 @@ from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 from geraft import Config, MemoryStorage, RaftNode, SimpleRaftApp, to_raft_app
 from geraft.simple import MemoryRepository
 from geraft.testing.cluster import free_addresses, wait_until
-from geraft.transport.clients import health
+from geraft.transport.serving import health
 
 SERVING, NOT_SERVING = health.SERVING, health.NOT_SERVING
 PATIENT = Config(heartbeat_interval_seconds=0.05, election_timeout_seconds=0.5, acceptable_pause_seconds=2.0)

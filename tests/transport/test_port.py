@@ -33,15 +33,14 @@ from geraft.testing.cluster import free_addresses
 from geraft.threads.hub import acquire_hub, release_hub
 from geraft.threads.native import monotonic
 from geraft.threads.waiters import sleep
-from geraft.transport.clients import http_server
 from geraft.transport.clients.call_client_frames import FramedCallStream
-from geraft.transport.clients.http_server import HttpServer, _HttpConnection
 from geraft.transport.members import peer_inbound, peer_streams_frames
 from geraft.transport.protocol import dialer
 from geraft.transport.protocol.dialer import Dialer
 from geraft.transport.protocol.frames import HEAD, PREFACE, frame
 from geraft.transport.protocol.grpc_mode import mode_for
-from geraft.transport.serving import grpc_server, listening_sockets, port
+from geraft.transport.serving import grpc_server, http_server, listening_sockets, port
+from geraft.transport.serving.http_server import HttpServer, _HttpConnection
 from geraft.transport.serving.server import RaftServer
 from geraft.transport.serving.unix_socket import connect_unix
 from geraft.transport.transport import Transport

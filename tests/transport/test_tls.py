@@ -34,12 +34,12 @@ from geraft.security.tls import Tls
 from geraft.service import run_in_grpc
 from geraft.testing.certificates import Certificates
 from geraft.transport.clients.audit_log import ACT_CHARACTERS_MAX
-from geraft.transport.clients.health import HEALTH_SERVICE, REFLECTION_SERVICE
 from geraft.transport.members import multiplexer, peer_streams_frames
 from geraft.transport.protocol.dialer import Dialer, LazyChannel
 from geraft.transport.protocol.frames import PREFACE, frame
 from geraft.transport.serving import port, tls_terminator
 from geraft.transport.serving.authorization import RPC_ROLES
+from geraft.transport.serving.health import HEALTH_SERVICE, REFLECTION_SERVICE
 
 MESSAGES = Messages(CLUSTER)
 

@@ -41,6 +41,7 @@ from geraft.errors import (
 from geraft.replicated import cluster_state, sessions
 from geraft.replicated.encoding import EntryVerdict, encode_level, encode_session_write, encode_verdict
 from geraft.rights import AccessRules
+from geraft.runtime.applying.watchdog import Watchdog
 from geraft.runtime.loop.callers import WaitingCallers
 from geraft.runtime.loop.feature_levels import FeatureLevels
 from geraft.runtime.loop.raft_driver import PeerTransport, RaftDriver
@@ -49,7 +50,6 @@ from geraft.runtime.reads.key_authorizer import KeyAuthorizer
 from geraft.runtime.reads.read_workers import ReadWorkers
 from geraft.runtime.reads.topic_waits import TopicWaits
 from geraft.runtime.reports.measurements import TraceSpans
-from geraft.runtime.reports.watchdog import Watchdog
 from geraft.threads.inbox import Inbox
 from geraft.threads.native import monotonic
 from geraft.threads.waiters import Waiter, fail, finish

@@ -36,12 +36,12 @@ from geraft.core.quiescence import (
     quiescent_followers,
 )
 from geraft.core.raft import Raft
+from geraft.runtime.applying.watchdog import Watchdog
 from geraft.runtime.loop.callers import WaitingCallers
 from geraft.runtime.loop.loop_events import WAKE_UP, TickDue
 from geraft.runtime.loop.raft_driver import RaftDriver
 from geraft.runtime.reports.readiness import Readiness
 from geraft.runtime.reports.signal_dispatcher import SignalDispatcher
-from geraft.runtime.reports.watchdog import Watchdog
 from geraft.threads.inbox import Inbox
 from geraft.transport.members.keepalive import ProcessKeepalive, QuiesceAnswer, QuiesceOffer
 

@@ -6,5 +6,4 @@ status             NodeStatus and the other values of a status, and their protob
 node_signals       which signals and log lines a node sends, and when
 signal_dispatcher  calls the receivers of signals on its own threads
 measurements       latencies, counts and trace spans
-watchdog           detects a stuck app, unreadable snapshots and a process that stalls
 """

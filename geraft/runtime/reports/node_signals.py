@@ -20,12 +20,12 @@ from geraft.core.events import ProcessHealth
 from geraft.core.membership import Member
 from geraft.core.progress import FollowerProgress, ReplicationState
 from geraft.runtime.applying.applier import Applier
+from geraft.runtime.applying.watchdog import APP_SLOW_SECONDS, StallHistory, Watchdog
 from geraft.runtime.log_io import LogWriter
 from geraft.runtime.loop.raft_driver import RaftDriver
 from geraft.runtime.loop.snapshot_handler import SnapshotHandler
 from geraft.runtime.reports.readiness import Readiness
 from geraft.runtime.reports.signal_dispatcher import SignalDispatcher
-from geraft.runtime.reports.watchdog import APP_SLOW_SECONDS, StallHistory, Watchdog
 
 log = Logger(__name__)
 

@@ -11,8 +11,8 @@ import math
 from collections.abc import Callable
 
 from geraft.core.quorum import is_quorum
+from geraft.runtime.applying.watchdog import Watchdog
 from geraft.runtime.loop.raft_driver import PeerTransport, RaftDriver
-from geraft.runtime.reports.watchdog import Watchdog
 
 CHECK_SECONDS = 0.25
 """Shortest interval between two checks."""

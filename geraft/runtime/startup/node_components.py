@@ -26,6 +26,7 @@ from geraft.replicated.app_files import AppWithFiles
 from geraft.replicated.user_class import user_class_app
 from geraft.runtime.applying.applier import Applier
 from geraft.runtime.applying.applier_events import NodeApplierEvents, cluster_view
+from geraft.runtime.applying.watchdog import StallHistory, Watchdog
 from geraft.runtime.log_io import LogReader, LogWriter, read_log
 from geraft.runtime.loop.admin_requests import AdminRequestHandler
 from geraft.runtime.loop.call_handler import CallHandler
@@ -45,7 +46,6 @@ from geraft.runtime.reports.measurements import Timings, TraceSpans
 from geraft.runtime.reports.node_signals import ConditionMonitor, RaftSignals
 from geraft.runtime.reports.readiness import Readiness
 from geraft.runtime.reports.signal_dispatcher import SignalDispatcher
-from geraft.runtime.reports.watchdog import StallHistory, Watchdog
 from geraft.runtime.snapshots.snapshot_manager import PeriodicFold, SnapshotManager
 from geraft.runtime.startup.settings import ComponentSettings
 from geraft.storage.base import Identity, RaftStorage, StoredState

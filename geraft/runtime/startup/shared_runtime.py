@@ -19,10 +19,10 @@ from geraft.threads.native import fork_generation, monotonic, native_ident, nati
 from geraft.threads.pool import ThreadPool
 from geraft.threads.stalls import Stall, WatchedHub, stall_detector
 from geraft.threads.uwsgi import check_threads_enabled
-from geraft.transport.clients.http_server import HttpServer, WsgiApplication
 from geraft.transport.members.multiplexer import Multiplexer
 from geraft.transport.protocol.grpc_mode import mode_for
 from geraft.transport.serving import port
+from geraft.transport.serving.http_server import HttpServer, WsgiApplication
 from geraft.transport.serving.server import HostedHandler, HostedServer, RaftServer
 
 log = Logger(__name__)

@@ -10,5 +10,4 @@ lists         List
 sorted_sets   SortedSet
 counters      Counter
 events        Event
-limiters      RateLimiter
 """

@@ -1,4 +1,4 @@
-"""Structures that callers hold under a lease: locks, elections, barriers and scheduled jobs.
+"""Structures that coordinate processes: locks, elections, barriers, scheduled jobs and rate limits.
 
 lease_state    leases on the nodes
 lease_renewer  renewal of the leases of a process, by a thread of its own
@@ -10,4 +10,5 @@ elections      Election, Party
 barriers       Barrier, DoubleBarrier
 once           Once, a scheduled job that runs in one process
 schedules      the times of a job, by a cron expression or an interval
+limiters       RateLimiter
 """

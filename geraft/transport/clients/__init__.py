@@ -12,6 +12,4 @@ admin_requests       admin requests as protobuf
 admin                admin requests and questions about a node, on the server
 audit_log            record of admin actions
 seeds                requests to servers known only by address
-health               the standard health service, and reflection
-http_server          HTTP/1: health, readiness and the pages of plugins
 """

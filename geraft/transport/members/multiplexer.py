@@ -28,7 +28,6 @@ from geraft.threads.hub import HubThread
 from geraft.threads.native import monotonic, native_lock
 from geraft.transport.clients.call_client import GrpcCallStream, ReturnUnexecuted
 from geraft.transport.clients.call_server import CallService
-from geraft.transport.clients.health import HealthService
 from geraft.transport.members.keepalive import ProcessKeepalive
 from geraft.transport.members.liveness import PeerExitDetector
 from geraft.transport.members.peer_inbound import UnreadReplyLimit
@@ -43,6 +42,7 @@ from geraft.transport.protocol.rpcs import Context, OpenStreams, accept_stream
 from geraft.transport.protocol.wire import BadMessage
 from geraft.transport.services import Services
 from geraft.transport.serving.authorization import authorizer_for, check_sender
+from geraft.transport.serving.health import HealthService
 from geraft.transport.serving.limits import WATCH_SECONDS, ConcurrencySlot, ServerLimits
 from geraft.transport.serving.server import SERVICE, RaftHandlers
 

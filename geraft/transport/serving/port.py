@@ -1,7 +1,7 @@
 """The single port of a node. A listener on the node's hub recognises each connection's protocol by its first bytes:
 
     PREFACE        frames, from another member or a caller
-    GET, POST ...  HTTP/1: health, readiness and pages (clients/http_server.py)
+    GET, POST ...  HTTP/1: health, readiness and pages (http_server.py)
     anything else  relayed to the gRPC server behind the port (grpc_server.py), which rejects what is not HTTP/2
 
 If the node has a certificate, connections begin with TLS. It is terminated here (tls_terminator.py), and the bytes

@@ -16,7 +16,6 @@ from geraft.threads.native import native_lock
 from geraft.transport.clients.admin import AdminRpcs
 from geraft.transport.clients.call_server import CallService, UnaryCallRpcs
 from geraft.transport.clients.feed_rpcs import FeedRpcs
-from geraft.transport.clients.health import HEALTH_SERVICE, ReflectionService
 from geraft.transport.members.peer_inbound import InboundStreamRegistry, PeerInbox, PeerRpcs
 from geraft.transport.members.snapshots import SnapshotRpcs
 from geraft.transport.protocol import failures
@@ -30,6 +29,7 @@ from geraft.transport.services import Services
 from geraft.transport.serving import grpc_server
 from geraft.transport.serving.authorization import Authorizer, TlsAuthorizer
 from geraft.transport.serving.grpc_server import START_SECONDS, LazyGrpcServer
+from geraft.transport.serving.health import HEALTH_SERVICE, ReflectionService
 from geraft.transport.serving.limits import ConcurrencyLimit, ServerLimits, client_for_quotas
 from geraft.transport.serving.listening_sockets import bind, exposed_without_tls
 from geraft.transport.serving.port import Port, ServeConnection, ServeHttp

@@ -24,9 +24,9 @@ from geraft.common.logs import Logger
 from geraft.errors import AccessDenied, NodeFull
 from geraft.threads.native import monotonic
 from geraft.threads.waiters import Waiter, finish
-from geraft.transport.clients.health import OVERALL, HealthService
 from geraft.transport.protocol.frames import shut
 from geraft.transport.serving.authorization import TLS_REQUIRED, Authorizer, client_for_key_rules, token_in
+from geraft.transport.serving.health import OVERALL, HealthService
 from geraft.transport.serving.limits import BUDGET_EXHAUSTED, BudgetShare, ConcurrencyLimit, ConcurrencySlot
 
 if TYPE_CHECKING:
