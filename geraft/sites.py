@@ -267,7 +267,10 @@ class SiteSettings(NamedTuple):
         return settings
 
     def of_node(self, app: Callable[[], Any]) -> Site:
-        """Return the settings of the site's node. app: creates the object that the node holds."""
+        """Return the settings that open the node of this Flask or Django site.
+
+        app: the class or factory of the replicated object that the node runs.
+        """
         names = set(self._fields) - {"open_timeout_seconds", "timeout_seconds", "consistency", "exactly_once", "site"}
         return Site(app=app, timeout_seconds=self.open_timeout_seconds, **{name: getattr(self, name) for name in names})
 

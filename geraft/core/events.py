@@ -255,8 +255,8 @@ class CommitReported:
 
 @frozen_dataclass
 class CommitNoticeDue:
-    """A short time has passed since the leader's last commit, so followers that lack the commit index are to be sent
-    it."""
+    """A short time has passed since the leader's last commit, so the leader sends a commit notice to each follower
+    that lacks the commit index."""
 
 
 @frozen_dataclass

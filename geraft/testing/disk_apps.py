@@ -156,7 +156,7 @@ class _Moment(NamedTuple):
 
 
 class _Run:
-    """Results of the commands without a crash: the replies, and the answers after each commit."""
+    """Results of a run without a crash: the reply to each command, and the results of the queries after each commit."""
 
     def __init__(self, commands: Sequence[bytes], queries: Sequence[bytes]) -> None:
         self._commands = commands

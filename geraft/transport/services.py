@@ -54,8 +54,7 @@ class Services(Protocol):
         """Process a message of an admitted peer."""
 
     def deliver_note(self, note: QuiesceNote | MemberSupport) -> None:
-        """Process a notification from an admitted peer that is not a Raft message: about quiescence, or about its
-        feature level."""
+        """Process a member's notification about quiescence or about its feature level. These are not Raft messages."""
 
     def answer_read_question(self, sender: str, sender_store: str, term: int) -> ReadIndexAnswer:
         """Answer an admitted peer's request for the read index in this term. Runs on the hub."""

@@ -17,7 +17,7 @@ RECENT_BYTES_MAX = 8 * 1024 * 1024
 OUTCOME_BYTES = 64
 """Approximate memory that a result needs in addition to its bytes."""
 WANTED_SECONDS = 30.0
-"""How long after a feed's last request applied entries are still kept in memory, for the feed's next request."""
+"""Time for which the node keeps applied entries in memory after the last request of a feed, to serve its next one."""
 
 
 class AppliedBatch(NamedTuple):
