@@ -29,7 +29,7 @@ from geraft.rights import (
     encode_rule,
     keys_reader,
 )
-from geraft.runtime.reads.key_authorizer import KeyAuthorizer
+from geraft.runtime.key_authorizer import KeyAuthorizer
 from geraft.simple import to_raft_app
 from geraft.structures import Structures
 from geraft.testing.cluster import free_addresses
@@ -183,7 +183,7 @@ def test_denied_access_is_logged_once_a_minute_without_the_key(
         assert ask(CallKind.APPLY, commands.put("users/ann", b"secret"))
     reported = [f"client web was not allowed to {did} a key, by the rules for keys" for did in ("read", "write")]
     assert caplog.messages == reported
-    monkeypatch.setattr("geraft.runtime.reads.key_authorizer.monotonic", lambda: monotonic() + 60.0)
+    monkeypatch.setattr("geraft.runtime.key_authorizer.monotonic", lambda: monotonic() + 60.0)
     assert ask(CallKind.READ, commands.get("users/ann"))
     assert len(caplog.messages) == 3
 

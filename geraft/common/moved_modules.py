@@ -29,7 +29,7 @@ MOVED = {
     "geraft.runtime.loop": "admin_requests call_handler callers feature_levels node_loop quiescence raft_driver ticker",
     "geraft.runtime.applying": "app_disk applier costly_entries state_hash_checker watchdog",
     "geraft.runtime.snapshots": "snapshot_catalogue snapshot_fetch snapshot_manager",
-    "geraft.runtime.reads": "feeds follower_reads inline_reads key_authorizer read_workers recent_entries",
+    "geraft.runtime.reads": "feeds follower_reads inline_reads read_workers recent_entries",
     "geraft.runtime.reports": "measurements node_signals report signal_dispatcher status",
     "geraft.structures.base": "argument_checks handle hashes pages snapshots state views",
     "geraft.structures.collections": (

@@ -3,15 +3,16 @@
 The node loop is the only greenlet that calls the core. Writes reach it through its inbox; the log writer makes them
 durable, the applier passes them to the app and answers their callers.
 
-node_runtime  starts a node: store, app, transport, threads
-services      the interface through which the transport reaches a node
-log_io        writes and syncs the log; reads it for slow peers
-startup/      start, stop and settings; founding and joining a cluster
-loop/         the node loop: calls, effects, ticks, feature levels
-applying/     passes committed entries to the app; state hashes; detection of a stuck app
-snapshots/    creates, lists, fetches and deletes snapshots
-reads/        reads, waits for topics, feeds, access rules for keys
-reports/      status, readiness, signals, measurements
+node_runtime    starts a node: store, app, transport, threads
+services        the interface through which the transport reaches a node
+log_io          writes and syncs the log; reads it for slow peers
+key_authorizer  enforces the access rules for keys on writes, reads and feeds
+startup/        start, stop and settings; founding and joining a cluster
+loop/           the node loop: calls, effects, ticks, feature levels
+applying/       passes committed entries to the app; state hashes; detection of a stuck app
+snapshots/      creates, lists, fetches and deletes snapshots
+reads/          reads, waits for topics, feeds
+reports/        status, readiness, signals, measurements
 
 The threads of a node, each with its work and the reason why it is separate:
 

@@ -12,9 +12,9 @@ import pytest
 from geraft.calls.requests import Call, CallKind, RemoteCaller
 from geraft.errors import AccessDenied, NodeStopped, ProposalDropped, Rejected
 from geraft.rights import AccessRule, AccessRules
+from geraft.runtime.key_authorizer import KeyAuthorizer
 from geraft.runtime.loop.callers import WaitingCallers
 from geraft.runtime.reads import topic_waits
-from geraft.runtime.reads.key_authorizer import KeyAuthorizer
 from geraft.runtime.reads.topic_waits import RECENT_KEYS_MAX, RECENT_TOPICS_MAX, UNASKED_SECONDS, TopicWaits
 from geraft.watches.topics import BATCH_KEYS_MAX, BATCH_TOPICS_MAX, NotifiedBatch, Prefixed, encode_topics
 

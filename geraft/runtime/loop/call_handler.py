@@ -42,11 +42,11 @@ from geraft.replicated import cluster_state, sessions
 from geraft.replicated.encoding import EntryVerdict, encode_level, encode_session_write, encode_verdict
 from geraft.rights import AccessRules
 from geraft.runtime.applying.watchdog import Watchdog
+from geraft.runtime.key_authorizer import KeyAuthorizer
 from geraft.runtime.loop.callers import WaitingCallers
 from geraft.runtime.loop.feature_levels import FeatureLevels
 from geraft.runtime.loop.raft_driver import PeerTransport, RaftDriver
 from geraft.runtime.reads.follower_reads import FollowerReads
-from geraft.runtime.reads.key_authorizer import KeyAuthorizer
 from geraft.runtime.reads.read_workers import ReadWorkers
 from geraft.runtime.reads.topic_waits import TopicWaits
 from geraft.runtime.reports.measurements import TraceSpans

@@ -5,7 +5,6 @@ inline_reads      stale and lease reads in the calling thread
 leader_questions  a follower asks its leader for the read index
 follower_reads    linearizable reads on followers
 topic_waits       calls that wait on the leader until an entry notifies one of their topics
-key_authorizer    enforces access rules for keys
 feeds             entries for the consumers of feeds
 feed_retention    how much of the log is kept for feeds
 recent_entries    the last applied entries in memory, for feeds

@@ -22,8 +22,8 @@ from geraft.replicated.cluster_state import ClusterState, admin_act_in
 from geraft.replicated.encoding import decode_session_write
 from geraft.replicated.sessions import SessionAnswer
 from geraft.runtime.applying.applier import Applier
+from geraft.runtime.key_authorizer import KeyAuthorizer
 from geraft.runtime.log_io import read_log
-from geraft.runtime.reads.key_authorizer import KeyAuthorizer
 from geraft.runtime.reads.recent_entries import AppliedBatch
 from geraft.runtime.snapshots.snapshot_manager import SnapshotManager
 from geraft.storage.base import RaftStorage

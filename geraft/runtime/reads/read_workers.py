@@ -10,7 +10,7 @@ from geraft.app import RaftApp
 from geraft.calls.requests import Call
 from geraft.errors import GeraftError, ProposalDropped, ReadFailed, ReadTimeout
 from geraft.rights import AccessRules
-from geraft.runtime.reads.key_authorizer import KeyAuthorizer
+from geraft.runtime.key_authorizer import KeyAuthorizer
 from geraft.threads.backends import NATIVE_THREADS, ThreadBackend, forward_interrupt
 from geraft.threads.native import monotonic
 from geraft.threads.pool import ThreadPool

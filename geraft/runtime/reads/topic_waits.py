@@ -7,9 +7,9 @@ from collections.abc import Collection, Iterable
 
 from geraft.calls.requests import Call
 from geraft.errors import ProposalDropped, Rejected
+from geraft.runtime.key_authorizer import KeyAuthorizer
 from geraft.runtime.loop.callers import WaitingCallers
 from geraft.runtime.loop.raft_driver import RaftDriver
-from geraft.runtime.reads.key_authorizer import KeyAuthorizer
 from geraft.threads.waiters import fail, finish
 from geraft.watches.topics import KeyStart, NotifiedBatch, decode_topics, name_in
 

@@ -27,6 +27,7 @@ from geraft.replicated.user_class import user_class_app
 from geraft.runtime.applying.applier import Applier
 from geraft.runtime.applying.applier_events import NodeApplierEvents, cluster_view
 from geraft.runtime.applying.watchdog import StallHistory, Watchdog
+from geraft.runtime.key_authorizer import KeyAuthorizer
 from geraft.runtime.log_io import LogReader, LogWriter, read_log
 from geraft.runtime.loop.admin_requests import AdminRequestHandler
 from geraft.runtime.loop.call_handler import CallHandler
@@ -40,7 +41,6 @@ from geraft.runtime.loop.snapshot_handler import SnapshotHandler
 from geraft.runtime.loop.tick_schedule import TickSchedule
 from geraft.runtime.reads.feed_retention import FeedLogRetention
 from geraft.runtime.reads.feeds import AppliedLog
-from geraft.runtime.reads.key_authorizer import KeyAuthorizer
 from geraft.runtime.reads.read_workers import ReadWorkers
 from geraft.runtime.reports.measurements import Timings, TraceSpans
 from geraft.runtime.reports.node_signals import ConditionMonitor, RaftSignals
