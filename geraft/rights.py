@@ -1,7 +1,8 @@
 """Access rules: which keys each client may read and write. They are part of the replicated state.
 
 A rule lists the key prefixes that one client may read and write, and denies it all other keys. A client without a rule
-may do everything that its role allows, and admins and members are never restricted by rules.
+may do everything that its role allows, and admins and members are never restricted by rules. Nodes enforce the rules in
+runtime/key_authorizer.py.
 """
 
 from __future__ import annotations

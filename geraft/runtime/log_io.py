@@ -1,4 +1,7 @@
-"""Threads that write and read the log store. LogWriter makes all waiting entries durable with one sync."""
+"""Threads that write and read the log store. LogWriter makes all waiting entries durable with one sync.
+
+loop/ticker.py detects a write that hangs.
+"""
 
 from __future__ import annotations
 
