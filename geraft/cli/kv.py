@@ -125,7 +125,7 @@ def cas(key: str, value: str, expect: str | None, seeds: tuple[str, ...], group:
 
     command = commands.compare_and_set(key, None if expect is None else _bytes(expect), _bytes(value))
     if not _write(command, seeds, group, timeout_seconds).done:
-        raise Failed(f"{key!r} exists already" if expect is None else f"{key!r} is not {expect!r}")
+        raise Failed(f"{key!r} exists already" if expect is None else f"the value of {key!r} is not {expect!r}")
     click.echo("set")
 
 

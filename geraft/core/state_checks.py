@@ -101,8 +101,9 @@ def _compare_full(
     elif agreed is None and tally.alarmed_index < index and _all_answered(raft, leader, index):
         tally.alarmed_index = index
         tally.difference = (
-            f"the states of {' and '.join(sorted(differing))} differ at entry {index}, and no majority has the same, so"
-            " it is unknown which is right: the result of a command depends on more than the log (docs/hazards.md)"
+            f"the states of {' and '.join(sorted(differing))} differ at entry {index}, and no majority has the same"
+            " state, so it is unknown which is right: the result of a command depends on more than the log"
+            " (docs/hazards.md)"
         )
         raft.alarm(tally.difference)
 

@@ -74,8 +74,9 @@ class UrlNode(NamedTuple):
                 return found
         if not directory:
             raise ConfigError(
-                "the URL geraft:// means the node of a Flask site, and this process has none: call Geraft(app), name a"
-                ' directory as in geraft:///srv/shop/n1, or pass connect_args={"store": store}'
+                "the URL geraft:// names no directory, and this process has no Flask site whose node could be used:"
+                " call Geraft(app), name a directory as in geraft:///srv/shop/n1, or pass"
+                ' connect_args={"store": store}'
             )
         return SiteNode(_opened.setdefault(directory, ProcessLocal()).get(self._open))
 
@@ -104,7 +105,7 @@ class UrlNode(NamedTuple):
         if not has_log and URL_MARKER not in names and not os.path.exists(storage.lock_path):
             if names:
                 raise ConfigError(
-                    f"{self.directory} holds other files and no node: correct the URL, or name an empty directory"
+                    f"{self.directory} holds other files but no node: correct the URL, or name an empty directory"
                 )
             if not (self.app and listed):
                 raise ConfigError(

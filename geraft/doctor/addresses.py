@@ -160,6 +160,6 @@ def _shared(members: Mapping[str, str], resolved: Mapping[str, ResolvedAddress])
             reported.add(tuple(ids))
             yield Finding(
                 ids[0],
-                f"{' and '.join(ids)} run on one machine, {ip}: if it fails, the other members are no majority",
+                f"{' and '.join(ids)} run on one machine, {ip}: if it fails, the other members are not a majority",
                 "run each member on a machine of its own",
             )

@@ -30,7 +30,7 @@ def own_id(
     if directory and (stored := SqliteStorage(os.path.join(directory, LOG_NAMES["sqlite"])).peek_node_id()):
         return stored
     if members is None:
-        raise ConfigError(f"this node has no id yet, and no list of members in which to find it: set {setting}")
+        raise ConfigError(f"this node has no id yet, and there is no list of members to look it up in: set {setting}")
     members = checked_members(members, "members")
     found = [id for id, listed in members.items() if address and listed == checked_address(address)]
     found = found or [id for id, listed in members.items() if _is_of_this_machine(split_address(listed)[0])]

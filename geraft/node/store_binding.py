@@ -47,7 +47,7 @@ class StoreBinding(Binding):
         elif self._identity is None and self._runs_at(address):
             self._known = found
         else:
-            reason = "is no member of it" if known is not None else "has no node yet"
+            reason = "is not a member of that cluster" if known is not None else "has no node yet"
             raise kind(
                 f"{address} belongs to {found}, and {self._place} {reason}. If two sites or clusters use this address,"
                 " give each one addresses of its own"

@@ -73,7 +73,7 @@ def pack_call(sealed: bytes, method: Method[..., Any], arguments: Sequence[Any])
         raise ArgumentRefused(f"{method.attribute}: {_describe_bad_argument(method, arguments) or error}") from None
     if may_be_deep(packed):
         if is_too_deep(parts):
-            raise ArgumentRefused(f"{method.attribute}: too many lists and dicts stand within one another")
+            raise ArgumentRefused(f"{method.attribute}: the lists and dicts of an argument are nested too deeply")
         try:
             check_parts(packed, parts)
         except TooCostly as error:

@@ -71,9 +71,9 @@ class OmittedEntries:
         for earlier, mark in self._wanted.items():
             if earlier < index and mark not in done:
                 raise StateDiverged(
-                    f"{VARIABLE} names entry {earlier}, which this node has applied: give this node the state of a node"
-                    " that has left the entry out (geraft snapshot). If there is no such node, unset the variable"
-                    " everywhere"
+                    f"{VARIABLE} names entry {earlier}, which this node has applied already and so can't skip. Give"
+                    " this node a snapshot from a node that has skipped the entry (geraft snapshot). If no node has"
+                    f" skipped it, unset {VARIABLE} on all nodes"
                 )
 
 

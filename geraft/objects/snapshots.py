@@ -155,7 +155,7 @@ def apply_piece(attributes: dict[str, Any], kind: str, attribute: str, value: An
     elif kind == ADD:
         attributes[attribute].update(zip(value[::2], value[1::2], strict=True))
     else:
-        raise Malformed(f"a record of the kind {kind!r}")
+        raise Malformed(f"it has a record of the unknown kind {kind!r}")
 
 
 def load(make: Callable[[], Any], name: str, snapshot: bytes) -> Any:

@@ -89,7 +89,7 @@ class Reply(NamedTuple):
     def decode(cls, encoded: bytes) -> Reply:
         """Decode a reply. Raises ValueError if the answer comes from another app."""
         if len(encoded) != REPLY.size or not encoded.startswith(MARK):
-            raise ValueError("the answer does not come from a database")
+            raise ValueError("the cluster's reply is not in the format of a replicated database")
         _, level, generation, version, entry_index, place, is_accepted = REPLY.unpack(encoded)
         return cls(level, generation, version, entry_index, QueuePlace(place), is_accepted)
 

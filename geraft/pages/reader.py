@@ -51,7 +51,7 @@ class PageReader(StoreFile):
         if self._is_replaced():  # checked last, as the node deletes the WAL with the file
             return None
         if len(rows) != 1:
-            raise self.mark_damaged("it has no head")
+            raise self.mark_damaged("its header row is missing")
         *head, self._checksum = rows[0]
         return Head(*head)
 

@@ -61,7 +61,7 @@ class PageStore(StoreFile):
     def _read_head(self) -> None:
         rows = self.connection.execute(READ_HEAD).fetchall()
         if len(rows) != 1:
-            raise self.mark_damaged("it has no head")
+            raise self.mark_damaged("its header row is missing")
         *head, self.checksum = rows[0]
         self.head = Head(*head)
 

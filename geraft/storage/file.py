@@ -395,7 +395,9 @@ class FileStorage(DiskStorage):
                     next_index = min(batch.last_index, stop) + 1
                 position += stored.size_bytes
             if next_index <= stop:
-                raise window.segment.damaged(offset, f"entry {next_index} is not in the step that should hold it")
+                raise window.segment.damaged(
+                    offset, f"entry {next_index} is not in the write record that should hold it"
+                )
         if next_index <= last_index:
             raise self._corrupt(f"entry {next_index} is gone, although the log extends to entry {last_index}")
 
@@ -436,7 +438,7 @@ class FileStorage(DiskStorage):
         head = window.head_at(offset)
         step = None if head is None else window.step_of(head)
         if head is None or step is None:
-            raise window.segment.damaged(offset, "the head of the step there is damaged")
+            raise window.segment.damaged(offset, "the header of a write record is invalid")
         return head, step
 
     def _batch(self, window: Window, offset: int, stored: pb.StoredBatch) -> EntryBatch:
@@ -451,7 +453,7 @@ class FileStorage(DiskStorage):
             raise window.segment.damaged(offset, f"{entries} can't be read: {error}") from None
         expected = (stored.first_index, stored.last_index, stored.term, stored.kind)
         if (batch.first_index, batch.last_index, batch.term, int(batch.kind)) != expected:
-            raise window.segment.damaged(offset, f"{entries} differ from those that the step names")
+            raise window.segment.damaged(offset, f"{entries} do not match the description in their write record")
         return batch
 
     def _load_sealed(self, part: SegmentRange) -> tuple[Segment, StepIndex]:
@@ -472,13 +474,15 @@ class FileStorage(DiskStorage):
         while offset < part.end:
             head, step = self._step_at(window, offset)
             if head.previous != previous:
-                raise segment.damaged(offset, "the step there does not follow the previous one")
+                raise segment.damaged(offset, "a write record does not follow the previous one")
             cuts = bool(step.batches and frames.first_indexes)
             cuts = cuts and frames.first_indexes[-1] >= step.batches[0].first_index
             frames = frames.after(step, head, cuts=cuts)
             offset, previous = head.end, head.checksum
         if (offset, previous) != (part.end, part.checksum):
-            raise segment.damaged(offset, "its last step is not the one that the next segment names")
+            raise segment.damaged(
+                offset, "its last write record does not match the position and checksum stored in a later log file"
+            )
         self._keep_open(part.sequence, segment, frames)
         return segment, frames
 
@@ -500,7 +504,7 @@ class FileStorage(DiskStorage):
         strangers = [name for name in names if name != LOCK_NAME and not name.endswith(".log.new")]
         if strangers and not sequences:
             raise StorageForeign(
-                f"{self.path} holds {strangers[0]!r} and no geraft log: give the log a directory of its own",
+                f"{self.path} holds {strangers[0]!r} but no geraft log: give the log a directory of its own",
                 path=self.path,
             )
         return sequences
@@ -516,7 +520,7 @@ class FileStorage(DiskStorage):
         window = Window(segment)
         last, first_step = self._step_at(window, HEADER_BYTES)
         if not first_step.HasField("state") or last.previous != segment.seed:
-            raise segment.damaged(HEADER_BYTES, "its first step does not contain the state before it")
+            raise segment.damaged(HEADER_BYTES, "its first write record lacks the log's state at the start of the file")
         state = self._decoded_state(segment, first_step.state)
         sealed = (
             SegmentRange(part.sequence, part.first_index, part.last_index, part.end, part.checksum)
@@ -530,7 +534,7 @@ class FileStorage(DiskStorage):
             if head is None or step is None or window.damaged_batch(head, step) is not None:
                 break
             if head.previous != last.checksum:
-                raise segment.damaged(offset, "the step there does not follow the previous one")
+                raise segment.damaged(offset, "a write record does not follow the previous one")
             if step.followed_by:
                 gone = os.path.join(self.path, file_name(step.followed_by))
                 raise StorageCorrupt(f"{gone} is gone, and with it the end of the log. {RESTORE_ADVICE}", path=gone)
@@ -566,9 +570,9 @@ class FileStorage(DiskStorage):
         if used_bytes:
             end = offset + HEAD_BYTES if head is None else head.last_byte + 1
             if window.step_follows(offset):
-                raise window.segment.damaged(offset, "a step is damaged, and other steps follow it")
+                raise window.segment.damaged(offset, "a write record before the last one is damaged")
             if not window.may_be_torn(offset, end):
-                raise window.segment.damaged(offset, "the last step is damaged, and not by a crash")
+                raise window.segment.damaged(offset, "the last write record has damage that a crash can't cause")
         return used_bytes
 
     def _after(self, segment: Segment, state: StoredState, window: Window, head: Head, step: pb.Step) -> StoredState:
@@ -581,7 +585,7 @@ class FileStorage(DiskStorage):
                 outlines.append(StoredBatchInfo(stored.term, stored.first_index, stored.last_index, configuration))
                 position += stored.size_bytes
             if outlines and not state.first_index <= outlines[0].first_index <= state.last_entry.index + 1:
-                raise BadRecord("its entries do not join the log")
+                raise BadRecord("the entries of a write record do not continue the log")
             return after_step(state, step, outlines)
         except BadRecord as error:
             raise segment.damaged(head.offset, str(error)) from None
@@ -603,7 +607,7 @@ class FileStorage(DiskStorage):
             raise StorageForeign(f"{path} belongs to another log than {last.path}. {RESTORE_ADVICE}", path=path)
         size_bytes = os.fstat(segment.descriptor).st_size
         if size_bytes < part.end:
-            raise segment.damaged(size_bytes, f"the file ends there and should extend to {part.end}")
+            raise segment.damaged(size_bytes, f"the file ends there and should extend to byte {part.end}")
 
     def _migrate(self, view: LogView) -> LogView:
         """Migrate the store by starting a segment in the current format. Older segments stay as they are. Raises

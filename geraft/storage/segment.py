@@ -337,7 +337,7 @@ def _checked_header(path: str, header: bytes, sequence: int) -> tuple[bytes, int
         return kind(f"{path} {what}. {advice}", path=path)
 
     if len(header) < HEADER_BYTES:
-        raise refused(StorageCorrupt, f"has {len(header)} bytes, and a segment of a log has {HEADER_BYTES} at least")
+        raise refused(StorageCorrupt, f"has {len(header)} bytes, but the header of a log file alone has {HEADER_BYTES}")
     magic, version, _, found_sequence, log_id = HEADER.unpack_from(header)
     right = crc32(header[: HEADER.size]).to_bytes(4, "little") == header[HEADER.size : HEADER.size + 4]
     if not right and magic != MAGIC and not os.path.exists(os.path.join(os.path.dirname(path), LOCK_NAME)):
@@ -346,7 +346,9 @@ def _checked_header(path: str, header: bytes, sequence: int) -> tuple[bytes, int
         raise refused(StorageCorrupt, "is damaged: the checksum of its header is wrong")
     check_format(path, version, FORMAT_VERSION, OLDEST_FORMAT)
     if found_sequence != sequence:
-        raise refused(StorageCorrupt, f"is segment {found_sequence} under a wrong name")
+        raise refused(
+            StorageCorrupt, f"has a wrong name: its header says that it is segment {found_sequence} of the log"
+        )
     return bytes(log_id), int(version)
 
 

@@ -633,7 +633,7 @@ class SqliteStorage(DiskStorage):
                 if not batch.first_index <= next_index <= batch.last_index:
                     break
                 if selected and batch.first_index != next_index:
-                    raise self._corrupt(f"the entries from {batch.first_index} on are there twice")
+                    raise self._corrupt(f"the entries from {batch.first_index} on are stored twice")
                 part = batch.slice(next_index, min(batch.last_index, last_index))
                 bytes_left -= part.size_bytes
                 if selected and bytes_left < 0:
@@ -730,7 +730,7 @@ class SqliteStorage(DiskStorage):
         )
         writes = [WriteNumber.of(stamp) for (stamp,) in stamps]
         if None in writes or len({write.series for write in writes if write}) != 1:
-            raise self._corrupt("the numbers of its writes are damaged")
+            raise self._corrupt("the sequence numbers of its writes are damaged")
         self._last_write = max(write for write in writes if write)
         self._checkpoint_index = checkpoint_index
         return StoredState(

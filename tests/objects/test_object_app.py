@@ -332,7 +332,7 @@ def test_background_calls_fail_independently(bank: Bank) -> None:
         (lambda bank: bank.balance([{1: {2}, 3: bank}]), "balance: account: a value of the type Bank can't be sent"),
         (lambda bank: bank.deposit.many(["ann"]), r"call 0 is a \w+: for one argument write \(argument,\)"),
         (lambda bank: bank.deposit.many([("ann",), ("ann", "a", "b")]), "call 1: deposit: too many"),
-        (lambda bank: bank.deposit(deep(100)), "stand within one another"),
+        (lambda bank: bank.deposit(deep(100)), "are nested too deeply"),
     ],
 )
 def test_unserializable_argument_is_refused_at_the_call(

@@ -207,7 +207,7 @@ def test_damaged_last_step_is_distinguished_from_a_torn_write(
     for offset in [*range(start, start + HEAD_BYTES, 2), *(rng.randrange(start, end) for _ in range(20))]:
         content = bytes([original[offset] ^ 1 << rng.randrange(8)])
         copy = damaged_copy(path, tmp_path / "copy", "00000001.log", offset, content)
-        with pytest.raises(StorageCorrupt, match=rf"00000001\.log is damaged at byte {start}: the last step"):
+        with pytest.raises(StorageCorrupt, match=rf"00000001\.log is damaged at byte {start}: the last write record"):
             content_of(copy)
     for offset in [*range(start, start + HEAD_BYTES, 2), *(rng.randrange(start, end) for _ in range(20))]:
         copy = damaged_copy(path, tmp_path / "copy", "00000001.log", offset, bytes(end - offset))

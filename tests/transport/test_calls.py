@@ -119,9 +119,9 @@ def test_sessions_over_unary_calls(node: Peer) -> None:
             pb.ApplyReq(message=b"w", mutation=True, session=1),  # without a number
             pb.ApplyReq(message=b"r", session=1, number=7),  # a read
         ):
-            with pytest.raises(grpc.RpcError, match="needs a number from 1 on"):
+            with pytest.raises(grpc.RpcError, match="needs a sequence number of 1 or more"):
                 stub.RequestApply(request, timeout=10)
-        with pytest.raises(grpc.RpcError, match="needs the session"):
+        with pytest.raises(grpc.RpcError, match="needs the session id"):
             stub.CloseSession(pb.CloseSessionReq(), timeout=10)
     assert [(each.kind, each.session) for each in node.calls] == [
         (CallKind.OPEN_SESSION, SessionWrite(0, 0, 0)),
@@ -248,7 +248,7 @@ def test_session_fields_survive_the_stream_and_an_invalid_call_fails_alone(node:
         assert pb.OpenSessionRep.FromString(result(good[0])).session == 1
         assert result(plain) == b"echo m"
         for each in wrong:
-            with pytest.raises(errors.Rejected, match="needs a number"):
+            with pytest.raises(errors.Rejected, match="needs a sequence number"):
                 result(each)
     assert [each.session for each in node.calls] == [*(each.session for each in good), None]
 

@@ -48,7 +48,7 @@ class UnknownTasks:
 def refuse(message: Message[Any]) -> None:
     """Give back a message that is not a task. This counts as an attempt, so the message soon becomes a dead letter."""
     if message.attempt == 1:
-        log.error("a message of %r is no task, and becomes a dead letter", message.queue)
+        log.error("a message of %r is not a task, and becomes a dead letter", message.queue)
     message.give_back(why=NO_TASK)
 
 

@@ -100,7 +100,10 @@ _KINDS = {int(kind): kind for kind in CallKind}
 _LEVELS = {int(level): level for level in Consistency}
 _WITHOUT_SESSION = READ_KINDS | {CallKind.APPLY, CallKind.COMMIT}
 
-MALFORMED_SESSION = "a write of a session needs a number from 1 on, closing needs the session, and a read has none"
+MALFORMED_SESSION = (
+    "invalid session fields: a write in a session needs a sequence number of 1 or more, a close request needs the"
+    " session id, and a read must not have a session"
+)
 
 
 def well_formed(kind: CallKind, session: SessionWrite | None) -> bool:

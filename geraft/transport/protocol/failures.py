@@ -180,7 +180,10 @@ def error_from_secret(codes: str, address: str) -> GeraftError | None:
 
     codes: a text that contains the TLS error code. OpenSSL and gRPC use the same names for these codes.
     """
-    for code, has in (("CERTIFICATE_VERIFY_FAILED", "another one, or certificates"), ("WRONG_VERSION_NUMBER", "none")):
+    for code, has in (
+        ("CERTIFICATE_VERIFY_FAILED", "a different secret or uses certificates"),
+        ("WRONG_VERSION_NUMBER", "none"),
+    ):
         if code in codes:
             return errors.AccessDenied(
                 f"the secrets differ: this process has a secret, and {address} has {has}. Set GERAFT_SECRET (secret=)"

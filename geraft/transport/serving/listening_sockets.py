@@ -34,9 +34,9 @@ def check_address_free(address: str, *, guarded: bool = True) -> None:
 def exposed_without_tls(address: str) -> ConfigError:
     """The error for a node without TLS that other machines could reach."""
     return ConfigError(
-        f"other machines reach {address}, and without TLS any of them can take all data, and the cluster: set"
-        " GERAFT_SECRET (secret=) on all members to what `geraft secret` prints, or pass tls= (--tls-dir) with what"
-        " `geraft certs` makes, or insecure=True (--insecure) if you trust all of them"
+        f"other machines reach {address}, and without TLS any of them can read all data and control the cluster: set"
+        " GERAFT_SECRET (secret=) on all members to the output of `geraft secret`, or pass tls= (--tls-dir) with"
+        " certificates from `geraft certs`, or insecure=True (--insecure) if you trust all those machines"
     )
 
 

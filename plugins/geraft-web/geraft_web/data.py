@@ -99,7 +99,7 @@ def structures_of(client: Client, app: str) -> Structures:
     """
     word, _, name = app.partition(" ")
     if word != "object":
-        raise Missing(f"the cluster holds a {app}, and no structures")
+        raise Missing(f"the cluster holds a {app}, which has no structures")
     from geraft.structures import Structures  # imported here, as many clusters have no structures
 
     kind: type[Structures] = Structures

@@ -104,7 +104,7 @@ class Site:
         try:
             path = environ.get("PATH_INFO", "").encode("latin-1").decode()
         except UnicodeDecodeError:  # a replacement character would name another key
-            return self._problem(start_response, 400, "the path is no UTF-8")
+            return self._problem(start_response, 400, "the path is not valid UTF-8")
         refusal = refusal_of(environ, self._accepts_host)
         if refusal is not None:
             return self._problem(start_response, int(refusal.status[:3]), refusal.message)
