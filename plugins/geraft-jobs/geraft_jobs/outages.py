@@ -23,6 +23,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from math import inf
 from struct import Struct
 from time import monotonic, sleep
@@ -367,6 +368,22 @@ def _begin_worker(sender: Any, **_: Any) -> None:
     global _worker, _asked_to_end_at
     _worker, _asked_to_end_at = _Worker((sender.time_limit, sender.soft_time_limit)), mmap.mmap(-1, _TIME.size)
     _follow_tasks()
+    sender.start = partial(_run_worker, sender.start, _worker)
+
+
+def _run_worker(start: Callable[[], None], worker: _Worker) -> None:
+    """Run the worker until it ends, and then reset the worker state.
+
+    Celery sends no signal at a cold shutdown. The process may live on, as with Celery's start_worker in a test, and
+    its calls must then raise the errors of an outage again.
+    """
+    global _worker
+    try:
+        start()
+    finally:
+        if _worker is worker:
+            _ask_to_end()
+            _worker = None
 
 
 def _join_worker() -> None:
@@ -430,7 +447,7 @@ def _end(**_: Any) -> None:
 
 
 def _end_worker(**_: Any) -> None:
-    """Reset the worker state when the worker ends. Its process may live on, as in a test."""
+    """At a warm shutdown, wait for the background writes, and then reset the worker state."""
     global _worker
     _ask_to_end()
     _end()

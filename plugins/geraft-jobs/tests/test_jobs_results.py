@@ -21,6 +21,7 @@ from celery import Celery, chord, group, signals
 from celery.app.task import Context
 from celery.contrib.testing.worker import start_worker
 from celery.exceptions import BackendGetMetaError, BackendStoreError, ChordError, TimeoutError
+from celery.worker import state as worker_state
 from geraft_jobs import attempts, late_acks, outages, sending, waiting
 from geraft_jobs.outbox import put_all
 from geraft_jobs.receiving import Receiver
@@ -429,6 +430,24 @@ def test_task_whose_retry_is_given_up_is_delivered_again(
     with solo_worker(app):
         again.delay()
         wait_until("the first message comes again", lambda: retries == [0, 0], 30)
+
+
+@pytest.mark.timeout(60)
+@pytest.mark.parametrize("shutdown", ["warm", "cold"])
+def test_process_gets_the_errors_of_an_outage_again_after_its_worker_has_ended(
+    app: Celery, cluster: Counting, shutdown: str
+) -> None:
+    with solo_worker(app):  # its end is a cold shutdown
+        assert outages.is_worker()
+        if shutdown == "warm":
+            with pytest.MonkeyPatch.context() as patch:
+                patch.setattr(worker_state, "should_stop", 0)
+                wait_until("the worker has ended", lambda: not outages.is_worker(), 30)
+    assert not outages.is_worker()
+    connect(app, cluster)
+    cluster.unreachable = OutcomeUnknown("away")
+    with pytest.raises(OperationalError, match="may or may not"):
+        group(tasks(app, 3), app=app)()
 
 
 def test_signal_handler_may_interrupt_the_waking_of_a_receiver() -> None:
