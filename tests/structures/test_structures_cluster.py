@@ -16,13 +16,14 @@ import geraft
 from geraft.client import Client
 from geraft.errors import GeraftError, NothingHappened, WrongKind
 from geraft.structures import Structures
-from geraft.structures.coordination import claim_state
+from geraft.structures.collections import dict_state
 from geraft.structures.queueing import queue_state
 from geraft.testing.cluster import free_addresses, wait_until
 from geraft.testing.linearizability import Recorder, assert_linearizable
 from geraft.testing.models import Allowance, Dequeue, Enqueue, FencedLock, Hold, Queue, Release, Spend
-from geraft.watches import changes
+from geraft.watches import listener
 from geraft.watches import notifications as news
+from geraft.watches.topics import current_batch
 
 pytestmark = [pytest.mark.slow, pytest.mark.essential]
 
@@ -141,12 +142,17 @@ def test_waiting_caller_gets_the_lock_of_a_stopped_node(stores: dict[str, Struct
 def test_callers_without_a_node_are_notified_of_applied_entries(
     stores: dict[str, Structures], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Their own polling pauses would take an hour here, and notifications of the state stay within the process of its
-    node."""
+    """Only a notification from the leader can end their wait in time, as polls and new requests come much later."""
+
+    def notify_other_processes(what: Any, key: Any = None) -> None:
+        if (batch := current_batch.get()) is not None:
+            batch.add(what, key)
+
     monkeypatch.setattr(news, "PAUSE_SECONDS", 3600.0)
     monkeypatch.setattr(news, "PAUSE_SECONDS_FAR", 3600.0)
-    for module in (queue_state, claim_state, changes):
-        monkeypatch.setattr(module, "notify", lambda what: None)
+    monkeypatch.setattr(listener, "REQUEST_SECONDS_MAX", 280.0)
+    for module in (queue_state, dict_state):
+        monkeypatch.setattr(module, "notify", notify_other_processes)
     members = stores["n1"].node.cluster_info().members
     with Client([member.address for member in members], timeout_seconds=30.0) as client:
         far, near = Structures.over(client), stores["n2"]
@@ -161,5 +167,5 @@ def test_callers_without_a_node_are_notified_of_applied_entries(
             waiting.start()
             time.sleep(0.05)  # usually the caller waits by then
             change()
-            waiting.join(60)
+            waiting.join(30)
             assert received == ["a job"]
