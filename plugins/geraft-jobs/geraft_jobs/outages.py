@@ -84,6 +84,8 @@ class _Worker:
         self.limits = limits
         self.backlogs: set[_Backlog] = set()
         """The queues of background writes that are not empty at present."""
+        self.running_requests: set[object] = set()
+        """The requests of the tasks that run in this process."""
         self.local = threading.local()
         """State that is local to each thread or greenlet.
 
@@ -375,7 +377,8 @@ def _run_worker(start: Callable[[], None], worker: _Worker) -> None:
     """Run the worker until it ends, and then reset the worker state.
 
     Celery sends no signal at a cold shutdown. The process may live on, as with Celery's start_worker in a test, and
-    its calls must then raise the errors of an outage again.
+    its calls must then raise the errors of an outage again. The state is kept if tasks or background writes outlive
+    the worker. They wait for the cluster for END_SECONDS, as at a warm shutdown.
     """
     global _worker
     try:
@@ -383,7 +386,8 @@ def _run_worker(start: Callable[[], None], worker: _Worker) -> None:
     finally:
         if _worker is worker:
             _ask_to_end()
-            _worker = None
+            if not worker.running_requests and not worker.backlogs:
+                _worker = None
 
 
 def _join_worker() -> None:
@@ -418,6 +422,7 @@ def _note_loop(**_: Any) -> None:
 
 def _note_start(task: Any, **_: Any) -> None:
     if _worker is not None and not task.request.is_eager:
+        _worker.running_requests.add(task.request)
         attempt = _worker.local.attempt = Attempt(task, _worker.limits)
         if _worker.runs_one_task:
             _worker.only_task = _OnlyTask(attempt, _worker.backlog(), threading.enumerate())
@@ -425,6 +430,7 @@ def _note_start(task: Any, **_: Any) -> None:
 
 def _note_end(task: Any, **_: Any) -> None:
     if _worker is not None and not task.request.is_eager:
+        _worker.running_requests.discard(task.request)
         _worker.only_task = None  # the task's own thread keeps it, for further receivers of this signal
 
 

@@ -19,6 +19,7 @@ pytest.importorskip("celery")
 import geraft_jobs.celery  # noqa: F401
 from celery import Celery, chord, group, signals
 from celery.app.task import Context
+from celery.concurrency.thread import TaskPool
 from celery.contrib.testing.worker import start_worker
 from celery.exceptions import BackendGetMetaError, BackendStoreError, ChordError, TimeoutError
 from celery.worker import state as worker_state
@@ -437,8 +438,12 @@ def test_task_whose_retry_is_given_up_is_delivered_again(
 def test_process_gets_the_errors_of_an_outage_again_after_its_worker_has_ended(
     app: Celery, cluster: Counting, shutdown: str
 ) -> None:
+    @app.task(name="ask", shared=False)
+    def ask() -> bool:
+        return outages.is_worker()
+
     with solo_worker(app):  # its end is a cold shutdown
-        assert outages.is_worker()
+        assert ask.delay().get(timeout=30) is True
         if shutdown == "warm":
             with pytest.MonkeyPatch.context() as patch:
                 patch.setattr(worker_state, "should_stop", 0)
@@ -448,6 +453,32 @@ def test_process_gets_the_errors_of_an_outage_again_after_its_worker_has_ended(
     cluster.unreachable = OutcomeUnknown("away")
     with pytest.raises(OperationalError, match="may or may not"):
         group(tasks(app, 3), app=app)()
+
+
+def test_task_that_outlives_a_cold_shutdown_still_waits_for_the_cluster(
+    app: Celery, cluster: Counting, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(outages, "_worker", None)  # restores the state that this worker leaves behind
+    monkeypatch.setattr(outages, "END_SECONDS", 60)  # for a busy machine
+    monkeypatch.setattr(
+        TaskPool, "on_stop", lambda _: None
+    )  # as if a further Ctrl-C had interrupted the wait for tasks
+    started, worker_ended = threading.Event(), threading.Event()
+
+    @app.task(name="slow", shared=False)
+    def slow() -> int:
+        started.set()
+        worker_ended.wait(30)
+        return 5
+
+    with start_worker(app, pool="threads", perform_ping_check=False, shutdown_timeout=30):
+        result = slow.delay()
+        assert started.wait(30)
+    cluster.unreachable, cluster.writes = NoLeader("away"), 0
+    worker_ended.set()
+    wait_until("the task repeats its write", lambda: cluster.writes >= 5, 30)
+    cluster.unreachable = None
+    assert result.get(timeout=30) == 5
 
 
 def test_signal_handler_may_interrupt_the_waking_of_a_receiver() -> None:
