@@ -11,8 +11,8 @@ starts. If the background write raises an error, the task fails with that error,
 Writes that are sent with retry=False do not wait for the cluster. When a task stores its progress, it waits only for
 the first try.
 
-A worker that is asked to shut down stops waiting after END_SECONDS. It logs the writes that it could not store, and
-exits within about 30 s.
+A worker that is asked to shut down stops waiting after END_SECONDS. It logs the writes that it could not store. After
+SIGTERM, it exits within about 30 s.
 """
 
 from __future__ import annotations
