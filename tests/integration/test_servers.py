@@ -145,7 +145,8 @@ def test_recycled_workers_pass_the_node_to_another_worker(tmp_path: Path, node_a
         owners = set()
         for turn in range(30):  # a worker may get few of the requests
             assert deposit(site, 100) == list(range(100 * turn + 1, 100 * turn + 101)), "each deposit was made once"
-            owners.add(client.status(node_address).process_id)
+            # The last request may have recycled the worker that runs the node.
+            owners.add(wait_until("a worker runs the node", lambda: client.status(node_address).process_id, 60.0))
             if turn >= 3 and len(owners) > 1:
                 break
         assert len(owners) > 1, "another worker has taken the node over"

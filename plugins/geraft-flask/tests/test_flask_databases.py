@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 pytest.importorskip("geraft_flask", reason="make .venv/dev installs it")
+pytest.importorskip("flask_sqlalchemy", reason="the plugin does not require it")
 
 import sqlalchemy as sa
 from flask import Flask
