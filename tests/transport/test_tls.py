@@ -377,6 +377,19 @@ def test_a_certificate_of_another_cluster_is_rejected_with_the_reason(
         client.status(node.address)
 
 
+@pytest.mark.slow
+def test_a_rejected_grpc_connection_stays_open_until_the_time_limit(
+    node: Peer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """gRPC may drop the reason if the connection ends directly after it."""
+    monkeypatch.setattr(port, "FIRST_SECONDS", 2.0)
+    began = time.monotonic()
+    with socket.create_connection(split_address(node.address), 20) as sock:
+        sock.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")
+        assert b"takes TLS only" in sock.makefile("rb").read()
+    assert time.monotonic() - began > 1.0
+
+
 def test_the_client_authority_cannot_issue_member_certificates(certificates: Certificates, tmp_path: Path) -> None:
     clients = CertificateAuthority.new(certificates.cluster)
     (tmp_path / "clients.crt").write_bytes(clients.pem)

@@ -25,6 +25,8 @@ log = Logger(__name__)
 
 TLS_BYTE = b"\x16"
 """First byte of every TLS connection."""
+HTTP2_BYTE = b"P"
+"""First byte of every HTTP/2 connection."""
 UNKNOWN_AUTHORITY = "TLSV1_ALERT_UNKNOWN_CA"
 """OpenSSL's code for the alert that a caller sends when it does not trust this node's certificate authority."""
 OUTDATED_SECONDS = 1.0
@@ -105,7 +107,8 @@ class TlsTerminator:
                 log.warning(
                     "a caller at %s does not trust this node: the secrets differ, or it has none", sock.remote_host
                 )
-            self._wait_for_close(sock)  # the TLS alert had the reason
+            shut(sock, SHUT_WR)  # the TLS alert had the reason
+            self._wait_for_close(sock)
             raise
         self._handshake_limiter.took(sock.handshake_seconds)
         first = wait_for_protocol(self._hub, sock)
@@ -157,14 +160,17 @@ class TlsTerminator:
         """Send the reason in the connection's protocol, and wait until the other end has received it. Raises
         OSError."""
         sock.send(rejection(first, reason), MSG_NOSIGNAL)
+        # An HTTP/2 connection stays open until the client or the port's time limit ends it. If gRPC 1.71 sees the end
+        # of the connection before it has begun its call, it reports only "Transport closed", without the reason.
+        if first != HTTP2_BYTE:
+            shut(sock, SHUT_WR)
         self._wait_for_close(sock)
 
     def _wait_for_close(self, sock: socket) -> None:
-        """Shut down the sending direction, and wait for the other end to close the connection. Raises OSError.
+        """Wait for the other end to close the connection. The caller sets the time limit. Raises OSError.
 
         If this end closed the connection at once, the operating system would discard the last message.
         """
-        shut(sock, SHUT_WR)
         readable = self._hub.hub.loop.io(sock.fileno(), READ)
         try:
             while True:
