@@ -18,7 +18,7 @@ from collections.abc import Callable
 from multiprocessing.connection import Connection
 
 import gevent
-from nodes import IDS, open_node, start
+from nodes import IDS, end_all, open_node, start
 
 from geraft.testing.cluster import free_addresses
 
@@ -81,8 +81,7 @@ def main() -> None:
             rates = ", ".join(f"{rate:.0f}" for rate, _ in turns)
             print(f"{name:15s} {medians[name]:8.0f} writes/s  ({rates}), {cpu:.0f} us each")
         print(f"ratio: {medians['attached'] / medians['in its process']:.2f}, with {given.callers} callers")
-        for pipe in (attached, *pipes.values()):
-            pipe.send(None)
+        end_all([attached, *pipes.values()])
 
 
 if __name__ == "__main__":

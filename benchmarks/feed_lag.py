@@ -24,7 +24,7 @@ from multiprocessing.connection import Connection
 from typing import NamedTuple
 
 import gevent
-from nodes import IDS, lead, open_node, start
+from nodes import IDS, end_all, lead, open_node, start
 
 import geraft
 from geraft.feeds import Feed, FeedItem
@@ -172,8 +172,7 @@ def main() -> None:
         print(f"with a feed all took {cpu} of the CPU time; a command came to it in {lag} of the time of its answer")
         outside.send(None)
         node.stop()
-        for pipe in followers:
-            pipe.send("")
+        end_all(followers)
 
 
 if __name__ == "__main__":

@@ -9,7 +9,8 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from contextlib import suppress
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
@@ -19,6 +20,7 @@ from geraft.errors import GeraftError
 
 os.environ.setdefault("GERAFT_PLUGINS_OFF", "all")  # those installed here are not part of what is measured
 IDS = ("n1", "n2", "n3")
+END_SECONDS = 60.0
 SPAWN = multiprocessing.get_context("spawn")
 
 
@@ -74,6 +76,16 @@ def start(run: Callable[..., None], *arguments: object) -> Connection:
     ours, theirs = SPAWN.Pipe()
     SPAWN.Process(target=run, args=(theirs, *arguments), daemon=True).start()
     return ours
+
+
+def end_all(pipes: Iterable[Connection]) -> None:
+    """Send None to each process, and wait until it has ended. A node still writes to its directory while it stops."""
+    for pipe in pipes:
+        pipe.send(None)
+        with suppress(EOFError, ConnectionResetError):
+            while pipe.poll(END_SECONDS):
+                pipe.recv()
+            raise TimeoutError("a process of the benchmark did not end")
 
 
 def listen_to(pipe: Connection, on_message: Callable[..., None]) -> None:

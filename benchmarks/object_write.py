@@ -18,7 +18,7 @@ from collections.abc import Callable
 from multiprocessing.connection import Connection
 
 import gevent
-from nodes import IDS, Raw, lead, start
+from nodes import IDS, Raw, end_all, lead, start
 
 import geraft
 from geraft.structures import Structures
@@ -102,8 +102,7 @@ def main() -> None:
             print(f"{name:14s} {rate:8.0f} writes/s, {cpu:.0f} us each; {compared}")
         for node in nodes:
             node.stop()
-        for pipe in pipes:
-            pipe.send("end")
+        end_all(pipes)
 
 
 if __name__ == "__main__":

@@ -18,7 +18,7 @@ import time
 from collections.abc import Callable
 
 import gevent
-from nodes import IDS, follow, lead, open_node, start
+from nodes import IDS, end_all, follow, lead, open_node, start
 
 from geraft.sql import Database
 from geraft.testing.cluster import free_addresses
@@ -82,8 +82,7 @@ def main() -> None:
                     found[name].append(rate(write, callers, options.seconds))
             for name, rates in found.items():
                 print(f"{name:32} {statistics.median(rates):10,.0f} rows/s")
-            for pipe in pipes:
-                pipe.send("end")
+            end_all(pipes)
 
 
 if __name__ == "__main__":
