@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import http.client
 import random
+import select
 import socket
 import ssl
 import time
@@ -377,6 +378,24 @@ def test_a_certificate_of_another_cluster_is_rejected_with_the_reason(
         client.status(node.address)
 
 
+HTTP2_BEGINNING = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + b"\0\0\6\4\0\0\0\0\0" + b"\0\2\0\0\0\0"
+"""The preface, and a SETTINGS frame with one setting."""
+HTTP2_CALL = b"\0\0\1\1\4\0\0\0\1" + b"\x83"
+"""A HEADERS frame that begins a POST request."""
+HTTP2_PING = b"\0\0\x08\6\0\0\0\0\0" + bytes(8)
+
+
+@pytest.mark.parametrize("last", [HTTP2_CALL, HTTP2_PING * 300], ids=["a call", "much data without a call"])
+def test_a_rejected_grpc_connection_gets_the_reason_after_its_first_call(node: Peer, last: bytes) -> None:
+    """If the reason came earlier, gRPC 1.71 would connect again and again instead of reporting it."""
+    with socket.create_connection(split_address(node.address), 20) as sock:
+        sock.sendall(HTTP2_BEGINNING + HTTP2_PING + last[:5])
+        assert sock.recv(65536) == tls_terminator.EMPTY_SETTINGS
+        assert select.select([sock], [], [], 0.1)[0] == []
+        sock.sendall(last[5:])
+        assert b"takes TLS only" in sock.recv(65536)
+
+
 @pytest.mark.slow
 def test_a_rejected_grpc_connection_stays_open_until_the_time_limit(
     node: Peer, monkeypatch: pytest.MonkeyPatch
@@ -385,7 +404,7 @@ def test_a_rejected_grpc_connection_stays_open_until_the_time_limit(
     monkeypatch.setattr(port, "FIRST_SECONDS", 2.0)
     began = time.monotonic()
     with socket.create_connection(split_address(node.address), 20) as sock:
-        sock.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")
+        sock.sendall(HTTP2_BEGINNING + HTTP2_CALL)
         assert b"takes TLS only" in sock.makefile("rb").read()
     assert time.monotonic() - began > 1.0
 
@@ -457,9 +476,10 @@ def test_only_health_is_available_without_a_certificate(certificates: Certificat
     assert connection.getresponse().status == 503
     hello = PREFACE + frame(pb.ITEM_KIND_HELLO_REQ, pb.HelloReq(header=MESSAGES.header()).SerializeToString())
     assert b"AccessDenied" in greeting(node.address, nobody, hello)
-    assert tls_terminator.CERTIFICATE_REQUIRED.encode() in greeting(
-        node.address, nobody, b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
-    )
+    with socket.create_connection(split_address(node.address), 20) as plain, nobody.wrap_socket(plain) as sock:
+        sock.sendall(HTTP2_BEGINNING + HTTP2_CALL)
+        assert sock.recv(len(tls_terminator.EMPTY_SETTINGS)) == tls_terminator.EMPTY_SETTINGS
+        assert tls_terminator.CERTIFICATE_REQUIRED.encode() in sock.recv(65536)
 
 
 @pytest.mark.parametrize(

@@ -66,6 +66,15 @@ def wait_for_protocol(hub: HubThread, sock: socket) -> bytes:
 
 INADEQUATE_SECURITY = 12
 """HTTP/2's error code for a connection that does not meet the security requirements."""
+EMPTY_SETTINGS = b"\0\0\0\4\0\0\0\0\0"
+"""The frame with which a server begins HTTP/2."""
+HTTP2_PREFACE_BYTES = 24
+FRAME_HEADER_BYTES = 9
+"""Size of the header of an HTTP/2 frame. It begins with three bytes for the length and one for the type."""
+HEADERS_FRAME = 1
+"""Type of the HTTP/2 frame that begins a call."""
+BEFORE_CALL_BYTES_MAX = 4096
+"""Amount of data after which a rejected HTTP/2 client gets the reason even though it has not begun a call."""
 
 
 class TlsTerminator:
@@ -159,12 +168,42 @@ class TlsTerminator:
     def _reject(self, sock: socket, first: bytes, reason: str) -> None:
         """Send the reason in the connection's protocol, and wait until the other end has received it. Raises
         OSError."""
+        if first == HTTP2_BYTE:
+            # gRPC 1.71 reports the reason only to calls that have begun. If the reason arrives earlier, gRPC discards
+            # the connection and connects again without a pause, until the call's timeout.
+            sock.send(EMPTY_SETTINGS, MSG_NOSIGNAL)
+            self._wait_for_call(sock)
         sock.send(rejection(first, reason), MSG_NOSIGNAL)
         # An HTTP/2 connection stays open until the client or the port's time limit ends it. If gRPC 1.71 sees the end
-        # of the connection before it has begun its call, it reports only "Transport closed", without the reason.
+        # of the connection while a further call begins, that call reports only "Transport closed".
         if first != HTTP2_BYTE:
             shut(sock, SHUT_WR)
         self._wait_for_close(sock)
+
+    def _wait_for_call(self, sock: socket) -> None:
+        """Read an HTTP/2 connection until its first call begins or the client closes it. The caller sets the time
+        limit. Raises OSError."""
+        received = b""
+        start = HTTP2_PREFACE_BYTES  # of the next frame
+        readable = self._hub.hub.loop.io(sock.fileno(), READ)
+        try:
+            while start < BEFORE_CALL_BYTES_MAX:
+                if len(received) >= start + FRAME_HEADER_BYTES:
+                    if received[start + 3] == HEADERS_FRAME:
+                        return
+                    start += FRAME_HEADER_BYTES + int.from_bytes(received[start : start + 3], "big")
+                    continue
+                try:
+                    data = sock.recv(BEFORE_CALL_BYTES_MAX)
+                except (BlockingIOError, InterruptedError):
+                    self._hub.hub.wait(readable)
+                    continue
+                if not data:
+                    return
+                received += data
+        finally:
+            readable.stop()
+            readable.close()
 
     def _wait_for_close(self, sock: socket) -> None:
         """Wait for the other end to close the connection. The caller sets the time limit. Raises OSError.
@@ -200,9 +239,9 @@ def rejection(first: bytes, reason: str) -> bytes:
     if first in HTTP:
         head = b"HTTP/1.1 403 Forbidden\r\nConnection: close\r\nContent-Length: %d\r\n\r\n" % len(encoded)
         return head if first == b"H" else head + encoded  # a response to HEAD has no body
-    # HTTP/2: an empty SETTINGS frame, which each end must send first, and a GOAWAY frame.
+    # HTTP/2: a GOAWAY frame which says that no call was processed.
     goodbye = bytes(4) + INADEQUATE_SECURITY.to_bytes(4, "big") + encoded
-    return b"\0\0\0\4\0\0\0\0\0" + len(goodbye).to_bytes(3, "big") + b"\7\0\0\0\0\0" + goodbye
+    return len(goodbye).to_bytes(3, "big") + b"\7\0\0\0\0\0" + goodbye
 
 
 HANDSHAKE_PAUSE = 12.0
