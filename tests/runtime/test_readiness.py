@@ -173,7 +173,8 @@ def test_node_whose_disk_hangs_is_not_ready(start: Start, monkeypatch: pytest.Mo
 def test_busy_nodes_stay_ready_and_probes_append_nothing(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(checks, "UNCOMMITTED_SECONDS", 1.0)
     listed = members(3)
-    nodes = [start(id, bootstrap=listed) for id in listed]
+    config = replace(CONFIG, state_check_entries=0)  # a state check appends an entry shortly after the 1,000th write
+    nodes = [start(id, config, bootstrap=listed) for id in listed]
     follow_n1(*nodes)
     for node in nodes:
         wait_for(node, "")
