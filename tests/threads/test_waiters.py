@@ -165,7 +165,6 @@ def test_failing_raw_greenlet_does_not_block_other_waiters(how: str) -> None:
     assert outcome == [5]
 
 
-@pytest.mark.slow
 def test_callers_of_a_failed_batch_get_tracebacks_of_their_own() -> None:
     calls = [call(), call()]
     fail(calls, OutcomeUnknown("lost leadership"))
@@ -178,21 +177,23 @@ def test_callers_of_a_failed_batch_get_tracebacks_of_their_own() -> None:
         return 0
 
     assert lengths(calls[0]) == lengths(calls[1]) == 2
-    gc.collect()
+
+
+class WatchedCall(Call):
+    """A call to which a weak reference can be made."""
+
+
+def test_failed_call_is_freed_without_a_garbage_collection() -> None:
+    failed = WatchedCall(CallKind.APPLY, b"", deadline=monotonic() + 60)
+    left = weakref.ref(failed)
     gc.disable()
     try:
-        for _ in range(100):
-            failed = call()
-            fail([failed], OutcomeUnknown("x"))
-            with pytest.raises(OutcomeUnknown):
-                failed.result(1, too_late)
+        fail([failed], OutcomeUnknown("lost leadership"))
+        with pytest.raises(OutcomeUnknown):
+            failed.result(1, too_late)
         del failed
-        gc.set_debug(gc.DEBUG_SAVEALL)
-        gc.collect()
-        assert not [garbage for garbage in gc.garbage if isinstance(garbage, Call)]
+        assert left() is None
     finally:
-        gc.set_debug(0)
-        gc.garbage.clear()
         gc.enable()
 
 
