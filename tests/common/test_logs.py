@@ -32,7 +32,7 @@ def test_logging_configured_after_the_import_keeps_geraft_loggers(tmp_path: Path
     """logging.config disables all existing loggers by default."""
     root = logging.getLogger()
     handlers, level = root.handlers[:], root.level
-    ours, other = Logger("geraft.test_of_late_settings"), logging.getLogger("another.library")
+    ours, other = Logger("geraft.test_of_late_settings"), logging.getLogger("other_package")
     handler = {"class": "logging.FileHandler", "filename": str(tmp_path / "site.log")}
     loggers = [one for one in root.manager.loggerDict.values() if isinstance(one, logging.Logger)]
     disabled = [one.disabled for one in loggers]
