@@ -6,6 +6,7 @@ import datetime
 import io
 import subprocess
 import tarfile
+from configparser import ConfigParser
 from importlib.machinery import SourceFileLoader
 from pathlib import Path
 from types import ModuleType
@@ -13,7 +14,8 @@ from zipfile import ZipFile
 
 import pytest
 
-TOOL = Path(__file__).resolve().parent.parent / "tools" / "release"
+ROOT = Path(__file__).resolve().parent.parent
+TOOL = ROOT / "tools" / "release"
 TODAY = datetime.date(2026, 12, 24)
 CHANGES = "# Changelog\n\n## [Unreleased]\n\n### Added\n\n- A door.\n"
 
@@ -92,6 +94,21 @@ def test_a_plugin_that_has_changed_gets_a_version_of_its_own(release: ModuleType
     release.cut(tree, "0.2.0", TODAY)
 
 
+@pytest.mark.skipif(not (ROOT / ".git").exists(), reason="needs a clone")
+@pytest.mark.parametrize(
+    "place", [".", *sorted(f"plugins/{path.parent.name}" for path in ROOT.glob("plugins/*/setup.cfg"))]
+)
+def test_wheel_of_each_real_package_must_hold_all_its_tracked_modules(release: ModuleType, place: str) -> None:
+    """The names of all our modules and packages begin with "geraft", but geraft_pytest.py has no package of its own."""
+    settings = ConfigParser(interpolation=None)
+    settings.read(ROOT / place / "setup.cfg")
+    package = settings["metadata"]["name"].replace("-", "_")
+    tracked = set(release.run("git", "ls-files", directory=ROOT / place).splitlines())
+    modules = {name for name in tracked if name.startswith("geraft")}
+    assert modules
+    assert release.importable(settings, package, tracked) == modules
+
+
 @pytest.mark.parametrize(
     ("wheel", "sdist", "kind", "wrong"),
     [
@@ -113,15 +130,19 @@ def test_a_package_that_lacks_a_file_or_has_one_too_many_is_refused(
 ) -> None:
     monkeypatch.setattr(release, "known_classifiers", lambda: {"Typing :: Typed"})
     with ZipFile(tmp_path / "geraft-1.0-py3-none-any.whl", "w") as zipped:
-        for name in {*wheel, "geraft-1.0.dist-info/licenses/LICENSE"}:
+        for name in {*wheel, "beside.py", "geraft-1.0.dist-info/licenses/LICENSE"}:
             zipped.writestr(name, "")
         zipped.writestr("geraft-1.0.dist-info/METADATA", f"Name: geraft\nClassifier: {kind}\n")
     with tarfile.open(tmp_path / "geraft-1.0.tar.gz", "w:gz") as packed:
-        for name in sdist:
+        for name in {*sdist, "beside.py"}:
             packed.addfile(tarfile.TarInfo(f"geraft-1.0/{name}"), io.BytesIO())
+    settings = tmp_path / "setup.cfg"
+    settings.write_text("[metadata]\nname = geraft\n[options]\npy_modules = beside\n")
 
     def check() -> None:
-        release.check_contents(tmp_path, "geraft", {"geraft/a.py", "README.md", ".gitignore"}, {"PKG-INFO"})
+        release.check_contents(
+            tmp_path, settings, {"geraft/a.py", "beside.py", "README.md", ".gitignore"}, {"PKG-INFO"}
+        )
 
     if not wrong:
         return check()
