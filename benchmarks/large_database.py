@@ -34,6 +34,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from models import GERAFT_DATABASE, MISSING, Cluster, start_process
+from relay import Relay
 from web_worker import Process, Processes
 
 from geraft.testing.cluster import free_addresses
@@ -112,7 +113,7 @@ class Trial:
 
     def __init__(self, processes: Processes, folder: Path) -> None:
         self._processes, self._folder = processes, folder
-        self.sampler, self.cluster = Sampler(folder), Cluster(processes, folder)
+        self.sampler, self.cluster = Sampler(folder), Cluster(processes, folder, Relay())
         for id, node in self.cluster.nodes.items():
             self.sampler.pids[f"node {id}" + " (leader)" * (id == self.cluster.leader)] = node.pid
         self._site = self.cluster.site(self.cluster.follower, "attach")

@@ -1,11 +1,15 @@
 """Django's ORM on geraft, on plain SQLite, and on PostgreSQL with a synchronous standby: `make bench-models`.
 
-    python benchmarks/models.py [--rounds 5] [--seconds 1.5] [--processes 8]
+    python benchmarks/models.py [--rounds 5] [--seconds 1.5] [--processes 8] [--delay-ms 0]
 
 geraft has three nodes, each in a process of a Django site; the workers are other processes, attached to a follower, and
 their reads are linearizable. SQLite is one file in WAL mode with `synchronous = FULL` and immediate transactions.
 PostgreSQL has a primary and two standbys on loopback, and a commit waits until one of them has synced it. Its workers
 use psycopg 3 over TCP without TLS, with Django's defaults. All files are below the current directory.
+
+--delay-ms is the time that bytes take from one machine to another, one way: a round trip takes twice as long. Each node
+and each server of PostgreSQL counts as a machine. The workers are on the machine of a follower or a standby, so they
+reach geraft's leader and PostgreSQL's primary with the delay. SQLite has none. relay.py describes the method.
 
 The floor is what geraft would reach if its pages cost nothing: plain SQLite without syncs, with one linearizable read
 of a dict for each request, and two writes to it for each transfer. It has one process, as these writes are no lock.
@@ -39,6 +43,7 @@ from pathlib import Path
 from typing import Any
 
 from nodes import IDS
+from relay import Relay
 from web_worker import Process, Processes, free_ports
 
 from geraft.testing.cluster import free_addresses
@@ -66,8 +71,9 @@ def start_process(processes: Processes, kind: str, *arguments: object) -> Proces
 class Cluster:
     """Three nodes, each in a process of a Django site. The constructor blocks until they have a leader."""
 
-    def __init__(self, processes: Processes, folder: Path) -> None:
-        self.folder, self.members = folder, dict(zip(IDS, free_addresses(3), strict=True))
+    def __init__(self, processes: Processes, folder: Path, relay: Relay) -> None:
+        self.folder, self._listen = folder, dict(zip(IDS, free_addresses(3), strict=True))
+        self.members = {id: relay.route_to(address) for id, address in self._listen.items()}
         self.nodes = {id: start_process(processes, "node", GERAFT_DATABASE, self.site(id, "own")) for id in IDS}
         self.leader, _ = self.nodes[IDS[0]].ask()
         self.follower = next(id for id in IDS if id != self.leader)
@@ -75,8 +81,8 @@ class Cluster:
 
     def site(self, id: str, role: str) -> dict[str, Any]:
         """Return the setting GERAFT for a process of this member."""
-        directory = str(self.folder / id)
-        return {"DIRECTORY": directory, "MEMBERS": self.members, "ROLE": role, "OPEN_TIMEOUT_SECONDS": WAIT_SECONDS}
+        member = {"DIRECTORY": str(self.folder / id), "ID": id, "LISTEN": self._listen[id], "MEMBERS": self.members}
+        return {**member, "ROLE": role, "OPEN_TIMEOUT_SECONDS": WAIT_SECONDS}
 
     def count_elections(self) -> int:
         """Return the number of terms that have begun since the start."""
@@ -89,7 +95,7 @@ def find_postgresql() -> Path | None:
     return Path(found).resolve().parent if found and find_spec("psycopg") else None
 
 
-def start_postgresql(processes: Processes, folder: Path, programs: Path) -> dict[str, Any]:
+def start_postgresql(processes: Processes, folder: Path, programs: Path, relay: Relay) -> dict[str, Any]:
     """Start a primary and two standbys, and return the entry of DATABASES once a commit waits for a standby."""
     import psycopg
 
@@ -101,6 +107,7 @@ def start_postgresql(processes: Processes, folder: Path, programs: Path) -> dict
         folder.parent.chmod(0o711)
         options |= {"user": user.pw_uid, "group": user.pw_gid, "extra_groups": []}
     primary, *standbys = free_ports(3)
+    host, _, routed_port = relay.route_to(f"127.0.0.1:{primary}").rpartition(":")
 
     def start(port: int, *settings: str) -> None:
         command = [str(programs / "postgres"), "-D", str(port), "-p", str(port), "-h", "127.0.0.1", "-k", ""]
@@ -126,12 +133,12 @@ def start_postgresql(processes: Processes, folder: Path, programs: Path) -> dict
     start(primary, "--synchronous_standby_names=ANY 1 (*)")
     wait_until("true")
     for port in standbys:
-        copy = ["-D", str(port), "-d", f"host=127.0.0.1 port={primary} user=bench", "-R", "-N", "--checkpoint=fast"]
+        copy = ["-D", str(port), "-d", f"host={host} port={routed_port} user=bench", "-R", "-N", "--checkpoint=fast"]
         subprocess.run([programs / "pg_basebackup", *copy], check=True, **options)
         start(port)
     wait_until("count(*) = 2 FROM pg_stat_replication WHERE state = 'streaming' AND sync_state = 'quorum'")
     os.sync()  # or the first round would wait for the files of the three servers
-    address = {"HOST": "127.0.0.1", "PORT": primary, "USER": "bench", "NAME": "postgres"}
+    address = {"HOST": host, "PORT": routed_port, "USER": "bench", "NAME": "postgres"}
     return {"ENGINE": "django.db.backends.postgresql", **address}
 
 
@@ -180,13 +187,13 @@ def measure_rounds(workers: dict[str, list[Process]], rounds: int, seconds: floa
     return figures
 
 
-def measure(rounds: int, seconds: float, process_count: int, postgresql: Path | None) -> Figures:
+def measure(rounds: int, seconds: float, process_count: int, postgresql: Path | None, relay: Relay) -> Figures:
     with tempfile.TemporaryDirectory(dir=".", ignore_cleanup_errors=True) as name, Processes() as processes:
         folder = Path(name).resolve()
         settings: dict[str, tuple[object, ...]] = {SQLITE: (sqlite_database(folder / "db.sqlite3", "FULL"),)}
         if postgresql is not None:
-            settings[POSTGRESQL] = (start_postgresql(processes, folder / "postgresql", postgresql),)
-        cluster = Cluster(processes, folder)
+            settings[POSTGRESQL] = (start_postgresql(processes, folder / "postgresql", postgresql, relay),)
+        cluster = Cluster(processes, folder, relay)
         site = cluster.site(cluster.follower, "attach")
         settings[GERAFT] = GERAFT_DATABASE, site
         workers = {
@@ -234,15 +241,22 @@ def main() -> None:
     arguments.add_argument("--rounds", type=int, default=5)
     arguments.add_argument("--seconds", type=float, default=1.5, help="for each cell of transfers; half for requests")
     arguments.add_argument("--processes", type=int, default=8, help="that transfer at the same time")
+    arguments.add_argument("--delay-ms", type=float, default=0.0, help="between the machines, one way")
     given = arguments.parse_args()
     if given.rounds < 1 or not 1 <= given.processes <= 64 or not 0 < given.seconds <= 600:
         arguments.error("--rounds must be at least 1, --processes 1 to 64, and --seconds above 0 and at most 600")
+    if not 0 <= given.delay_ms <= 100:
+        arguments.error("--delay-ms must be 0 to 100")
     if MISSING:
         raise SystemExit(f"Django, geraft-django or APSW is missing: {MISSING}")
     if (postgresql := find_postgresql()) is None:
         print("PostgreSQL is left out: apt-get install postgresql, and make .venv/peers for psycopg")
+    relay = Relay(given.delay_ms / 1000)
+    if given.delay_ms:
+        round_trip_ms = relay.measure_round_trip_seconds() * 1000
+        print(f"delay between the machines: {given.delay_ms:g} ms one way; a round trip took {round_trip_ms:.1f} ms")
     load_before = os.getloadavg()[0]
-    print_figures(measure(given.rounds, given.seconds, given.processes, postgresql), given.processes)
+    print_figures(measure(given.rounds, given.seconds, given.processes, postgresql, relay), given.processes)
     print(f"load average: {load_before:.2f} before, {os.getloadavg()[0]:.2f} after")
 
 
