@@ -38,6 +38,7 @@ pytestmark = [
 ]
 
 ROOT = Path(__file__).resolve().parents[2]
+PROGRAMS = Path(__file__).with_name("programs")
 PAGES = sorted(page.stem for page in (ROOT / "docs").glob("*.md") if "```console" in page.read_text())
 
 PREAMBLE = r"""
@@ -60,6 +61,13 @@ PATIENT = {
 """On a busy machine there may be elections and slow calls, which readers do not see."""
 PATIENT_SCRIPT = "exactly_once=True, timeout_seconds=60"
 PATIENT_DJANGO = '"EXACTLY_ONCE": True, "TIMEOUT_SECONDS": 60, "CONFIG": {"acceptable_pause_seconds": 3}'
+
+FLASK_GUNICORN_CONF = """
+def post_worker_init(worker):
+    from wall import geraft
+
+    geraft.start()
+"""
 
 
 class Step(NamedTuple):
@@ -109,17 +117,37 @@ def steps_of(page: str) -> list[Step]:
 def test_tutorial_commands_print_the_documented_output(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
-    framework = "flask" if name == "operating-a-site" else name.removeprefix("tutorial-")
+    framework = "django" if name == "operating-a-site" else name.removeprefix("tutorial-")
     if framework in ("flask", "django", "jobs"):
         pytest.importorskip(f"geraft_{framework}", reason="make .venv/dev installs it")
     if framework == "jobs":
         pytest.importorskip("celery", reason="make .venv/dev installs it")
         monkeypatch.delenv("GERAFT_PLUGINS_OFF")  # `geraft worker` is the command of a plugin
-    page = (ROOT / "docs" / f"{name}.md").read_text()
+    run_page((ROOT / "docs" / f"{name}.md").read_text(), tmp_path)
+
+
+def test_flask_site_is_operated_with_the_commands_that_the_page_gives_for_flask(tmp_path: Path) -> None:
+    """The site keeps its notes in a list, so this run also replaces, restores and recovers a structure."""
+    pytest.importorskip("geraft_flask", reason="make .venv/dev installs it")
+    page = (ROOT / "docs" / "operating-a-site.md").read_text()
+    page = re.sub(r"```python\n.*?```", "", page, flags=re.DOTALL)
+    page = re.sub(r"```console\n\$ django-admin .*\n```", "", page)
+    page = re.sub(r"\$ python manage.py (makemigrations|migrate) .*\n", "", page)
+    page = re.sub(r"manage.py dbshell .*", "manage.py geraft data notes", page)
+    for django, flask in re.findall(r"^\| `(.*?)` \| `(.*?)`", page.partition("\n## ")[0], re.MULTILINE):
+        page = page.replace(django, flask)
+    assert [step.command for step in steps_of(page) if re.search(r"manage\.py|wsgi", step.command)] == []
+    shutil.copy(PROGRAMS / "wall.py", tmp_path)
+    (tmp_path / "gunicorn.conf.py").write_text(FLASK_GUNICORN_CONF)
+    run_page(page, tmp_path)
+
+
+def run_page(page: str, tmp_path: Path) -> None:
+    """Write the files of the page, run its commands on free ports, and compare their output with the page."""
     places = sorted(set(re.findall(r"127\.0\.0\.\d:\d+", page)))
     free = dict(zip(places, free_addresses(len(places)), strict=True))
     page = re.sub(r"127\.0\.0\.\d:\d+", lambda place: free[place[0]], page)
-    page = page.replace('"MEMBERS": {', f'{PATIENT_DJANGO}, "MEMBERS": {{')
+    page = page.replace('"MEMBERS": ', f'{PATIENT_DJANGO}, "MEMBERS": ')
     page = page.replace('"geraft_django.db"}', '"geraft_django.db", "OPTIONS": {"timeout": 60}}')
     page = page.replace("exactly_once=True)", f"{PATIENT_SCRIPT})")
     for file, code in re.findall(r"```\w+\n# (\S+)\n(.*?)```", page, re.DOTALL):
@@ -128,7 +156,7 @@ def test_tutorial_commands_print_the_documented_output(
     programs = tmp_path / "bin"
     programs.mkdir()
     if not shutil.which("nginx"):
-        balancer = Path(__file__).with_name("programs") / "balancer.py"
+        balancer = PROGRAMS / "balancer.py"
         (programs / "nginx").write_text(f'#!/bin/sh\nexec {sys.executable} {balancer} "$@"\n')
         (programs / "nginx").chmod(0o755)
 
