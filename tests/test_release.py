@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import datetime
 import io
+import re
 import subprocess
 import tarfile
+import tomllib
 from configparser import ConfigParser
 from importlib.machinery import SourceFileLoader
 from pathlib import Path
@@ -57,6 +59,29 @@ def test_a_release_gets_its_version_and_its_part_of_the_changelog(release: Modul
     commit(tree)
     with pytest.raises(SystemExit, match="has nothing below"):
         release.cut(tree, "0.3.0", TODAY)
+
+
+def test_changelog_is_short() -> None:
+    assert len((ROOT / "CHANGELOG.md").read_text()) <= 6000, (
+        "keep what a user must know; docs/upgrades.md has the steps"
+    )
+
+
+def test_changelog_has_a_dated_section_for_each_release_with_the_newest_first() -> None:
+    releases = tomllib.loads((ROOT / "tests" / "compat" / "releases.toml").read_text())
+    expected = ["First release" if name == "first" else f"[{name}]" for name in reversed(releases)]
+    changelog = (ROOT / "CHANGELOG.md").read_text()
+    sections = re.findall(r"^## (.+) - \d{4}-\d\d-\d\d\n\n[^#\n]", changelog, re.MULTILINE)
+    assert sections[-len(expected) :] == expected  # a release is recorded only after its commit exists
+
+
+def test_real_changelog_takes_a_release(release: ModuleType, tree: Path) -> None:
+    changes = (ROOT / "CHANGELOG.md").read_text().replace("## [Unreleased]\n", "## [Unreleased]\n\n- A door.\n")
+    (tree / "CHANGELOG.md").write_text(changes)
+    commit(tree)
+    release.cut(tree, "9.0.0", TODAY)
+    headings = re.findall(r"^## (.*)", (tree / "CHANGELOG.md").read_text(), re.MULTILINE)
+    assert headings == ["[Unreleased]", "[9.0.0] - 2026-12-24", *re.findall(r"^## (.*)", changes, re.MULTILINE)[1:]]
 
 
 def test_version_after_a_release_is_the_next_development_version(release: ModuleType) -> None:
