@@ -18,6 +18,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from run_limits import parse_and_supervise
+
 from geraft.testing.cluster import free_addresses, wait_until
 
 SITE = """
@@ -69,7 +71,7 @@ def megabytes(process: int) -> tuple[float, float]:
 def main() -> None:
     arguments = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     arguments.add_argument("--workers", type=int, default=5)
-    count = arguments.parse_args().workers
+    count = parse_and_supervise(arguments).workers
     (address,) = free_addresses(1)
     os.environ["GERAFT_PLUGINS_OFF"] = "all"
     print(f"{'worker':<20} {'its own, MB':>12} {'PSS, MB':>9}")

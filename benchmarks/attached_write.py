@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import argparse
 import statistics
-import tempfile
 import threading
 import time
 from collections.abc import Callable
@@ -19,6 +18,7 @@ from multiprocessing.connection import Connection
 
 import gevent
 from nodes import IDS, end_all, open_node, start
+from run_limits import parse_and_supervise
 
 from geraft.testing.cluster import free_addresses
 
@@ -62,26 +62,26 @@ def main() -> None:
     arguments.add_argument("--writes", type=int, default=20_000)
     arguments.add_argument("--turns", type=int, default=5)
     arguments.add_argument("--threads", action="store_true")
-    given = arguments.parse_args()
+    given = parse_and_supervise(arguments)
     members = dict(zip(IDS, free_addresses(3), strict=True))
-    with tempfile.TemporaryDirectory() as folder:
-        pipes = {id: start(serve, id, folder, members, "own") for id in IDS}
-        leader = [pipe.recv() for pipe in pipes.values()][-1]
-        attached = start(serve, leader, folder, members, "attach")
-        attached.recv()
-        ways = {"in its process": pipes[leader], "attached": attached}
-        measured: dict[str, list[tuple[float, float]]] = {name: [] for name in ways}
-        for _ in range(given.turns):
-            for name, pipe in ways.items():
-                pipe.send((given.writes, given.callers, given.threads))
-                measured[name].append(pipe.recv())
-        medians = {name: statistics.median(rate for rate, _ in turns) for name, turns in measured.items()}
-        for name, turns in measured.items():
-            cpu = statistics.median(cost for _, cost in turns)
-            rates = ", ".join(f"{rate:.0f}" for rate, _ in turns)
-            print(f"{name:15s} {medians[name]:8.0f} writes/s  ({rates}), {cpu:.0f} us each")
-        print(f"ratio: {medians['attached'] / medians['in its process']:.2f}, with {given.callers} callers")
-        end_all([attached, *pipes.values()])
+    folder = str(given.folder)
+    pipes = {id: start(serve, id, folder, members, "own") for id in IDS}
+    leader = [pipe.recv() for pipe in pipes.values()][-1]
+    attached = start(serve, leader, folder, members, "attach")
+    attached.recv()
+    ways = {"in its process": pipes[leader], "attached": attached}
+    measured: dict[str, list[tuple[float, float]]] = {name: [] for name in ways}
+    for _ in range(given.turns):
+        for name, pipe in ways.items():
+            pipe.send((given.writes, given.callers, given.threads))
+            measured[name].append(pipe.recv())
+    medians = {name: statistics.median(rate for rate, _ in turns) for name, turns in measured.items()}
+    for name, turns in measured.items():
+        cpu = statistics.median(cost for _, cost in turns)
+        rates = ", ".join(f"{rate:.0f}" for rate, _ in turns)
+        print(f"{name:15s} {medians[name]:8.0f} writes/s  ({rates}), {cpu:.0f} us each")
+    print(f"ratio: {medians['attached'] / medians['in its process']:.2f}, with {given.callers} callers")
+    end_all([attached, *pipes.values()])
 
 
 if __name__ == "__main__":

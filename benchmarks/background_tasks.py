@@ -1,6 +1,6 @@
 """Background tasks with Celery: the cluster as broker and result backend, beside Redis on the same machine.
 
-    python benchmarks/background_tasks.py [--redis redis://127.0.0.1:6379] [--only group] [--repeats 20] [--nodes 3]
+    python benchmarks/background_tasks.py [--redis redis://127.0.0.1:6379] [--only group] [--repeats 10] [--nodes 3]
 
 Prints the time in which a group of tasks is sent and carried out by one worker of two processes: with results, which
 the sender reads, and without. With Redis, the repeats alternate. For single tasks without results, prints the time from
@@ -18,11 +18,12 @@ import os
 import statistics
 import subprocess
 import sys
-import tempfile
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
+
+from run_limits import parse_and_supervise
 
 from geraft.testing.cluster import free_addresses, wait_until
 
@@ -224,15 +225,16 @@ def main() -> None:
     arguments.add_argument("--redis", default="")
     arguments.add_argument("--only", choices=["group", "single"])
     arguments.add_argument("--group", type=int, default=1000, help="its number of tasks")
-    arguments.add_argument("--repeats", type=int, default=20, help="of the group")
+    arguments.add_argument("--repeats", type=int, default=10, help="of the group")
     arguments.add_argument("--tasks", type=int, default=2000)
     arguments.add_argument("--workers", type=int, default=10)
     arguments.add_argument("--nodes", type=int, default=3)
-    given = arguments.parse_args()
+    given = parse_and_supervise(arguments)
 
     ids = [f"n{number + 1}" for number in range(given.nodes)]
     members = [f"{id}={address}" for id, address in zip(ids, free_addresses(len(ids)), strict=True)]
-    with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
+    folder = given.folder
+    with ExitStack() as stack:
         for id in ids:
             command = [sys.executable, "-c", NODE, f"{folder}/{id}", id, *members]
             node = subprocess.Popen(command, stdin=subprocess.PIPE, stderr=subprocess.DEVNULL)

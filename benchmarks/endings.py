@@ -1,6 +1,6 @@
 """The pause of writes on other nodes when the leader's process is restarted by SIGTERM.
 
-    python benchmarks/endings.py [sync gthread gevent uwsgi celery script] [--restarts 20]
+    python benchmarks/endings.py [sync gthread gevent uwsgi celery script] [--restarts 5]
 
 Three nodes, each in a worker of gunicorn (sync, gthread, gevent) or uWSGI, in the main process of Celery, or in a
 script that calls sys.exit(). None of them calls stop(). All write all the time, and the leader gets SIGTERM, again and
@@ -23,6 +23,7 @@ from itertools import pairwise
 from pathlib import Path
 
 from nodes import IDS
+from run_limits import parse_and_supervise
 
 from geraft.testing.cluster import free_addresses, wait_until
 
@@ -183,8 +184,8 @@ def measure(way: str, restarts: int) -> None:
 def main() -> None:
     arguments = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     arguments.add_argument("ways", nargs="*", help=f"{', '.join(COMMANDS)}; all by default")
-    arguments.add_argument("--restarts", type=int, default=20)
-    given = arguments.parse_args()
+    arguments.add_argument("--restarts", type=int, default=5)
+    given = parse_and_supervise(arguments)
     if unknown := set(given.ways) - COMMANDS.keys():
         arguments.error(f"unknown ways: {', '.join(sorted(unknown))}")
     for way in given.ways or COMMANDS:

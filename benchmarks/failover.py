@@ -16,13 +16,13 @@ import argparse
 import os
 import signal
 import statistics
-import tempfile
 import time
 from functools import partial
 from itertools import pairwise
 from multiprocessing.connection import Connection
 
 from nodes import IDS, listen_to, open_node, start
+from run_limits import parse_and_supervise
 
 import geraft
 from geraft.errors import GeraftError
@@ -99,29 +99,27 @@ def main() -> None:
     arguments.add_argument("--kills", type=int, default=50)
     arguments.add_argument("--lost-machine", action="store_true", help="stop the leader with SIGSTOP")
     arguments.add_argument("--leases", action="store_true")
-    given = arguments.parse_args()
+    given = parse_and_supervise(arguments)
     if given.kills < 1:
         arguments.error("--kills must be at least 1")
     members = dict(zip(IDS, free_addresses(len(IDS)), strict=True))
     took: dict[str, list[float]] = {"a node": [], "the client": []}
-    with tempfile.TemporaryDirectory() as folder:
-        listener = Listener()
-        for id in WRITERS:
-            listen_to(start(write_on, id, folder, members, given.leases), partial(listener.listen_to, id))
-        for _ in range(given.kills):
-            wait_until("all take part", lambda: len(listener.answers) == len(WRITERS), 60.0)
-            id, pid = wait_until("one node leads", listener.settled_leader, 60.0)
-            since = time.monotonic()
-            os.kill(pid, signal.SIGSTOP if given.lost_machine else signal.SIGKILL)
-            try:
-                pauses = wait_until("the others go on", partial(listener.pauses, id, since), 60.0)
-            finally:
-                if given.lost_machine:
-                    os.kill(pid, signal.SIGKILL)
-            took["the client"].append(pauses.pop(""))
-            took["a node"].append(min(pauses.values()))
-            listener.clear()
-            listen_to(start(write_on, id, folder, members, given.leases), partial(listener.listen_to, id))
+    folder = str(given.folder)
+    listener = Listener()
+    for id in WRITERS:
+        listen_to(start(write_on, id, folder, members, given.leases), partial(listener.listen_to, id))
+    for _ in range(given.kills):
+        wait_until("all take part", lambda: len(listener.answers) == len(WRITERS), 60.0)
+        id, pid = wait_until("one node leads", listener.settled_leader, 60.0)
+        since = time.monotonic()
+        os.kill(pid, signal.SIGSTOP if given.lost_machine else signal.SIGKILL)
+        pauses = wait_until("the others go on", partial(listener.pauses, id, since), 60.0)
+        if given.lost_machine:
+            os.kill(pid, signal.SIGKILL)
+        took["the client"].append(pauses.pop(""))
+        took["a node"].append(min(pauses.values()))
+        listener.clear()
+        listen_to(start(write_on, id, folder, members, given.leases), partial(listener.listen_to, id))
     faults = f"{given.kills} {'lost machines' if given.lost_machine else 'kills'}"
     for who, times in took.items():
         times.sort()

@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import argparse
 import statistics
-import tempfile
 import threading
 import time
 from collections.abc import Callable
@@ -25,6 +24,7 @@ from typing import NamedTuple
 
 import gevent
 from nodes import IDS, end_all, lead, open_node, start
+from run_limits import parse_and_supervise
 
 import geraft
 from geraft.feeds import Feed, FeedItem
@@ -120,59 +120,57 @@ def main() -> None:
     arguments.add_argument("--nodes", type=int, choices=(1, 3), default=3)
     arguments.add_argument("--turns", type=int, default=3)
     arguments.add_argument("--through", choices=("node", "client"), default="node")
-    given = arguments.parse_args()
+    given = parse_and_supervise(arguments)
     ids = IDS[: given.nodes]
     members = dict(zip(ids, free_addresses(len(ids)), strict=True))
-    with tempfile.TemporaryDirectory() as folder:
-        followers = [start(follow, id, folder, members) for id in ids[1:]]
-        node = open_node(IDS[0], folder, members)
-        for pipe in followers:
-            pipe.recv()
+    folder = str(given.folder)
+    followers = [start(follow, id, folder, members) for id in ids[1:]]
+    node = open_node(IDS[0], folder, members)
+    for pipe in followers:
+        pipe.recv()
+    lead(node)
+    outside = start(consume_outside, members)
+
+    def run() -> list[float]:
+        return write(node, given.callers, given.commands, given.rate, given.seconds)
+
+    def run_fed() -> Turn:
+        after = node.read_index()
+        if given.through == "client":
+            outside.send(after)
+            return measure(run, followers)._replace(fed_ms=outside.recv())
+        lags: list[float] = []
+        feed = node.feed("bench", after=after, timeout_seconds=2.0)
+        consumer = threading.Thread(target=lambda: lags.extend(consume(feed)))
+        consumer.start()
+        turn = measure(run, followers)
+        consumer.join()
+        return turn._replace(fed_ms=lags)
+
+    turns: list[tuple[Turn, Turn]] = []
+    for _ in range(given.turns):
         lead(node)
-        outside = start(consume_outside, members)
+        term = node.status().term
+        without, fed = measure(run, followers), run_fed()
+        assert len(fed.fed_ms) >= len(fed.answered_ms), "the feed lacks commands"
+        if node.status().term != term:
+            print("left out: another node led for a while, as this machine has too much to do")
+            continue
+        turns.append((without, fed))
+        for name, turn in zip(("without a feed", "with a feed"), turns[-1], strict=True):
+            print_turn(name, turn)
 
-        def run() -> list[float]:
-            return write(node, given.callers, given.commands, given.rate, given.seconds)
+    def ratio(of: Callable[[Turn, Turn], float]) -> str:
+        return f"{statistics.median(of(*pair) for pair in turns):.2f}"
 
-        def run_fed() -> Turn:
-            after = node.read_index()
-            if given.through == "client":
-                outside.send(after)
-                return measure(run, followers)._replace(fed_ms=outside.recv())
-            lags: list[float] = []
-            feed = node.feed("bench", after=after, timeout_seconds=2.0)
-            consumer = threading.Thread(target=lambda: lags.extend(consume(feed)))
-            consumer.start()
-            turn = measure(run, followers)
-            consumer.join()
-            return turn._replace(fed_ms=lags)
-
-        turns: list[tuple[Turn, Turn]] = []
-        for _ in range(given.turns):
-            lead(node)
-            term = node.status().term
-            without, fed = measure(run, followers), run_fed()
-            assert len(fed.fed_ms) >= len(fed.answered_ms), "the feed lacks commands"
-            if node.status().term != term:
-                print("left out: another node led for a while, as this machine has too much to do")
-                continue
-            turns.append((without, fed))
-            for name, turn in zip(("without a feed", "with a feed"), turns[-1], strict=True):
-                print_turn(name, turn)
-
-        def ratio(of: Callable[[Turn, Turn], float]) -> str:
-            return f"{statistics.median(of(*pair) for pair in turns):.2f}"
-
-        if not turns:
-            raise SystemExit("no turn counts: try again when the machine has less to do")
-        cpu = ratio(
-            lambda without, fed: (fed.leader_us + fed.followers_us) / (without.leader_us + without.followers_us)
-        )
-        lag = ratio(lambda _, fed: statistics.median(fed.fed_ms) / statistics.median(fed.answered_ms))
-        print(f"with a feed all took {cpu} of the CPU time; a command came to it in {lag} of the time of its answer")
-        outside.send(None)
-        node.stop()
-        end_all(followers)
+    if not turns:
+        raise SystemExit("no turn counts: try again when the machine has less to do")
+    cpu = ratio(lambda without, fed: (fed.leader_us + fed.followers_us) / (without.leader_us + without.followers_us))
+    lag = ratio(lambda _, fed: statistics.median(fed.fed_ms) / statistics.median(fed.answered_ms))
+    print(f"with a feed all took {cpu} of the CPU time; a command came to it in {lag} of the time of its answer")
+    outside.send(None)
+    node.stop()
+    end_all(followers)
 
 
 if __name__ == "__main__":

@@ -28,6 +28,7 @@ from typing import Any
 
 import gevent
 import gevent.socket
+from run_limits import parse_and_supervise
 
 HEAD = struct.Struct("<IQI")
 """Head of a batch on the wire: number of bytes that follow, first index, number of commands."""
@@ -212,9 +213,9 @@ def main() -> None:
     arguments.add_argument("--callers", type=int, default=64)
     arguments.add_argument("--writes", type=int, default=0, help="by default as many as geraft bench writes")
     arguments.add_argument("--json", action="store_true")
-    given = arguments.parse_args()
+    given = parse_and_supervise(arguments)
     context = multiprocessing.get_context("spawn")
-    with tempfile.TemporaryDirectory(dir=".") as folder:
+    with tempfile.TemporaryDirectory() as folder:
         ports = []
         for number in (1, 2):
             pipe, theirs = context.Pipe()

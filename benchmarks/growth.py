@@ -26,6 +26,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from nodes import IDS, SPAWN, Noted, bench, lead, open_node, start
+from run_limits import parse_and_supervise
 from writes import floor
 
 from geraft import Config, RaftHost, SqliteStorage, to_raft_app
@@ -45,7 +46,7 @@ Costs = dict[str, float]
 @contextmanager
 def one_node(app: Any) -> Iterator[Any]:
     members = {"n1": free_addresses(1)[0]}
-    with tempfile.TemporaryDirectory(dir=".") as folder, open_node("n1", folder, members, app) as opened:
+    with tempfile.TemporaryDirectory() as folder, open_node("n1", folder, members, app) as opened:
         yield opened
 
 
@@ -161,7 +162,7 @@ def follow_or_lead(pipe: Connection, id: str, folder: str, members: dict[str, st
 
 def large_command(size: int) -> Costs:
     members = dict(zip(IDS, free_addresses(3), strict=True))
-    with tempfile.TemporaryDirectory(dir=".") as folder:
+    with tempfile.TemporaryDirectory() as folder:
         leader, *followers = pipes = [start(follow_or_lead, id, folder, members, size) for id in IDS]
         for pipe in pipes:
             pipe.recv()
@@ -204,7 +205,7 @@ def groups_of_a_process(count: int) -> Costs:
         for node in host.nodes.values():
             node.wait_for_leader(60)
 
-    with tempfile.TemporaryDirectory(dir=".") as folder, RaftHost(members["n1"], config=Config()) as host:
+    with tempfile.TemporaryDirectory() as folder, RaftHost(members["n1"], config=Config()) as host:
         before = time.process_time()
         seconds = seconds_of(start_all)
         return {"start, s": seconds, "start, s of CPU time": time.process_time() - before}
@@ -259,7 +260,7 @@ def measure(name: str, size: int) -> Costs:
 def main() -> None:
     arguments = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     arguments.add_argument("--only", default="", metavar="TEXT")
-    given = arguments.parse_args()
+    given = parse_and_supervise(arguments, megabytes=lambda given: 2000)
     for name, (_, unit, sizes) in OPERATIONS.items():
         if given.only not in name:
             continue

@@ -14,10 +14,11 @@ import multiprocessing
 import os
 import resource
 import statistics
-import tempfile
 import time
 from multiprocessing.connection import Connection
 from typing import Any
+
+from run_limits import parse_and_supervise
 
 from geraft import Config, RaftHost, RaftNode, SqliteStorage, signals, to_raft_app
 from geraft.kv import KeyValueApp, put
@@ -109,26 +110,26 @@ def main() -> None:
     arguments.add_argument("--groups", type=int, default=1000)
     arguments.add_argument("--seconds", type=float, default=10.0)
     arguments.add_argument("--awake", action="store_true")
-    given = arguments.parse_args()
+    given = parse_and_supervise(arguments, megabytes=lambda given: 100 + 3 * given.groups)
     context = multiprocessing.get_context("spawn")
     members = dict(zip(IDS, free_addresses(3), strict=True))
-    with tempfile.TemporaryDirectory() as folder:
-        pipes, processes = [], []
-        for id in IDS:
-            ours, theirs = context.Pipe()
-            own = os.path.join(folder, id)
-            os.mkdir(own)
-            quiesce_after = 0.0 if given.awake else 0.3
-            process = context.Process(target=serve, args=(theirs, id, members, given.groups, own, quiesce_after))
-            process.start()
-            pipes.append(ours)
-            processes.append(process)
-        try:
-            measure(pipes, processes, given.groups, given.seconds, quiescent=not given.awake)
-        finally:
-            for process in processes:
-                process.kill()
-                process.join()
+    folder = str(given.folder)
+    pipes, processes = [], []
+    for id in IDS:
+        ours, theirs = context.Pipe()
+        own = os.path.join(folder, id)
+        os.mkdir(own)
+        quiesce_after = 0.0 if given.awake else 0.3
+        process = context.Process(target=serve, args=(theirs, id, members, given.groups, own, quiesce_after))
+        process.start()
+        pipes.append(ours)
+        processes.append(process)
+    try:
+        measure(pipes, processes, given.groups, given.seconds, quiescent=not given.awake)
+    finally:
+        for process in processes:
+            process.kill()
+            process.join()
 
 
 def measure(pipes: list[Connection], processes: list[Any], groups: int, seconds: float, *, quiescent: bool) -> None:

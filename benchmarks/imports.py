@@ -18,6 +18,8 @@ import time
 from pathlib import Path
 from statistics import median
 
+from run_limits import parse_and_supervise
+
 NODE = "serve --id n1 --listen 127.0.0.1:0 --bootstrap n1=127.0.0.1:7001 --data-dir"
 PROGRAMS = {
     "python -c pass": ["-c", "pass"],
@@ -61,7 +63,7 @@ def main() -> None:
     parser.add_argument("--runs", type=int, default=20, help="of each program")
     parser.add_argument("--tree", type=Path, nargs="+", default=[Path(__file__).resolve().parent.parent])
     parser.add_argument("--only", default="", help="programs whose name has this in it")
-    arguments = parser.parse_args()
+    arguments = parse_and_supervise(parser)
     base, *others = PROGRAMS
     names = [base, *(name for name in others if arguments.only in name)]
     runs = {(name, tree): [] for name in names for tree in arguments.tree}

@@ -1,6 +1,6 @@
 """Time, memory and disk space with a large database of geraft.db. Needs Linux.
 
-    python benchmarks/large_database.py [--megabytes 2000] [--table-megabytes 500]
+    python benchmarks/large_database.py [--megabytes 50] [--table-megabytes 12] [--limit-seconds 280]
 
 Three nodes run in processes of a Django site, and the workers are attached to a follower. The steps:
 
@@ -11,8 +11,8 @@ join       a fourth member starts with an empty directory; the step ends when a 
 check      that worker runs PRAGMA integrity_check, and compares the rows with those of the file
 
 Meanwhile a worker writes to a dict every 20 ms. It also inserts a row as often, except in the first two steps, which
-hold the write lease. Memory is the peak resident size (VmHWM). The sizes of files are sampled ten times a second. All
-files are below the current directory, and are deleted at the end; allow for 25 times the size of the database.
+hold the write lease. Memory is the peak resident size (VmHWM). The sizes of files are sampled ten times a second.
+A run needs free disk space of 25 times the size of the database, and 500 MB more.
 The exit status is 1 if the data differs, or if a process has used more than 300 MB.
 """
 
@@ -22,11 +22,9 @@ import argparse
 import contextlib
 import os
 import re
-import shutil
 import sqlite3
 import subprocess
 import sys
-import tempfile
 import threading
 import time
 from collections import Counter
@@ -35,6 +33,7 @@ from pathlib import Path
 
 from models import GERAFT_DATABASE, MISSING, Cluster, start_process
 from relay import Relay
+from run_limits import parse_and_supervise
 from web_worker import Process, Processes
 
 from geraft.testing.cluster import free_addresses
@@ -44,6 +43,9 @@ MEMORY_BYTES_MAX = 300 * MB
 ROWS_PER_MB = MB / 1024
 """A page of 4 KiB holds four rows."""
 DISK_FACTOR = 25
+DISK_MEGABYTES_FIXED = 500
+LIMIT_SECONDS = 280
+"""Leaves time for the clean-up within five minutes."""
 SAMPLE_SECONDS = 0.1
 STEP_SECONDS = 3600
 NEW_ID = "n4"
@@ -80,6 +82,8 @@ class Sampler(threading.Thread):
         self.memory_bytes: Counter[str] = Counter()
         self.file_bytes: Counter[str] = Counter()
         """The largest "wal" of a page store, and the largest "directory" of a node, since the last clear()."""
+        self.total_bytes = 0
+        """The peak size of all files of the run."""
         self.start()
 
     def run(self) -> None:
@@ -92,8 +96,10 @@ class Sampler(threading.Thread):
             with contextlib.suppress(OSError):
                 if found := re.search(r"VmHWM:\s*(\d+) kB", Path(f"/proc/{pid}/status").read_text()):
                     self.memory_bytes[name] = int(found[1]) * 1024
+        all_sizes = sizes_below(self._folder)
+        self.total_bytes = max(self.total_bytes, sum(all_sizes.values()))
         for directory in self._folder.glob("n?"):
-            sizes = sizes_below(directory)
+            sizes = {path: size for path, size in all_sizes.items() if directory in path.parents}
             wal_bytes = max((size for path, size in sizes.items() if path.name.endswith(".pages-wal")), default=0)
             self.file_bytes |= Counter(wal=wal_bytes, directory=sum(sizes.values()))
 
@@ -125,11 +131,10 @@ class Trial:
         return process
 
     def _run_command(self, title: str, *arguments: str) -> None:
-        environment = {**os.environ, "TMPDIR": str(self._folder), "SQLITE_TMPDIR": str(self._folder)}
         command = [sys.executable, "-m", "geraft", *arguments]
-        process = self._processes.run(command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
+        process = self._processes.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
         self.sampler.pids[title] = process.pid
-        output, _ = process.communicate(timeout=STEP_SECONDS)
+        output, _ = process.communicate()
         del self.sampler.pids[title]
         if process.returncode:
             raise SystemExit(f"{title} failed: {output}")
@@ -180,10 +185,9 @@ def print_row(title: str, *cells: str) -> None:
     print(f"  {title:10}{cells[0]:>10}" + "".join(f"{cell:>20}" for cell in cells[1:]), flush=True)
 
 
-def measure(megabytes: int, table_megabytes: int) -> int:
+def measure(folder: Path, megabytes: int, table_megabytes: int) -> int:
     """Print all figures; return the peak memory of the largest process in bytes."""
-    with tempfile.TemporaryDirectory(dir=".", ignore_cleanup_errors=True) as name, Processes() as processes:
-        folder = Path(name).resolve()
+    with Processes() as processes:
         summary = make_file(file := folder / "db.sqlite3", megabytes, table_megabytes)
         print(f"a database of {file.stat().st_size / MB:.0f} MB, with a table of {table_megabytes} MB", flush=True)
         trial = Trial(processes, folder)
@@ -199,22 +203,25 @@ def measure(megabytes: int, table_megabytes: int) -> int:
             parts[path.relative_to(directory).parts[0]] += size_bytes
         listed = ", ".join(f"{part} {size / MB:.0f} MB" for part, size in parts.most_common() if size >= MB)
         print(f"files of {directory.name} at the end: {listed}\nelections: {trial.cluster.count_elections()}")
+        print(f"peak size of all files: {trial.sampler.total_bytes / MB:.0f} MB")
         return max(trial.sampler.memory_bytes.values())
+
+
+def needed_megabytes(given: argparse.Namespace) -> int:
+    return DISK_MEGABYTES_FIXED + DISK_FACTOR * given.megabytes
 
 
 def main() -> None:
     arguments = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    arguments.add_argument("--megabytes", type=int, default=2000, help="size of the database")
-    arguments.add_argument("--table-megabytes", type=int, default=500, help="size of the table that is rebuilt")
-    given = arguments.parse_args()
+    arguments.add_argument("--megabytes", type=int, default=50, help="size of the database")
+    arguments.add_argument("--table-megabytes", type=int, default=12, help="size of the table that is rebuilt")
+    given = parse_and_supervise(arguments, seconds=lambda given: LIMIT_SECONDS, megabytes=needed_megabytes)
     if not 1 <= given.table_megabytes <= given.megabytes:
         arguments.error("--table-megabytes must be at least 1, and at most --megabytes")
     if MISSING:
         raise SystemExit(f"Django, geraft-django or APSW is missing: {MISSING}")
-    if shutil.disk_usage(".").free < DISK_FACTOR * given.megabytes * MB:
-        raise SystemExit(f"this needs {DISK_FACTOR * given.megabytes} MB of free disk space: lower --megabytes")
     load_before = os.getloadavg()[0]
-    peak_bytes = measure(given.megabytes, given.table_megabytes)
+    peak_bytes = measure(given.folder, given.megabytes, given.table_megabytes)
     print(f"load average: {load_before:.2f} before, {os.getloadavg()[0]:.2f} after")
     if peak_bytes > MEMORY_BYTES_MAX:
         raise SystemExit(f"a process has used {peak_bytes / MB:.0f} MB; the target is {MEMORY_BYTES_MAX / MB:.0f} MB")

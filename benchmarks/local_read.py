@@ -9,10 +9,10 @@ node, so a linearizable read shows the cost of threads without a network.
 from __future__ import annotations
 
 import argparse
-import os
-import tempfile
 import time
 from collections.abc import Callable
+
+from run_limits import parse_and_supervise
 
 import geraft
 from geraft.kv import KeyValueApp, commands
@@ -30,13 +30,10 @@ def main() -> None:
     arguments = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     arguments.add_argument("--reads", type=int, default=20_000)
     arguments.add_argument("--turns", type=int, default=5)
-    given = arguments.parse_args()
+    given = parse_and_supervise(arguments)
     app, query = KeyValueApp(), commands.get("key")
     members = {"n1": free_addresses(1)[0]}
-    with (
-        tempfile.TemporaryDirectory() as folder,
-        geraft.open(os.path.join(folder, "n1"), app, id="n1", members=members) as node,
-    ):
+    with geraft.open(given.folder / "n1", app, id="n1", members=members) as node:
         node.apply(commands.put("key", bytes(100)), 30.0)
         time.sleep(1.0)  # until it has its first lease
         kinds: dict[str, Callable[[], object]] = {

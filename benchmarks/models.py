@@ -5,7 +5,7 @@
 geraft has three nodes, each in a process of a Django site; the workers are other processes, attached to a follower, and
 their reads are linearizable. SQLite is one file in WAL mode with `synchronous = FULL` and immediate transactions.
 PostgreSQL has a primary and two standbys on loopback, and a commit waits until one of them has synced it. Its workers
-use psycopg 3 over TCP without TLS, with Django's defaults. All files are below the current directory.
+use psycopg 3 over TCP without TLS, with Django's defaults.
 
 --delay-ms is the time that bytes take from one machine to another, one way: a round trip takes twice as long. Each node
 and each server of PostgreSQL counts as a machine. The workers are on the machine of a follower or a standby, so they
@@ -35,7 +35,6 @@ import signal
 import statistics
 import subprocess
 import sys
-import tempfile
 import time
 from collections import Counter, defaultdict
 from importlib.util import find_spec
@@ -44,6 +43,7 @@ from typing import Any
 
 from nodes import IDS
 from relay import Relay
+from run_limits import parse_and_supervise
 from web_worker import Process, Processes, free_ports
 
 from geraft.testing.cluster import free_addresses
@@ -129,7 +129,7 @@ def start_postgresql(processes: Processes, folder: Path, programs: Path, relay: 
 
     initdb = [programs / "initdb", "-D", str(primary), "-U", "bench", "-A", "trust", "-E", "UTF8", "--no-locale", "-N"]
     if subprocess.run(initdb, check=False, **options).returncode:
-        raise SystemExit(f"initdb failed: run this in a directory that PostgreSQL's user can reach, not {Path.cwd()}")
+        raise SystemExit(f"initdb failed: PostgreSQL's user must be able to reach {folder}; choose a --directory")
     start(primary, "--synchronous_standby_names=ANY 1 (*)")
     wait_until("true")
     for port in standbys:
@@ -187,9 +187,10 @@ def measure_rounds(workers: dict[str, list[Process]], rounds: int, seconds: floa
     return figures
 
 
-def measure(rounds: int, seconds: float, process_count: int, postgresql: Path | None, relay: Relay) -> Figures:
-    with tempfile.TemporaryDirectory(dir=".", ignore_cleanup_errors=True) as name, Processes() as processes:
-        folder = Path(name).resolve()
+def measure(
+    folder: Path, rounds: int, seconds: float, process_count: int, postgresql: Path | None, relay: Relay
+) -> Figures:
+    with Processes() as processes:
         settings: dict[str, tuple[object, ...]] = {SQLITE: (sqlite_database(folder / "db.sqlite3", "FULL"),)}
         if postgresql is not None:
             settings[POSTGRESQL] = (start_postgresql(processes, folder / "postgresql", postgresql, relay),)
@@ -242,7 +243,7 @@ def main() -> None:
     arguments.add_argument("--seconds", type=float, default=1.5, help="for each cell of transfers; half for requests")
     arguments.add_argument("--processes", type=int, default=8, help="that transfer at the same time")
     arguments.add_argument("--delay-ms", type=float, default=0.0, help="between the machines, one way")
-    given = arguments.parse_args()
+    given = parse_and_supervise(arguments)
     if given.rounds < 1 or not 1 <= given.processes <= 64 or not 0 < given.seconds <= 600:
         arguments.error("--rounds must be at least 1, --processes 1 to 64, and --seconds above 0 and at most 600")
     if not 0 <= given.delay_ms <= 100:
@@ -256,7 +257,8 @@ def main() -> None:
         round_trip_ms = relay.measure_round_trip_seconds() * 1000
         print(f"delay between the machines: {given.delay_ms:g} ms one way; a round trip took {round_trip_ms:.1f} ms")
     load_before = os.getloadavg()[0]
-    print_figures(measure(given.rounds, given.seconds, given.processes, postgresql, relay), given.processes)
+    figures = measure(given.folder, given.rounds, given.seconds, given.processes, postgresql, relay)
+    print_figures(figures, given.processes)
     print(f"load average: {load_before:.2f} before, {os.getloadavg()[0]:.2f} after")
 
 

@@ -12,13 +12,13 @@ from __future__ import annotations
 import argparse
 import os
 import statistics
-import tempfile
 import time
 from collections.abc import Callable
 from multiprocessing.connection import Connection
 
 import gevent
 from nodes import IDS, Raw, end_all, lead, start
+from run_limits import parse_and_supervise
 
 import geraft
 from geraft.structures import Structures
@@ -69,40 +69,40 @@ def main() -> None:
     arguments.add_argument("--callers", type=int, default=64)
     arguments.add_argument("--writes", type=int, default=5_000)
     arguments.add_argument("--turns", type=int, default=15)
-    given = arguments.parse_args()
+    given = parse_and_supervise(arguments)
     addresses = free_addresses(9)
     members = [dict(zip(IDS, addresses[first : first + 3], strict=True)) for first in (0, 3, 6)]
-    with tempfile.TemporaryDirectory() as folder:
-        pipes = [start(follow, id, folder, members) for id in IDS[1:]]
-        raw, table, store = open_all(IDS[0], folder, members)
-        for pipe in pipes:
-            pipe.recv()
-        nodes = (raw, table.node, store.node)
-        for node in nodes:
-            lead(node)
-        slow_put = table.with_options(timeout_seconds=30.0).put
-        held = store.with_options(timeout_seconds=30.0).dict("values")
-        ways: dict[str, Callable[[int], object]] = {
-            "apply(bytes)": lambda number: raw.apply(b"key-%d=%s" % (number % 1000, VALUE.encode()), 30.0),
-            "table.put()": lambda number: slow_put(f"key-{number % 1000}", VALUE),
-            "store.dict()[]": lambda number: held.__setitem__(f"key-{number % 1000}", VALUE),
-        }
-        for write in ways.values():
-            measure(write, given.callers, given.writes)
-        measured: dict[str, list[tuple[float, float]]] = {name: [] for name in ways}
-        for turn in range(given.turns):
-            for name in list(ways)[:: 1 if turn % 2 else -1]:
-                measured[name].append(measure(ways[name], given.callers, given.writes))
-        first = measured["apply(bytes)"]
-        for name, turns in measured.items():
-            rate, cpu = (statistics.median(column) for column in zip(*turns, strict=True))
-            ratios = [(one[0] / other[0], one[1] / other[1]) for one, other in zip(turns, first, strict=True)]
-            of_rate, of_cpu = (statistics.median(column) for column in zip(*ratios, strict=True))
-            compared = f"{of_rate:.2f} of the rate, {of_cpu:.2f} of the CPU"
-            print(f"{name:14s} {rate:8.0f} writes/s, {cpu:.0f} us each; {compared}")
-        for node in nodes:
-            node.stop()
-        end_all(pipes)
+    folder = str(given.folder)
+    pipes = [start(follow, id, folder, members) for id in IDS[1:]]
+    raw, table, store = open_all(IDS[0], folder, members)
+    for pipe in pipes:
+        pipe.recv()
+    nodes = (raw, table.node, store.node)
+    for node in nodes:
+        lead(node)
+    slow_put = table.with_options(timeout_seconds=30.0).put
+    held = store.with_options(timeout_seconds=30.0).dict("values")
+    ways: dict[str, Callable[[int], object]] = {
+        "apply(bytes)": lambda number: raw.apply(b"key-%d=%s" % (number % 1000, VALUE.encode()), 30.0),
+        "table.put()": lambda number: slow_put(f"key-{number % 1000}", VALUE),
+        "store.dict()[]": lambda number: held.__setitem__(f"key-{number % 1000}", VALUE),
+    }
+    for write in ways.values():
+        measure(write, given.callers, given.writes)
+    measured: dict[str, list[tuple[float, float]]] = {name: [] for name in ways}
+    for turn in range(given.turns):
+        for name in list(ways)[:: 1 if turn % 2 else -1]:
+            measured[name].append(measure(ways[name], given.callers, given.writes))
+    first = measured["apply(bytes)"]
+    for name, turns in measured.items():
+        rate, cpu = (statistics.median(column) for column in zip(*turns, strict=True))
+        ratios = [(one[0] / other[0], one[1] / other[1]) for one, other in zip(turns, first, strict=True)]
+        of_rate, of_cpu = (statistics.median(column) for column in zip(*ratios, strict=True))
+        compared = f"{of_rate:.2f} of the rate, {of_cpu:.2f} of the CPU"
+        print(f"{name:14s} {rate:8.0f} writes/s, {cpu:.0f} us each; {compared}")
+    for node in nodes:
+        node.stop()
+    end_all(pipes)
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 """Other replicated stores on this machine, called from Python, compared with geraft: `make bench-peers`.
 
-    python benchmarks/peers.py [--rounds 5] [--seconds 3] [--only etcd zookeeper pysyncobj geraft redis]
+    python benchmarks/peers.py [--rounds 1] [--seconds 3] [--only etcd zookeeper pysyncobj geraft redis]
 
 Three servers each, on loopback and one disk, with values of 100 bytes. etcd and ZooKeeper sync them, as geraft does;
 PySyncObj keeps them in memory. The stores are measured in turns, each alone on the machine. A figure is the median of
@@ -38,6 +38,7 @@ from typing import Any, NamedTuple
 
 import web_worker
 from nodes import IDS, Raw, bench, lead, open_node, start
+from run_limits import parse_and_supervise
 
 import geraft
 from geraft.testing.cluster import free_addresses
@@ -320,7 +321,7 @@ def load(operations: list[Operation], seconds: float) -> Figure:
 
 def measured(kind: type[Store], seconds: float) -> dict[str, Figure]:
     store = kind()
-    with tempfile.TemporaryDirectory(dir=".", ignore_cleanup_errors=True) as folder:
+    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
         try:
             store.start(Path(folder).resolve())
             return store.measure(seconds)
@@ -367,7 +368,7 @@ def rate_of_many(node: geraft.OpenedNode, seconds: float) -> float:
 def geraft_pipelined(seconds: float) -> dict[str, Figure]:
     """Measure a dict on each node, as for PySyncObj. Each write is an entry with its own answer."""
     members = dict(zip(IDS, free_addresses(3), strict=True))
-    with tempfile.TemporaryDirectory(dir=".", ignore_cleanup_errors=True) as folder:
+    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
         pipes = [start(run_raw, id, str(Path(folder).resolve()), members) for id in IDS]
         for pipe in pipes:
             pipe.recv()
@@ -451,10 +452,10 @@ def compare_stores(parts: list[str], rounds: int, seconds: float) -> None:
 
 def main() -> None:
     arguments = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    arguments.add_argument("--rounds", type=int, default=5)
+    arguments.add_argument("--rounds", type=int, default=1)
     arguments.add_argument("--seconds", type=float, default=3.0, help="for each figure, except the web worker's")
     arguments.add_argument("--only", nargs="+", choices=PARTS, default=list(PARTS), help="the parts to measure")
-    given = arguments.parse_args()
+    given = parse_and_supervise(arguments, megabytes=lambda given: 1000 + 100 * given.seconds)
     if given.rounds < 1 or given.seconds <= 0:
         arguments.error("--rounds and --seconds must be above 0")
     if set(given.only) != {"redis"}:

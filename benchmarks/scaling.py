@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Any
 
 from nodes import bench, open_node, resident_bytes, size_below, start
+from run_limits import parse_and_supervise
 
 from geraft.errors import GeraftError
 from geraft.kv import KeyValueApp, get, put
@@ -65,7 +66,7 @@ def grow(pipe: Connection, folder: str, members: dict[str, str], first: int, las
 
 def grown(sizes: list[int]) -> list[dict[str, Any]]:
     rows = []
-    with tempfile.TemporaryDirectory(dir=".") as made:
+    with tempfile.TemporaryDirectory() as made:
         members = {"n1": free_addresses(1)[0]}
         for first, last in zip([0, *sizes], [*sizes, sizes[-1]], strict=True):
             found = start(grow, made, members, first, last).recv()
@@ -120,12 +121,16 @@ def draw(path: str, curves: dict[str, Points]) -> None:
     figure.savefig(path, metadata={"Date": None})
 
 
+def numbers(text: str) -> list[int]:
+    return [int(one) for one in text.split(",")]
+
+
 def main() -> None:
     arguments = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    arguments.add_argument("--values", default="1000,10000,100000,1000000")
+    arguments.add_argument("--values", type=numbers, default="1000,10000,100000,1000000")
     arguments.add_argument("--plot", default="", metavar="FILE")
-    given = arguments.parse_args()
-    rows, sizes, nodes = grown([int(one) for one in given.values.split(",")]), by_value_size(), by_nodes()
+    given = parse_and_supervise(arguments, megabytes=lambda given: 2000 + max(given.values) / 1000)
+    rows, sizes, nodes = grown(given.values), by_value_size(), by_nodes()
     if given.plot:
         draw(
             given.plot,

@@ -14,6 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from nodes import resident_bytes, size_below
+from run_limits import parse_and_supervise
 
 from geraft import RaftNode, SqliteStorage, to_raft_app
 from geraft.kv import KeyValueApp, list_pairs, put
@@ -26,7 +27,9 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--values", type=int, default=100_000)
     parser.add_argument("--value-bytes", type=int, default=100)
-    arguments = parser.parse_args()
+    arguments = parse_and_supervise(
+        parser, megabytes=lambda given: 100 + 4 * given.values * (100 + given.value_bytes) / 1e6
+    )
     count = arguments.values
     with tempfile.TemporaryDirectory(prefix="geraft-sizing-") as made:
         log, bootstrap = Path(made) / "log.db", {"n1": free_addresses(1)[0]}

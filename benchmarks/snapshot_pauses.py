@@ -1,6 +1,6 @@
 """The slowest write beside a snapshot, on three nodes with a steady writer.
 
-    python benchmarks/snapshot_pauses.py [--apps structures kv object] [--items 10000 1000000 3000000]
+    python benchmarks/snapshot_pauses.py [--apps structures kv object] [--items 10000 300000]
 
 The writer runs in the leader's process. Each round has a snapshot of the leader, and an equally long time without one;
 the table has the median of the rounds' slowest writes. Then a follower that has missed entries installs a snapshot.
@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 
 from growth import AT_A_TIME, forget_peak_memory, memory, seconds_of, writing
 from nodes import IDS, lead, start
+from run_limits import parse_and_supervise
 
 import geraft
 from geraft.kv import KeyValueApp, put
@@ -122,7 +123,7 @@ def measure(pipe: Connection, name: str, items: int, folder: str, members: dict[
 
 def row(name: str, items: int) -> list[float]:
     members = dict(zip(IDS, free_addresses(3), strict=True))
-    with tempfile.TemporaryDirectory(dir=".") as folder:
+    with tempfile.TemporaryDirectory() as folder:
         second, third = (start(follow, name, id, folder, members) for id in IDS[1:])
         leader = start(measure, name, items, folder, members)
         while isinstance(message := leader.recv(), str):
@@ -140,8 +141,8 @@ def row(name: str, items: int) -> list[float]:
 def main() -> None:
     arguments = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     arguments.add_argument("--apps", nargs="+", choices=APPS, default=list(APPS))
-    arguments.add_argument("--items", nargs="+", type=int, default=[10_000, 1_000_000, 3_000_000])
-    given = arguments.parse_args()
+    arguments.add_argument("--items", nargs="+", type=int, default=[10_000, 300_000])
+    given = parse_and_supervise(arguments, megabytes=lambda given: 500 + max(given.items) / 400)
     titles = ("without, ms", "beside, ms", "install, ms", "snapshot, s", "peak")
     print(f"{'app':12}{'items':>10}" + "".join(f"{title:>14}" for title in titles), flush=True)
     for name in given.apps:

@@ -13,12 +13,12 @@ import argparse
 import os
 import sqlite3
 import statistics
-import tempfile
 import time
 from collections.abc import Callable
 
 import gevent
 from nodes import IDS, end_all, follow, lead, open_node, start
+from run_limits import parse_and_supervise
 
 from geraft.sql import Database
 from geraft.testing.cluster import free_addresses
@@ -48,41 +48,41 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=3.0)
     parser.add_argument("--turns", type=int, default=3)
     parser.add_argument("--rows", type=int, default=1000, help="of each executemany")
-    options = parser.parse_args()
+    options = parse_and_supervise(parser, megabytes=lambda given: 100 + 200 * given.seconds * given.turns)
     members = dict(zip(IDS, free_addresses(3), strict=True))
     rows = [ROW] * options.rows
-    with tempfile.TemporaryDirectory() as folder:
-        pipes = [start(follow, id, folder, members, Database) for id in IDS[1:]]
-        with open_node(IDS[0], folder, members, Database) as db:
-            for pipe in pipes:
-                pipe.recv()
-            lead(db.node)
-            db.execute(CREATE)
-            local = sqlite3.connect(os.path.join(folder, "local.db"), isolation_level=None)
-            local.execute("pragma journal_mode = wal")
-            local.execute("pragma synchronous = full")
-            local.execute(CREATE)
+    folder = str(options.folder)
+    pipes = [start(follow, id, folder, members, Database) for id in IDS[1:]]
+    with open_node(IDS[0], folder, members, Database) as db:
+        for pipe in pipes:
+            pipe.recv()
+        lead(db.node)
+        db.execute(CREATE)
+        local = sqlite3.connect(os.path.join(folder, "local.db"), isolation_level=None)
+        local.execute("pragma journal_mode = wal")
+        local.execute("pragma synchronous = full")
+        local.execute(CREATE)
 
-            def local_many() -> int:
-                local.execute("begin")
-                local.executemany(INSERT, rows)
-                local.execute("commit")
-                return len(rows)
+        def local_many() -> int:
+            local.execute("begin")
+            local.executemany(INSERT, rows)
+            local.execute("commit")
+            return len(rows)
 
-            ways: dict[str, tuple[Callable[[], int], int]] = {
-                "1 caller": (lambda: db.execute(INSERT, ROW).rowcount, 1),
-                "64 callers": (lambda: db.execute(INSERT, ROW).rowcount, 64),
-                f"executemany, {len(rows)} rows": (lambda: db.executemany(INSERT, rows).rowcount, 1),
-                "local, 1 writer": (lambda: local.execute(INSERT, ROW).rowcount, 1),
-                f"local, executemany, {len(rows)} rows": (local_many, 1),
-            }
-            found: dict[str, list[float]] = {name: [] for name in ways}
-            for _ in range(options.turns):
-                for name, (write, callers) in ways.items():
-                    found[name].append(rate(write, callers, options.seconds))
-            for name, rates in found.items():
-                print(f"{name:32} {statistics.median(rates):10,.0f} rows/s")
-            end_all(pipes)
+        ways: dict[str, tuple[Callable[[], int], int]] = {
+            "1 caller": (lambda: db.execute(INSERT, ROW).rowcount, 1),
+            "64 callers": (lambda: db.execute(INSERT, ROW).rowcount, 64),
+            f"executemany, {len(rows)} rows": (lambda: db.executemany(INSERT, rows).rowcount, 1),
+            "local, 1 writer": (lambda: local.execute(INSERT, ROW).rowcount, 1),
+            f"local, executemany, {len(rows)} rows": (local_many, 1),
+        }
+        found: dict[str, list[float]] = {name: [] for name in ways}
+        for _ in range(options.turns):
+            for name, (write, callers) in ways.items():
+                found[name].append(rate(write, callers, options.seconds))
+        for name, rates in found.items():
+            print(f"{name:32} {statistics.median(rates):10,.0f} rows/s")
+        end_all(pipes)
 
 
 if __name__ == "__main__":

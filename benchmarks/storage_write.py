@@ -15,6 +15,8 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+from run_limits import parse_and_supervise
+
 from geraft.core.entries import EntryBatch, EntryKind
 from geraft.storage import FileStorage, RaftStorage, RocksdbStorage, SqliteStorage
 
@@ -53,11 +55,10 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seconds", type=float, default=2.0, help="of each store in each round")
     parser.add_argument("--rounds", type=int, default=1, help="in each of which the stores take turns")
-    parser.add_argument("--directory", default=None, help="where to write; a new directory in it is used and removed")
     parser.add_argument(
         "--storage", nargs="+", choices=STORAGES, default=[name for name in STORAGES if name != "rocksdb"]
     )
-    arguments = parser.parse_args()
+    arguments = parse_and_supervise(parser, megabytes=lambda given: 100 + 500 * given.seconds)
 
     print("                                                       ms per write                 CPU us")
     print("storage        entries/batch  batches/s  entries/s     p50    p99  p99.9     max  per write")
@@ -66,7 +67,7 @@ def main() -> None:
         cpu_seconds = dict.fromkeys(arguments.storage, 0.0)
         for _ in range(arguments.rounds):
             for name in arguments.storage:
-                with tempfile.TemporaryDirectory(dir=arguments.directory) as directory:
+                with tempfile.TemporaryDirectory() as directory:
                     found, cpu = write_times(STORAGES[name](Path(directory)), batch_entries, arguments.seconds)
                 times[name] += found
                 cpu_seconds[name] += cpu

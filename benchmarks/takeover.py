@@ -13,12 +13,12 @@ import argparse
 import os
 import signal
 import statistics
-import tempfile
 import threading
 import time
 from multiprocessing.connection import Connection
 
 from nodes import IDS, listen_to, open_node, start
+from run_limits import parse_and_supervise
 
 from geraft.testing.cluster import free_addresses, wait_until
 
@@ -63,26 +63,26 @@ def main() -> None:
     arguments = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     arguments.add_argument("--kills", type=int, default=20)
     arguments.add_argument("--alone", action="store_true")
-    given = arguments.parse_args()
+    given = parse_and_supervise(arguments)
     ids = IDS[:1] if given.alone else IDS
     members = dict(zip(ids, free_addresses(len(ids)), strict=True))
     ran, wrote = [], []
-    with tempfile.TemporaryDirectory() as folder:
-        listener, others = Listener(), Listener()
-        for id in ids[1:]:
-            listen_to(start(write_on, id, folder, members), others.listen_to)
-        for _ in range(PROCESSES):
-            listen_to(start(write_on, ids[0], folder, members), listener.listen_to)
-        for _ in range(given.kills):
-            wait_until("a process runs the node", lambda: listener.runs[0], 60.0)
-            time.sleep(2.0)  # until the new process has opened the directory
-            pid, _ = listener.runs
-            listener.runs, listener.answered, listener.since = (0, 0.0), 0.0, time.monotonic()
-            os.kill(pid, signal.SIGKILL)
-            wait_until("another process takes over", lambda: listener.runs[0] and listener.answered, 60.0)
-            ran.append(listener.runs[1] - listener.since)
-            wrote.append(listener.answered - listener.since)
-            listen_to(start(write_on, ids[0], folder, members), listener.listen_to)
+    folder = str(given.folder)
+    listener, others = Listener(), Listener()
+    for id in ids[1:]:
+        listen_to(start(write_on, id, folder, members), others.listen_to)
+    for _ in range(PROCESSES):
+        listen_to(start(write_on, ids[0], folder, members), listener.listen_to)
+    for _ in range(given.kills):
+        wait_until("a process runs the node", lambda: listener.runs[0], 60.0)
+        time.sleep(2.0)  # until the new process has opened the directory
+        pid, _ = listener.runs
+        listener.runs, listener.answered, listener.since = (0, 0.0), 0.0, time.monotonic()
+        os.kill(pid, signal.SIGKILL)
+        wait_until("another process takes over", lambda: listener.runs[0] and listener.answered, 60.0)
+        ran.append(listener.runs[1] - listener.since)
+        wrote.append(listener.answered - listener.since)
+        listen_to(start(write_on, ids[0], folder, members), listener.listen_to)
     for what, seconds in (("another process ran the node", ran), ("the next write was answered", wrote)):
         print(f"{what} after {statistics.median(seconds):.2f} s, {max(seconds):.2f} s at most, of {given.kills} kills")
 

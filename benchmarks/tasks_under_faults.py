@@ -1,6 +1,6 @@
 """Background tasks through rolling restarts of their workers and a loss of the majority: is each carried out once?
 
-    python benchmarks/tasks_under_faults.py [--tasks 20000] [--outage-seconds 120] [--kills 0] [--ways later ...]
+    python benchmarks/tasks_under_faults.py [--tasks 4000] [--outage-seconds 45] [--kills 0] [--ways later ...]
 
 Three nodes run in processes of their own. Each way (`@task`, Celery by default, Celery with late acknowledgement) has
 a sender at n1, and workers at n1 and n2, which get SIGTERM in turn and are replaced. Each tenth task is delayed. When
@@ -10,6 +10,8 @@ A sender that gets an error sends the task again under a new name. The task of t
 all. A task may run again only if its worker was killed with --kills. Celery by default may then lose the tasks that
 had begun. The exit status is 1 after any other loss or repetition, a wrong or missing result, a dead letter, or a
 worker that ends unasked or does not end. The folder with the logs is then kept.
+
+A long run: --tasks 20000 --seconds 240 --outage-seconds 120 --limit-seconds 1800
 """
 
 from __future__ import annotations
@@ -17,15 +19,15 @@ from __future__ import annotations
 import argparse
 import itertools
 import os
-import shutil
 import signal
 import subprocess
 import sys
-import tempfile
 import time
 from collections import defaultdict
 from collections.abc import Callable
 from pathlib import Path
+
+from run_limits import parse_and_supervise
 
 import geraft
 from geraft.structures import Structures
@@ -302,21 +304,21 @@ class Soak:
 def main() -> None:
     arguments = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     arguments.add_argument("--ways", nargs="+", choices=QUEUES, default=[*QUEUES], help="they run side by side")
-    arguments.add_argument("--tasks", type=int, default=20_000, help="of each way")
-    arguments.add_argument("--seconds", type=float, default=240, help="least time of sending, without the outage")
-    arguments.add_argument("--outage-seconds", type=float, default=120)
+    arguments.add_argument("--tasks", type=int, default=4000, help="of each way")
+    arguments.add_argument("--seconds", type=float, default=60, help="least time of sending, without the outage")
+    arguments.add_argument("--outage-seconds", type=float, default=45)
     arguments.add_argument("--lease-seconds", type=float, default=30)
     arguments.add_argument("--restart-seconds", type=int, default=15, help="pause between restarts of workers")
     arguments.add_argument("--kills", type=int, default=0, help="so many restarts use SIGKILL, at most each third")
-    given = arguments.parse_args()
+    given = parse_and_supervise(arguments, keeps_failures=True)
     if min(given.tasks, given.seconds, given.lease_seconds, given.restart_seconds) <= 0:
         arguments.error("--tasks, --seconds, --lease-seconds and --restart-seconds must be greater than 0")
     if min(given.outage_seconds, given.kills) < 0:
         arguments.error("--outage-seconds and --kills must not be negative")
     given.ways = sorted(set(given.ways))
 
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # ends the other processes too
-    soak = Soak(Path(tempfile.mkdtemp(prefix="tasks-")), given)
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # ends the other processes, which have their own groups
+    soak = Soak(given.folder, given)
     report(f"{given.tasks} tasks for each of {given.ways}, logs in {soak.folder}")
     try:
         soak.run()
@@ -331,7 +333,6 @@ def main() -> None:
     )
     if soak.faults:
         sys.exit(1)
-    shutil.rmtree(soak.folder)
 
 
 if __name__ == "__main__":

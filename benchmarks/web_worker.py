@@ -32,6 +32,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from nodes import IDS
+from run_limits import parse_and_supervise
 
 from geraft.testing.cluster import free_addresses
 
@@ -140,7 +141,7 @@ Times = dict[Row, dict[str, list[float]]]
 
 
 def measure(caller: str, rounds: int, seconds: float) -> Times:
-    with tempfile.TemporaryDirectory(dir=".", ignore_cleanup_errors=True) as name, Processes() as processes:
+    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as name, Processes() as processes:
         folder, members = Path(name).resolve(), dict(zip(IDS, free_addresses(3), strict=True))
         nodes = {id: processes.start(caller, "node", str(folder / id), members) for id in IDS}
         leader, _ = nodes[IDS[0]].ask()
@@ -205,7 +206,7 @@ def main() -> None:
     arguments.add_argument("--rounds", type=int, default=ROUNDS)
     arguments.add_argument("--seconds", type=float, default=SECONDS, help="for each cell in each round")
     arguments.add_argument("--caller", choices=CALLERS, help="by default both")
-    given = arguments.parse_args()
+    given = parse_and_supervise(arguments)
     if given.rounds < 1:
         arguments.error("--rounds must be at least 1")
     compare(given.rounds, given.seconds, (given.caller,) if given.caller else CALLERS)

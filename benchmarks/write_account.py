@@ -16,10 +16,11 @@ import select
 import statistics
 import subprocess
 import sys
-import tempfile
 import time
 from collections import defaultdict
 from pathlib import Path
+
+from run_limits import parse_and_supervise
 
 IDS = ("n1", "n2", "n3")
 VALUE = {"user": 7, "text": "x" * 200}
@@ -111,7 +112,7 @@ def main() -> None:
     arguments.add_argument("--callers", type=int, default=1)
     arguments.add_argument("--gevent", action="store_true", help="patch all four processes")
     arguments.add_argument("--serve", nargs=2, help=argparse.SUPPRESS)
-    given = arguments.parse_args()
+    given = parse_and_supervise(arguments)
     if given.serve:
         if given.gevent:
             from gevent import monkey
@@ -121,26 +122,18 @@ def main() -> None:
     from geraft.testing.cluster import free_addresses
 
     members = json.dumps(dict(zip(IDS, free_addresses(3), strict=True)))
-    started = []
-    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
 
-        def start(id: str) -> subprocess.Popen[str]:
-            command = [sys.executable, *sys.argv, "--serve", f"{folder}/{id}", members]
-            started.append(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True))
-            return started[-1]
+    def start(id: str) -> subprocess.Popen[str]:
+        command = [sys.executable, *sys.argv, "--serve", f"{given.folder}/{id}", members]
+        return subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
 
-        try:
-            nodes = {id: start(id) for id in IDS}
-            leader_id = [ask(node, None) for node in nodes.values()][-1]
-            near_id, other_id = (id for id in IDS if id != leader_id)
-            worker = start(near_id)
-            ask(worker, None)
-            named = {"leader": nodes[leader_id], "its follower": nodes[near_id], "other follower": nodes[other_id]}
-            account({"worker": worker, **named}, given.writes)
-        finally:
-            for process in started:
-                process.kill()
-                process.wait()
+    nodes = {id: start(id) for id in IDS}
+    leader_id = [ask(node, None) for node in nodes.values()][-1]
+    near_id, other_id = (id for id in IDS if id != leader_id)
+    worker = start(near_id)
+    ask(worker, None)
+    named = {"leader": nodes[leader_id], "its follower": nodes[near_id], "other follower": nodes[other_id]}
+    account({"worker": worker, **named}, given.writes)
 
 
 if __name__ == "__main__":

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from nodes import bench
+from run_limits import parse_and_supervise
 
 FLOOR = [sys.executable, str(Path(__file__).parent / "floor.py"), "--json"]
 
@@ -34,7 +35,7 @@ def main() -> None:
     arguments = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     arguments.add_argument("--rounds", type=int, default=3)
     arguments.add_argument("--callers", default="1,8,64,512,2000")
-    given = arguments.parse_args()
+    given = parse_and_supervise(arguments)
     print("three nodes, SQLite with synchronous=FULL, values of 100 bytes; median (least to most)")
     print(f"{'callers':>7}  {'geraft, writes/s':28}{'floor, writes/s':28}{'ratio':22}geraft, p50 ms")
     for callers in map(int, given.callers.split(",")):

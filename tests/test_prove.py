@@ -69,6 +69,17 @@ def test_prove_runs_every_seed_once_and_chaos_for_the_requested_time(tmp_path: P
     assert summary.count("chaos seed") == 3
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(("options", "seeds", "chaos_runs"), [((), 600, 1), (("--long", "--seeds", "5"), 5, 5)])
+def test_prove_is_short_unless_the_long_run_is_requested(
+    tmp_path: Path, options: tuple[str, ...], seeds: int, chaos_runs: int
+) -> None:
+    code, said = prove("--geraft", pretend(tmp_path), *options)
+    summary = said.partition("\nprove: ok")[2]
+    assert (code, summary.count("chaos seed")) == (0, chaos_runs)
+    assert f"seeds {seeds} of {seeds}," in summary
+
+
 @pytest.mark.parametrize(
     ("bad", "failed"),
     [
@@ -91,6 +102,7 @@ def test_one_failure_fails_prove_and_is_reported(tmp_path: Path, bad: dict[str, 
     assert "bad_seed" not in bad or "two leaders in term 4" in said
 
 
+@pytest.mark.slow
 def test_part_that_can_not_run_fails_prove(tmp_path: Path) -> None:
     code, said = prove("--geraft", f"{sys.executable} {tmp_path}/nowhere.py", "--seeds", "3", "--chaos-seconds", "10")
     assert code == 1

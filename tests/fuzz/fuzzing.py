@@ -85,6 +85,8 @@ HERE = Path(__file__).resolve().parent
 CORPUS = HERE / "corpus"
 FOUND = HERE / "found"
 PACKAGE = str(Path(geraft.__file__).parent)
+SPARE_SECONDS = 300
+"""The time limit of a run is this much above the time of its targets. It ends a decoder that hangs."""
 
 
 @dataclass(frozen=True)
@@ -765,12 +767,17 @@ def write_corpus() -> None:
 
 
 def main() -> int:
+    sys.path.append(str(HERE.parent.parent / "benchmarks"))
+    from run_limits import parse_and_supervise
+
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("targets", nargs="*", metavar="TARGET", default=list(TARGETS), help=", ".join(TARGETS))
-    parser.add_argument("--seconds", type=float, default=30.0, help="for each target")
+    parser.add_argument("--seconds", type=float, default=12.0, help="for each target")
     parser.add_argument("--seed", type=int, default=None)
     parser.add_argument("--write-corpus", action="store_true")
-    options = parser.parse_args()
+    options = parse_and_supervise(
+        parser, seconds=lambda given: len(given.targets) * given.seconds + SPARE_SECONDS, megabytes=lambda given: 100
+    )
     if options.write_corpus:
         write_corpus()
         return 0
