@@ -36,17 +36,21 @@ HERE = Path(__file__).resolve().parent
 DOCUMENTED = (
     "geraft",
     "geraft.client",
+    "geraft.db",
+    "geraft.db.dialect",
     "geraft.errors",
     "geraft.feeds",
     "geraft.files",
     "geraft.kv",
     "geraft.objects",
+    "geraft.objects.history",
     "geraft.plugins",
     "geraft.recovery",
     "geraft.rights",
     "geraft.security.at_rest",
     "geraft.service",
     "geraft.signals",
+    "geraft.sites",
     "geraft.sql",
     "geraft.storage.segment",
     "geraft.structures",
@@ -58,6 +62,7 @@ DOCUMENTED = (
     "geraft.testing.models",
     "geraft.testing.objects",
     "geraft.testing.power_loss",
+    "geraft.testing.pytest_plugin",
     "geraft.testing.simulation",
     "geraft.testing.storage_suite",
     "geraft.web",
@@ -66,13 +71,17 @@ DOCUMENTED = (
     "geraft_audit",
     "geraft_django",
     "geraft_django.cache",
+    "geraft_django.db.base",
+    "geraft_django.locks",
     "geraft_django.middleware",
     "geraft_django.sessions",
+    "geraft_django.signals",
     "geraft_django.test",
     "geraft_django.urls",
     "geraft_flask",
     "geraft_flask.cache",
     "geraft_flask.rate_limits",
+    "geraft_jobs",
     "geraft_jobs.apscheduler",
     "geraft_jobs.celery",
     "geraft_otel",
@@ -83,6 +92,13 @@ DOCUMENTED = (
 
 PATHS = ("/", "/health", "/ready", "/v1/openapi.json")
 """Paths of a node's port that are not in its OpenAPI document."""
+
+DB_API = (
+    "apilevel paramstyle threadsafety sqlite_version sqlite_version_info Binary Date Time Timestamp Warning Error"
+    " InterfaceError DatabaseError DataError OperationalError IntegrityError InternalError ProgrammingError"
+    " NotSupportedError PARSE_COLNAMES PARSE_DECLTYPES complete_statement register_adapter register_converter"
+)
+"""Names of the module sqlite3 that geraft.db offers without listing them. Their values depend on the installation."""
 
 
 def released_names() -> set[str]:
@@ -148,7 +164,7 @@ def _facts_of_module(module: str) -> Iterator[str]:
 def _facts_of_class(name: str, kind: type) -> Iterator[str]:
     yield from _facts_of_call(name, kind)
     for base in kind.__mro__[1:-1]:
-        if base.__module__ in ("builtins", "geraft.errors", "geraft.app"):
+        if base.__module__ in ("builtins", "sqlite3", "geraft.errors", "geraft.db.errors", "geraft.app"):
             yield f"{name}: is a {base.__name__}"
     for method in sorted(getattr(kind, "__abstractmethods__", ())):
         yield f"{name}: needs {method} in a subclass"
@@ -268,6 +284,39 @@ def _group(main: Any) -> Any:
     return max(groups, key=lambda group: len(group.list_commands(click.Context(group))))
 
 
+# Databases ------------------------------------------------------------------------------------------------------------
+
+
+def facts_of_databases() -> Iterator[str]:
+    """Return what geraft.db shares with sqlite3, the URLs of the dialect, and the OPTIONS of Django's backend."""
+    from django.db.utils import load_backend
+    from geraft_django.db.options import DEFAULTS
+    from sqlalchemy import make_url
+
+    import geraft.db
+    from geraft.db.dialect import PARAMETERS
+    from geraft.structures import Structures
+    from geraft.testing.cluster import free_addresses
+
+    yield from (f"geraft.db: has {name}" for name in DB_API.split() if hasattr(geraft.db, name))
+    with tempfile.TemporaryDirectory() as directory:
+        store = geraft.open(directory, Structures, id="n1", members={"n1": free_addresses(1)[0]}, timeout_seconds=30)
+        with store, contextlib.closing(geraft.db.connect(store)) as connection:
+            for kind, instance in ((sqlite3.Connection, connection), (sqlite3.Cursor, connection.cursor())):
+                for name in {*dir(kind), "autocommit"} & {*dir(instance)}:  # sqlite3 has autocommit from Python 3.12 on
+                    if not name.startswith("_"):
+                        yield f"geraft.db:{kind.__name__}.{name}: is there"
+
+    dialect = make_url("geraft://").get_dialect()
+    yield f"sqlalchemy geraft://: has the name {dialect.name}"
+    yield from (f"sqlalchemy geraft://: takes {name}" for name in PARAMETERS)
+    if "transaction_mode" in dialect.connection_characteristics:
+        yield "sqlalchemy geraft://: has the execution option transaction_mode"
+
+    yield f"django geraft_django.db: has the vendor {load_backend('geraft_django.db').DatabaseWrapper.vendor}"
+    yield from (f"django geraft_django.db: takes {key}, by default {_shown(value)}" for key, value in DEFAULTS.items())
+
+
 # Interfaces of a running node
 
 
@@ -380,7 +429,8 @@ def surface(names: set[str]) -> set[str]:
         *facts_of_signals(),
         *facts_of_rpcs(),
         *facts_of_commands(),
-        *facts_of_a_node(),
+        *facts_of_a_node(),  # before any other node, as the first one loads the plugins with their settings
+        *facts_of_databases(),
     }
 
 

@@ -7,6 +7,7 @@ import os
 import re
 import subprocess
 import sys
+import tomllib
 from collections.abc import Iterator
 
 import pytest
@@ -81,6 +82,32 @@ def test_each_kind_of_loss_is_noticed(lost: str) -> None:
     without = {fact for fact in facts if fact != lost}
     assert differences(facts, without) == [lost]
     assert differences(without, facts) == []
+
+
+def test_each_release_has_a_recorded_surface() -> None:
+    assert set(RELEASES) == set(tomllib.loads((HERE / "releases.toml").read_text()).values())
+    for release, facts in RELEASES.items():
+        assert "metric geraft_role: has the label role" in facts, f"{release} was recorded without its plugins"
+
+
+@pytest.mark.parametrize(
+    "lost",
+    [
+        "geraft.db:connect: is there",
+        "geraft.db:Connection: takes idle_seconds",
+        "geraft.db:Connection.row_factory: is there",
+        "geraft.db:Locked: is a OperationalError",
+        "geraft.db: has IntegrityError",
+        "geraft.db.dialect:Dialect.stop_node: is there",
+        "sqlalchemy geraft://: takes transaction_mode",
+        "geraft_django.db.base:DatabaseWrapper: is there",
+        "django geraft_django.db: takes timeout, by default 20.0",
+        "geraft db import: is there",
+    ],
+)
+def test_loss_in_databases_or_their_backends_is_noticed(lost: str) -> None:
+    facts = RELEASES["f8d2845"]
+    assert differences(facts, facts - {lost}) == [lost]
 
 
 def test_a_lost_route_is_noticed() -> None:
