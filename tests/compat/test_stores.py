@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import json
+import sqlite3
 import subprocess
 import sys
 import tarfile
+import tomllib
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import pytest
+
+from geraft.pages.file import find_stores
 
 STORES = Path(__file__).parent / "stores"
 RELEASES = sorted(path.name.removesuffix(".tar.xz") for path in STORES.glob("*.tar.xz"))
@@ -32,8 +37,31 @@ def parts() -> list[tuple[str, str]]:
     return found
 
 
+def unpack(release: str, directory: Path) -> dict[str, Any]:
+    """Unpack the stores of a release, and return what each part must hold."""
+    with tarfile.open(STORES / f"{release}.tar.xz") as archive:
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # since 3.11.4
+        archive.extractall(directory)
+    return json.loads((directory / "held.json").read_text())
+
+
+def read(part: str, directory: Path) -> dict[str, Any]:
+    """Return what the present code finds in a part."""
+    done = subprocess.run(
+        [sys.executable, "-c", READ, part, str(directory / part)],
+        cwd=STORES,
+        capture_output=True,
+        text=True,
+        timeout=240,
+        check=False,
+    )
+    assert done.returncode == 0, done.stderr
+    return json.loads(done.stdout.splitlines()[-1])
+
+
 def test_all_releases_that_programs_rely_on_have_stores() -> None:
-    assert {"32fb3bf", "614f0cd", "72b142d"} <= set(RELEASES)
+    assert set(tomllib.loads((STORES.parent / "releases.toml").read_text()).values()) <= set(RELEASES)
+    assert {("f8d2845", "databases"), ("f8d2845", "models")} <= set(parts())
 
 
 @pytest.mark.essential
@@ -44,18 +72,31 @@ def test_data_of_an_earlier_release_is_complete(release: str, part: str, tmp_pat
         pytest.importorskip("rocksdict", reason="needs the extra rocksdb")
         if sys.platform != "linux":
             pytest.skip("RocksdbStorage needs Linux")
-    with tarfile.open(STORES / f"{release}.tar.xz") as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # since 3.11.4
-        archive.extractall(tmp_path)
-    held = json.loads((tmp_path / "held.json").read_text())[part]
+    held = unpack(release, tmp_path)[part]
     for life in ("first", "second"):  # the second time the store has the present format
-        done = subprocess.run(
-            [sys.executable, "-c", READ, part, str(tmp_path / part)],
-            cwd=STORES,
-            capture_output=True,
-            text=True,
-            timeout=240,
-            check=False,
-        )
-        assert done.returncode == 0, done.stderr
-        assert json.loads(done.stdout.splitlines()[-1]) == held, f"in its {life} life"
+        assert read(part, tmp_path) == held, f"in its {life} life"
+
+
+def test_stored_databases_have_page_stores_a_snapshot_and_later_commits(tmp_path: Path) -> None:
+    unpack("f8d2845", tmp_path)
+    node = tmp_path / "databases" / "n1"
+    snapshot = max(node.glob("snapshots/snapshot-*"))
+    assert b"geraft databases 1" in snapshot.read_bytes()
+    is_ahead = {}
+    for store in find_stores(str(node / "databases")):
+        with closing(sqlite3.connect(store.path)) as pages:
+            (index,) = pages.execute("SELECT entry_index FROM head").fetchone()
+        is_ahead[store.name] = index > int(snapshot.name.removeprefix("snapshot-"))
+    assert is_ahead == {"default": True, "Archive": False, "late": True}
+
+
+@pytest.mark.slow
+def test_lost_commits_of_a_database_are_noticed(tmp_path: Path) -> None:
+    held = unpack("f8d2845", tmp_path)["databases"]
+    wal = tmp_path / "databases" / "n1" / "log.db-wal"
+    content = wal.read_bytes()
+    wal.write_bytes(content[: content.index(b"after the snapshot")])  # the only row of the database `late`
+    found = read("databases", tmp_path)
+    assert found["backup"] == held["backup"]
+    for how in ("with its page stores", "from snapshot and log"):
+        assert {name for name in held[how] if found[how][name] != held[how][name]} == {"late", "beside"}

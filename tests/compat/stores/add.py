@@ -1,7 +1,8 @@
 """Add the stored data of a release to this folder: python tests/compat/stores/add.py COMMIT [NAME]
 
 Takes the code of the commit from the history of this repository, lets it write every part of stored_data.py, and packs
-the result as NAME.tar.xz, by default COMMIT.tar.xz. The nodes listen on 127.0.0.1, ports 7700 to 7703.
+the result as NAME.tar.xz, by default COMMIT.tar.xz. The nodes listen on 127.0.0.1, ports 7700 to 7703;
+those of the part `models` choose their ports.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import shutil
 import subprocess
 import sys
 import tarfile
@@ -18,8 +20,8 @@ from pathlib import Path
 from stored_data import PARTS
 
 HERE = Path(__file__).resolve().parent
-LEFT_OUT = re.compile(r"LOCK|LOG(\.old.*)?|.*(\.sock|\.lock|\.identity|-shm)")
-"""Files without data: sockets, locks, and logs of RocksDB."""
+LEFT_OUT = re.compile(r"LOCK|LOG(\.old.*)?|.*(\.sock|\.lock|\.identity|\.processes|-shm)")
+"""Files without data: sockets, locks, lists of processes, and logs of RocksDB."""
 
 
 def packed(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
@@ -36,15 +38,16 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as made:
         source, data = Path(made) / "source", Path(made) / "data"
         source.mkdir()
-        files = subprocess.run(
-            ["git", "archive", commit, "geraft"], cwd=HERE.parents[2], check=True, capture_output=True
-        )
+        files = subprocess.run(["git", "archive", commit], cwd=HERE.parents[2], check=True, capture_output=True)
         subprocess.run(["tar", "-x"], cwd=source, input=files.stdout, check=True)
+        for script in ("stored_data.py", "bank.py"):  # a node stores the path of its class, which must not be ours
+            shutil.copy(HERE / script, made)
+        path = os.pathsep.join(map(str, [source, *source.glob("plugins/*")]))
         held, failed = {}, []
         for part in PARTS:
             done = subprocess.run(
-                [sys.executable, str(HERE / "stored_data.py"), part, str(data / part)],
-                env={**os.environ, "PYTHONPATH": str(source), "PYTHONDONTWRITEBYTECODE": "1"},
+                [sys.executable, f"{made}/stored_data.py", part, str(data / part)],
+                env={**os.environ, "PYTHONPATH": path, "PYTHONDONTWRITEBYTECODE": "1"},
                 capture_output=True,
                 text=True,
                 check=False,
@@ -60,8 +63,8 @@ def main() -> None:
             sys.exit(1)
         (data / "held.json").write_text(json.dumps(held, indent=1))
         with tarfile.open(HERE / f"{name}.tar.xz", "w:xz", preset=9) as archive:
-            for path in [data / "held.json", *(data / part for part in held)]:
-                archive.add(path, path.name, filter=packed)
+            for member in ["held.json", *held]:
+                archive.add(data / member, member, filter=packed)
     print(f"{name}.tar.xz: {', '.join(held)}, {(HERE / f'{name}.tar.xz').stat().st_size} bytes")
 
 

@@ -12,12 +12,16 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import subprocess
 import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
+from datetime import UTC, datetime
+from decimal import Decimal
+from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
@@ -336,7 +340,154 @@ def _positions(node: Any, names: Any) -> Iterator[tuple[str, int]]:
             yield name, next(feed).index - 1
 
 
-PARTS = ("cluster", "groups", "structures", "sql", "objects")
+# Databases of geraft.db, and a backup of them -------------------------------------------------------------------------
+
+DATABASES = ("default", "Archive", "late")
+"""The name of a page store escapes capital letters. The database `late` is in no snapshot."""
+
+
+def _databases(store: Any) -> Held:
+    """Return the content of each database and of the structures. A digest stands for the rows."""
+    import geraft.db
+
+    found: Held = {"beside": store.dict("beside").copy()}
+    for name in DATABASES:
+        with closing(geraft.db.connect(store, name)) as connection:
+            tables = [table for (table,) in connection.execute("select name from sqlite_master where type = 'table'")]
+            rows = {table: connection.execute(f"select * from {table}").fetchall() for table in tables}
+            found[name] = {
+                "schema": [sql for (sql,) in connection.execute("select sql from sqlite_master where sql not null")],
+                "rows": {table: [len(one), sha256(repr(one).encode()).hexdigest()] for table, one in rows.items()},
+                "integrity": connection.execute("pragma integrity_check").fetchone()[0],
+            }
+    return found
+
+
+def write_databases(directory: Path) -> Held:
+    import geraft.db
+    from geraft.structures import Structures
+
+    config = Config(trailing_entries=1, command_bytes_max=64 * 1024)  # a larger transaction stages its pages
+    store = geraft.open(directory / "n1", Structures, id="n1", members={"n1": address(0)}, config=config)
+    shop, archive, late = (geraft.db.connect(store, name, isolation_level=None) for name in DATABASES)
+    shop.executescript(
+        "create table orders (id integer primary key, item text not null unique, price real, picture blob);"
+        "create index by_price on orders (price);"
+        "create table log (id integer references orders, what text);"
+        "create trigger noted after insert on orders begin insert into log values (new.id, 'came'); end;"
+    )
+    insert = "insert into orders (item, price, picture) values (?, ?, ?)"
+    for number in range(20):
+        shop.execute(insert, (f"żółć {number}", number / 2, bytes([number]) * 300))
+    archive.execute("create table years as select 2025 as year")
+    store.node.take_snapshot()
+    archive.execute("insert into years values (2026)")
+    store.dict("beside")["before"] = "the snapshot"
+    store.node.take_snapshot()  # the log is cut behind the older of two snapshots
+    wait_until(lambda: store.node.status().log_base_index > 0)
+    backup = [sys.executable, "-m", "geraft", "backup", str(directory / "backup"), "--seeds", address(0)]
+    subprocess.run(backup, check=True, stdout=sys.stderr)
+    backed_up = _databases(store)
+
+    shop.execute("update orders set price = price + 1 where id < 9")
+    shop.execute(insert, ("large", None, b"\x00\xff" * 50_000))
+    shop.execute("delete from log where id > 15")
+    late.execute("create table notes as select 'after the snapshot' as note")
+    store.dict("beside")["after"] = "the snapshot"
+    committed = _databases(store)
+    archive.execute("begin immediate")  # the process ends with the write lease, and without a commit
+    archive.execute("delete from years")
+    return {"with its page stores": committed, "from snapshot and log": committed, "backup": backed_up}
+
+
+def read_databases(directory: Path, held: Held) -> Held:
+    import geraft.db
+    from geraft.structures import Structures
+
+    rebuilt, restored = (directory / f"{name} {time.time_ns()}" for name in ("rebuilt", "restored"))
+    shutil.copytree(directory / "n1", rebuilt, ignore=shutil.ignore_patterns("databases", "*.sock"))
+    options = ["--id", "n1", "--data-dir", str(restored), "--bootstrap", f"n1={address(9)}"]
+    options += ["--app", "geraft.structures:Structures"]
+    subprocess.run([sys.executable, "-m", "geraft", "restore", str(directory / "backup"), *options], check=True)
+    found = {}
+    for how, path in (
+        ("with its page stores", directory / "n1"),
+        ("from snapshot and log", rebuilt),
+        ("backup", restored),
+    ):
+        with geraft.open(path, Structures, id="n1", listen=ANY_ADDRESS, timeout_seconds=TIMEOUT_SECONDS) as store:
+            found[how] = _databases(store)
+            with closing(geraft.db.connect(store, isolation_level=None)) as connection:  # it can still be written
+                connection.executescript("create table new (id); drop table new")
+    return found
+
+
+# Models of Django and SQLAlchemy, in directories that only their settings name ----------------------------------------
+
+ALIASES = ("default", "archive")
+
+
+def _django_model(directory: Path) -> Any:
+    import django
+    from django.conf import settings
+    from django.db import models
+
+    settings.configure(
+        INSTALLED_APPS=["geraft_django"],
+        SECRET_KEY=KEY,
+        GERAFT={"DIRECTORY": directory / "django"},
+        DATABASES={alias: {"ENGINE": "geraft_django.db"} for alias in ALIASES},
+    )
+    django.setup()
+
+    class Order(models.Model):
+        id = models.AutoField(primary_key=True)
+        price = models.DecimalField(max_digits=8, decimal_places=2)
+        placed = models.DateTimeField()
+        items = models.JSONField()
+
+        class Meta:
+            app_label = "shop"
+
+    return Order
+
+
+def _sqlalchemy_table(directory: Path) -> tuple[Any, Any]:
+    from sqlalchemy import JSON, Column, DateTime, MetaData, Table, create_engine
+
+    (directory / "sqlalchemy").mkdir(exist_ok=True)
+    table = Table("stock", MetaData(), Column("counted", DateTime), Column("items", JSON))
+    return create_engine(f"geraft://{directory}/sqlalchemy"), table
+
+
+def _models(model: Any, engine: Any, table: Any) -> Held:
+    found = {alias: [list(map(str, row)) for row in model.objects.using(alias).values_list()] for alias in ALIASES}
+    with engine.connect() as connection:
+        return {**found, "stock": [list(map(str, row)) for row in connection.execute(table.select())]}
+
+
+def write_models(directory: Path) -> Held:
+    from django.db import connections
+
+    import geraft.db  # noqa: F401  # a release without databases ends here
+
+    model, (engine, table) = _django_model(directory), _sqlalchemy_table(directory)
+    placed = datetime(2026, 1, 2, 3, 4, 5, 6, tzinfo=UTC)
+    for alias in ALIASES:
+        with connections[alias].schema_editor() as editor:
+            editor.create_model(model)
+        model.objects.using(alias).create(price=Decimal("1.50"), placed=placed, items={alias: [1, None]})
+    with engine.begin() as connection:
+        table.create(connection)
+        connection.execute(table.insert().values(counted=placed, items={"tea": 5}))
+    return _models(model, engine, table)
+
+
+def read_models(directory: Path, held: Held) -> Held:
+    return _models(_django_model(directory), *_sqlalchemy_table(directory))
+
+
+PARTS = ("cluster", "groups", "structures", "sql", "objects", "databases", "models")
 
 
 def main() -> None:
