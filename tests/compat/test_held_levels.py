@@ -1,11 +1,16 @@
-"""What this release writes at a held feature level, the release of that level applies with the same outcome."""
+"""Released feature levels never change.
+
+What this release writes at a held feature level, the release of that level applies with the same outcome.
+"""
 
 from __future__ import annotations
 
 import json
 import os
+import pickle
 import subprocess
 import sys
+import tomllib
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -13,6 +18,8 @@ from typing import Any
 
 import msgpack
 import pytest
+from differential.machines import MACHINES
+from differential.replicas import Replica
 from replay_structures import replay
 from structures_tour import use_everything
 
@@ -31,14 +38,25 @@ from geraft.testing.memory import MemoryCluster
 pytestmark = pytest.mark.slow
 
 HERE = Path(__file__).resolve().parent
-COMMITS = {1: "614f0cd", 2: "72b142d"}
-"""The released commit of each feature level that can be held."""
+COMMITS = {1: "614f0cd", 2: "72b142d", 3: "f8d2845"}
+"""The commit of the release that introduced each feature level."""
 Export = Callable[..., Path]
 
 COMMANDS = """
 import json
 from geraft.structures import Structures
 print(json.dumps({one.name: one.parameters for one in Structures._geraft_methods.values() if one.noun == "command"}))
+"""
+ROWS = """
+import json
+from geraft.common.versions import FEATURE_LEVELS
+print(json.dumps(FEATURE_LEVELS))
+"""
+LOGS = """
+import pickle, sys
+sys.path.append(sys.argv[1])
+from differential import MACHINES, generated_log
+pickle.dump({name: generated_log(name, 1, 3, 400) for name in MACHINES}, sys.stdout.buffer)
 """
 NODE = """
 import sys
@@ -131,8 +149,27 @@ def calls_in(command: bytes) -> Iterator[tuple[str, int]]:
         yield unseal(sealed)[2], len(parts)
 
 
-def test_each_level_that_can_be_held_has_a_released_commit() -> None:
-    assert list(COMMITS) == [level.number for level in FEATURE_LEVELS[1:-1]]
+def test_each_level_that_is_released_or_can_be_held_has_its_commit() -> None:
+    releases = tomllib.loads((HERE / "releases.toml").read_text())
+    fixed = [level for level in FEATURE_LEVELS[1:] if level.release in releases or level.number < FEATURE_LEVEL]
+    assert {level.number: releases.get(level.release) for level in fixed} == COMMITS
+
+
+def test_rows_of_released_levels_are_unchanged(export: Export) -> None:
+    newest = max(COMMITS)
+    released = json.loads(run(export(COMMITS[newest], "geraft"), "-c", ROWS))
+    assert json.loads(json.dumps(FEATURE_LEVELS[: newest + 1])) == released
+
+
+def test_logs_of_0_3_0_have_the_same_answers_hashes_and_states_at_level_3(export: Export) -> None:
+    """The release generates a log for each of its state machines, among them SQL and the databases."""
+    source = export(COMMITS[3], "geraft", "tests/differential")
+    logs = pickle.loads(run(source, "-c", LOGS, source / "tests"))
+    assert {"structures", "objects", "sql", "databases"} <= set(logs)
+    for name, log in logs.items():
+        with Replica(MACHINES[name], log) as replica:
+            replica.run()  # raises Difference
+        assert replica.applied >= 400
 
 
 @pytest.mark.parametrize("level", COMMITS)

@@ -61,7 +61,10 @@ print(count)
 
 
 @pytest.mark.slow  # exports and imports a release
-def test_release_loads_pickles_of_the_public_value_classes(export: Callable[..., Path]) -> None:
+@pytest.mark.parametrize(("commit", "count"), [("72b142d", 17), ("f8d2845", 17)])
+def test_release_loads_pickles_of_the_public_value_classes(
+    commit: str, count: int, export: Callable[..., Path]
+) -> None:
     """During a rolling upgrade, workers of two releases share a cache."""
     classes = [
         (package.__name__, name, pickle.dumps(value))
@@ -70,14 +73,14 @@ def test_release_loads_pickles_of_the_public_value_classes(export: Callable[...,
         if isinstance(value := getattr(package, name), type)
         and (dataclasses.is_dataclass(value) or issubclass(value, tuple | enum.Enum | Exception))
     ]
-    release = export("72b142d", "geraft")
+    release = export(commit, "geraft")
     environment = {**os.environ, "PYTHONPATH": str(release)}
     command, pickled = [sys.executable, "-c", LOAD_CLASSES], pickle.dumps(classes)
     done = subprocess.run(
         command, input=pickled, cwd=release, env=environment, capture_output=True, timeout=60, check=False
     )
     assert done.returncode == 0, done.stderr.decode()
-    assert int(done.stdout) == 17
+    assert int(done.stdout) == count
 
 
 def test_annotations_of_a_class_with_an_earlier_path_are_resolved() -> None:

@@ -1,6 +1,6 @@
 """Upgrades a cluster of a released commit, node by node, while clients write and the leader moves. Nothing may be lost.
 
-    python tests/integration/rolling_upgrades.py --runs 10 first 0.1.0 0.2.0
+    python tests/integration/rolling_upgrades.py --runs 10 first 0.1.0 0.2.0 0.3.0
 
 After each step all nodes have the same commands in the same order. At the end every acknowledged write is in the state
 once, and none twice. Ends with 1 if any run fails. Needs a clone with its history.
@@ -282,7 +282,8 @@ def roll(directory: Path, old: Path, seed: int) -> dict[str, int]:
 def there_and_back(directory: Path, old: Path, seed: int) -> dict[str, int]:
     """Run an upgrade with the feature level of the old release held, and then a downgrade of each node."""
     with upgrading(directory, old, ROOT, seed) as upgrade:
-        level = max(upgrade.client.status().feature_level_supported, 1)  # 0.1.0 does not report it
+        status = wait_until("a node reports its status", upgrade.client.status, STEP_SECONDS)
+        level = max(status.feature_level_supported, 1)  # 0.1.0 does not report it
         for id in upgrade.members:
             upgrade.replace(id, ROOT, f"feature_level_max={level}")
         upgrade.move_leader()
