@@ -252,6 +252,8 @@ def main() -> None:
         raise SystemExit(f"Django, geraft-django or APSW is missing: {MISSING}")
     if (postgresql := find_postgresql()) is None:
         print("PostgreSQL is left out: apt-get install postgresql, and make .venv/peers for psycopg")
+    # PostgreSQL takes too long to end at SIGTERM, so this process must reach the clean-up that sends it SIGQUIT.
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
     relay = Relay(given.delay_ms / 1000)
     if given.delay_ms:
         round_trip_ms = relay.measure_round_trip_seconds() * 1000
