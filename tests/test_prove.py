@@ -70,7 +70,7 @@ def test_prove_runs_every_seed_once_and_chaos_for_the_requested_time(tmp_path: P
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("options", "seeds", "chaos_runs"), [((), 600, 1), (("--long", "--seeds", "5"), 5, 5)])
+@pytest.mark.parametrize(("options", "seeds", "chaos_runs"), [((), 400, 1), (("--long", "--seeds", "5"), 5, 5)])
 def test_prove_is_short_unless_the_long_run_is_requested(
     tmp_path: Path, options: tuple[str, ...], seeds: int, chaos_runs: int
 ) -> None:
@@ -117,20 +117,20 @@ def test_prove_parses_the_output_of_the_simulator() -> None:
     assert "seeds 10 of 10, violations 0" in said
 
 
-def prove_differential(tmp_path: Path, bad: str) -> tuple[int, str]:
+def prove_differential(tmp_path: Path, bad: str, *sizes: str) -> tuple[int, str]:
     """Run a pretended differential test that fails where its surroundings have the words `bad`."""
     program, python = tmp_path / "differential.py", tmp_path / "python"
     program.write_text(DIFFERENTIAL_PRETENDER.format(bad=bad))
     python.write_text(f'#!/bin/sh\nWRAPPED="newer python" exec {sys.executable} "$@"\n')
     python.chmod(0o755)
     options = "--seeds", "0", "--chaos-seconds", "0", "--entries", "400", "--differential", str(program)
-    return prove(*options, NEWER_PYTHON=str(python), NEWER_SQLITE="libm.so.6")
+    return prove(*options, *sizes, NEWER_PYTHON=str(python), NEWER_SQLITE="libm.so.6")
 
 
 @pytest.mark.linux
 @pytest.mark.slow
 def test_prove_runs_the_differential_tests_also_with_the_newer_sqlite_and_python(tmp_path: Path) -> None:
-    code, said = prove_differential(tmp_path, "nowhere")
+    code, said = prove_differential(tmp_path, "nowhere", "--long")
     assert code == 0
     assert said.partition("\nprove: ok")[2].splitlines()[1:] == [
         "  differential: sql: seeds 1 to 2, own library own python, --entries 400",
@@ -139,6 +139,13 @@ def test_prove_runs_the_differential_tests_also_with_the_newer_sqlite_and_python
         "  differential: sql: seeds 1 to 2, libm.so.6 newer python, --entries 100 --level 3"
         f" --other-python {sys.executable}",
     ]
+
+
+@pytest.mark.linux
+@pytest.mark.slow
+def test_short_run_of_prove_has_short_logs_in_each_pass(tmp_path: Path) -> None:
+    code, said = prove_differential(tmp_path, "nowhere")
+    assert (code, said.partition("\nprove: ok")[2].count(" --length 400\n")) == (0, 4)
 
 
 @pytest.mark.linux
