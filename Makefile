@@ -10,6 +10,7 @@ INSTALL := -m pip --disable-pip-version-check --quiet install --no-build-isolati
 # Without stored bytecode, each of the hundreds of processes that the tests start would compile its modules again.
 unexport PYTHONDONTWRITEBYTECODE
 VERSIONS := 3.11 3.12 3.13 3.14
+DJANGO6_VERSIONS := $(filter-out 3.11,$(VERSIONS))
 OTHER_VERSIONS = $(filter-out $(shell $(PYTHON) -c 'import sys; print("%d.%d" % sys.version_info[:2])'),$(VERSIONS))
 PLUGINS := $(addprefix -e ,$(dir $(wildcard plugins/*/setup.cfg)))
 SETTINGS := setup.cfg pyproject.toml $(wildcard plugins/*/setup.cfg)
@@ -20,14 +21,14 @@ SUBMAKE := $(MAKE) --no-print-directory --silent
 SIDE_BY_SIDE := -n 4 --dist loadfile --no-loadscope-reorder --max-worker-restart 2
 
 .DEFAULT_GOAL := help
-.PHONY: help demo page test tests test-fast test-rest test-long test-pythons test-lowest environments prove fuzz \
-	lint types fix proto bench bench-peers bench-models docs release clean
+.PHONY: help demo page test tests test-fast test-guards test-rest test-all test-long test-pythons test-lowest \
+	test-django6 environments prove fuzz lint types fix proto bench bench-peers bench-models docs release clean
 
 help: ## Show this list
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "make %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
-demo: $(VENV)/runtime ## Three nodes on real disks: kill the leader under load, lose nothing (about 20 s)
-	$(BIN)/geraft demo
+demo: $(VENV)/site ## Three copies of a Django site take orders: kill the leader, lose nothing (about 30 s)
+	$(BIN)/python examples/django_site/demo.py $(ARGS)
 
 page: $(VENV)/runtime ## Three temporary nodes and their web page, until Ctrl-C
 	@$(BIN)/python -c "import geraft_web" 2>/dev/null || PYTHONWARNINGS=ignore $(BIN)/python $(INSTALL) -e plugins/geraft-web
@@ -41,8 +42,18 @@ tests: $(VENV)/dev
 	@[ -d tests/__pycache__ ] || $(BIN)/python -m pytest -q --collect-only >/dev/null || true
 	$(BIN)/python -m pytest -q -m "not long and (not slow or essential)" $(SIDE_BY_SIDE)
 
-test-rest: $(VENV)/dev ## All other tests, except those that take minutes each: about ten minutes
+test-guards: $(VENV)/dev ## The slower tests that CI runs after `make test`: about six minutes
+	$(BIN)/python -m pytest -q -m "slow and not essential and not long and not extended" $(SIDE_BY_SIDE)
+
+test-rest: $(VENV)/dev ## The same, and those of tests/not_in_ci.txt: about 15 minutes
+	tools/install-chromium
 	$(BIN)/python -m pytest -q -m "slow and not essential and not long" $(SIDE_BY_SIDE)
+
+# One target after the other, also with --jobs: their installations write to the same files.
+test-all: ## Before a release: all tests except the long ones, all Pythons and the lowest versions: about 30 minutes
+	@for target in test test-rest test-django6 test-lowest environments test-pythons; do \
+		echo "== make $$target"; $(SUBMAKE) $$target || exit 1; \
+	done
 
 test-fast: $(VENV)/dev ## The quick tests, which take less than half a second each: run them while you work
 	$(BIN)/python -m pytest -q -m "not slow and not long" $(SIDE_BY_SIDE)
@@ -50,7 +61,7 @@ test-fast: $(VENV)/dev ## The quick tests, which take less than half a second ea
 test-long: $(VENV)/dev ## The tests that take minutes each; no other command runs them
 	$(BIN)/python -m pytest -q -m long --timeout 1800
 
-prove: $(VENV)/runtime ## Long runs of the simulator, the differential tests and chaos: about 90 minutes (ARGS="--help" shows how to run less)
+prove: $(VENV)/runtime ## The simulator, the differential tests and chaos: about five minutes (ARGS="--long": 90 minutes)
 	$(BIN)/python tools/prove $(ARGS)
 
 fuzz: $(VENV)/dev ## Feed slightly damaged input to every decoder: about five minutes (ARGS="--seconds 300" for more)
@@ -68,6 +79,9 @@ test-pythons: ## Process exit, forks, servers and threads on the other supported
 test-lowest: $(VENV)-lowest/suite ## The tests of test-fast, with the lowest allowed versions of the requirements
 	$(VENV)-lowest/bin/python tools/lowest_versions.py --check
 	$(VENV)-lowest/bin/python -m pytest -q -m "$(or $(MARKS),not slow and not long)" $(SIDE_BY_SIDE)
+
+test-django6: $(VENV)-django6/suite ## The tests of the Django plugin with Django 6, which needs Python 3.12 or later
+	$(VENV)-django6/bin/python -m pytest -q -m "not long" plugins/geraft-django $(SIDE_BY_SIDE)
 
 environments: ## Prepare test-pythons: install missing Pythons with micromamba, and create their environments
 	tools/install-python $(OTHER_VERSIONS)
@@ -92,7 +106,7 @@ proto: $(VENV)/dev ## Generate geraft/pb from proto/
 bench: $(VENV)/runtime ## Writes and reads per second, compared with the same components without Raft: about five minutes
 	$(BIN)/python benchmarks/writes.py $(ARGS)
 
-bench-peers: $(VENV)/peers ## geraft compared with etcd, ZooKeeper, PySyncObj and Redis, called from Python: about 15 minutes (ARGS="--only redis": two)
+bench-peers: $(VENV)/peers ## geraft compared with etcd, ZooKeeper, PySyncObj and Redis, called from Python: about four minutes
 	$(BIN)/python benchmarks/peers.py $(ARGS)
 
 bench-models: $(VENV)/peers ## Django's ORM on geraft, compared with PostgreSQL and plain SQLite: about two minutes
@@ -106,7 +120,7 @@ release: $(VENV)/release ## Build the packages, check them, and run the demo fro
 	$(BIN)/python tools/release $(VERSION)
 
 clean: ## Remove the environments and all generated files
-	rm -rf $(VENV) $(VENV)-lowest $(addprefix $(VENV)-,$(VERSIONS)) .pythons *.egg-info build dist .pytest_cache .mypy_cache .ruff_cache .hypothesis
+	rm -rf $(VENV) $(VENV)-lowest $(VENV)-django6 $(addprefix $(VENV)-,$(VERSIONS)) .pythons *.egg-info build dist .pytest_cache .mypy_cache .ruff_cache .hypothesis
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
 $(VENV)/made:
@@ -116,9 +130,13 @@ $(VENV)/runtime: setup.cfg pyproject.toml | $(VENV)/made
 	PYTHONWARNINGS=ignore $(BIN)/python $(INSTALL) -e .
 	@touch $@
 
+$(VENV)/site: setup.cfg pyproject.toml plugins/geraft-django/setup.cfg | $(VENV)/made
+	PYTHONWARNINGS=ignore $(BIN)/python $(INSTALL) -e . -e 'plugins/geraft-django[db]' gunicorn
+	@touch $@ $(VENV)/runtime
+
 $(VENV)/dev: $(SETTINGS) | $(VENV)/made
 	PYTHONWARNINGS=ignore $(BIN)/python $(INSTALL) -e '.[dev]' $(PLUGINS)
-	@touch $@ $(VENV)/runtime
+	@touch $@ $(VENV)/runtime $(VENV)/site
 
 $(VENV)-3.%/suite: $(SETTINGS)
 	[ -f $(@D)/made ] || tools/make-venv "$$(tools/find-python 3.$*)" $(@D)
@@ -129,6 +147,14 @@ $(VENV)-lowest/suite: $(SETTINGS) tools/lowest_versions.py
 	[ -f $(@D)/made ] || tools/make-venv "$(PYTHON)" $(@D)
 	$(@D)/bin/python tools/lowest_versions.py >$(@D)/constraints.txt
 	PYTHONWARNINGS=ignore $(@D)/bin/python $(INSTALL) -c $(@D)/constraints.txt -e '.[suite,rocksdb]' $(PLUGINS)
+	@touch $@
+
+$(VENV)-django6/suite: $(SETTINGS)
+	[ -n "$$(tools/find-python $(DJANGO6_VERSIONS))" ] || tools/install-python $(firstword $(DJANGO6_VERSIONS))
+	@[ -n "$$(tools/find-python $(DJANGO6_VERSIONS))" ] || { echo "Django 6 needs one of the Pythons $(DJANGO6_VERSIONS)" >&2; exit 1; }
+	[ -f $(@D)/made ] || tools/make-venv "$$(tools/find-python $(DJANGO6_VERSIONS))" $(@D)
+	PYTHONWARNINGS=ignore $(@D)/bin/python $(INSTALL) -e '.[test,db]' -e plugins/geraft-django -e plugins/geraft-jobs \
+		'django>=6,<7' gunicorn pytest-timeout pytest-xdist
 	@touch $@
 
 $(VENV)/peers: setup.cfg pyproject.toml plugins/geraft-django/setup.cfg | $(VENV)/made

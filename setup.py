@@ -1,4 +1,4 @@
-"""The package description: the README, with its relative links as text, since an index shows no other page."""
+"""The package description: the README without pictures and relative links, since an index shows no other file."""
 
 import re
 from pathlib import Path
@@ -6,4 +6,5 @@ from pathlib import Path
 from setuptools import setup
 
 README = Path(__file__).with_name("README.md").read_text(encoding="utf-8")
-setup(long_description=re.sub(r"\[([^]]+)\]\((?!https?://|#)[^)]+\)", r"\1", README))
+TEXT = re.sub(r"^!\[.*\)\n\n", "", README, flags=re.MULTILINE)
+setup(long_description=re.sub(r"\[([^]]+)\]\((?!https?://|#)[^)]+\)", r"\1", TEXT))

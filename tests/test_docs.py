@@ -368,6 +368,30 @@ def test_structures_page_prints_the_results_in_its_comments(tmp_path: Path, patc
     assert run_python(f"{first}{code}store.node.stop()\n", tmp_path).splitlines() == expected
 
 
+def test_readme_has_at_most_700_words_beside_its_tables() -> None:
+    lines = (ROOT / "README.md").read_text().splitlines()
+    assert sum(len(line.split()) for line in lines if not line.startswith("|")) <= 700
+
+
+@pytest.mark.essential
+@pytest.mark.slow
+def test_settings_of_the_readme_put_the_models_of_a_new_project_into_geraft(tmp_path: Path) -> None:
+    def run(*arguments: str) -> str:
+        command = [sys.executable, *arguments]
+        done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120, check=False)
+        assert done.returncode == 0, done.stderr
+        return done.stdout
+
+    run("-m", "django", "startproject", "shop", ".")
+    with (tmp_path / "shop" / "settings.py").open("a") as settings:
+        settings.write(readme_code("# settings.py\n"))
+        settings.write(f"GERAFT['MEMBERS'] = 'n1={free_addresses(1)[0]}'\n")  # 7001 may belong to a real cluster
+    run("manage.py", "migrate")
+    code = "print(Permission.objects.filter(codename='add_user').count())"  # the shell imports all models
+    assert run("manage.py", "shell", "--verbosity", "0", "--command", code) == "1\n"
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["data", "manage.py", "shop"]  # no db.sqlite3
+
+
 @pytest.mark.parametrize("name", ["flask_site/notes.py", "django_site/settings.py"])
 def test_sites_of_the_readme_are_parts_of_the_examples(name: str) -> None:
     """The examples are run by tests/integration/test_example_programs.py."""

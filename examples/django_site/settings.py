@@ -1,17 +1,24 @@
-"""Sessions and cache live in the processes of the site: there is no Redis and no database."""
+"""Models, sessions and cache live in the processes of the site: there is no database server and no Redis."""
 
+import os
 from pathlib import Path
 
+BASE_DIR = Path(__file__).resolve().parent
 DEBUG = True
 SECRET_KEY = "an example: choose a secret of your own"
 ROOT_URLCONF = "urls"
 TIME_ZONE = "UTC"
-MIDDLEWARE = [
-    "geraft_django.middleware.GeraftMiddleware",
-    "django.contrib.sessions.middleware.SessionMiddleware",
-]
+DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
+INSTALLED_APPS = ["shop"]
+MIDDLEWARE = ["django.contrib.sessions.middleware.SessionMiddleware"]
 
-INSTALLED_APPS = ["geraft_django"]
-GERAFT = {"DIRECTORY": Path(__file__).with_name("data") / "n1"}
+INSTALLED_APPS += ["geraft_django"]
+MIDDLEWARE.insert(0, "geraft_django.middleware.GeraftMiddleware")
+DATABASES = {"default": {"ENGINE": "geraft_django.db"}}
 CACHES = {"default": {"BACKEND": "geraft_django.cache.GeraftCache"}}
 SESSION_ENGINE = "geraft_django.sessions"
+GERAFT = {"DIRECTORY": BASE_DIR / "data" / "n1"}
+
+# demo.py runs three copies of the site on one machine, so each copy needs a directory of its own.
+if "SHOP_MEMBERS" in os.environ:
+    GERAFT.update(DIRECTORY=os.environ["SHOP_DIRECTORY"], MEMBERS=os.environ["SHOP_MEMBERS"])

@@ -2,7 +2,8 @@ import time
 
 from django.core.cache import cache
 from django.http import HttpResponse
-from django.urls import path
+from django.urls import include, path
+from shop import views
 
 
 def write_report():
@@ -17,4 +18,9 @@ def report(request):
     return HttpResponse(f"Your visit {request.session['visits']}. The report was {text}.\n")
 
 
-urlpatterns = [path("", report)]
+urlpatterns = [
+    path("", report),
+    path("orders/", views.list_orders),
+    path("orders/<int:number>/<slug:name>", views.place_order),
+    path("health/", include("geraft_django.urls")),
+]

@@ -58,6 +58,9 @@ def start(tmp_path: Path) -> Iterator[Start]:
 
     yield start
     for process in started:
+        if "demo.py" in process.args[-1]:  # only the demo can end its servers, which have process groups of their own
+            process.terminate()
+            process.wait(60)
         try:
             os.killpg(process.pid, signal.SIGKILL)
         except ProcessLookupError:
@@ -117,6 +120,39 @@ def test_the_django_site_counts_visits_and_caches_its_report(start: Start) -> No
     pages = [browser.open(f"http://{address}/", timeout=60).read().decode() for _ in range(2)]
     assert [re.findall(r"visit (\d)", page) for page in pages] == [["1"], ["2"]]
     assert len({page.partition("report")[2] for page in pages}) == 1
+
+
+DEMO = "python examples/django_site/demo.py --orders 15"
+
+
+def test_demo_site_keeps_every_order_when_its_leader_is_killed(start: Start, tmp_path: Path) -> None:
+    (tmp_path / "temporary").mkdir()
+    demo = start(f"env TMPDIR={tmp_path}/temporary {DEMO}")
+    output = demo.communicate(timeout=280)[0]
+    assert demo.returncode == 0, output
+    (killed,), (successor,) = re.findall(r"processes of (n\d)", output), re.findall(r"(n\d) is the new leader", output)
+    (acknowledged,) = re.findall(r"^acknowledged (\d+), lost 0\n\Z", output, re.MULTILINE)
+    assert killed != successor and int(acknowledged) >= 45
+    assert output.count(f" has {acknowledged} of the {acknowledged} acknowledged orders") == 3
+    assert list((tmp_path / "temporary").iterdir()) == []
+
+
+@pytest.mark.parametrize(
+    ("correct", "wrong", "message"),
+    [
+        ("if is_new:", "if number == 7:\n        transaction.set_rollback(True)\n    elif is_new:", ", lost 1\n"),
+        ('F("sold") + 1', 'F("sold") + (2 if number == 7 else 1)', "The sales do not match the orders."),
+    ],
+    ids=["lost", "counted twice"],
+)
+def test_demo_fails_if_the_site_stores_wrong_data(
+    start: Start, tmp_path: Path, correct: str, wrong: str, message: str
+) -> None:
+    views = tmp_path / "examples" / "django_site" / "shop" / "views.py"
+    views.write_text(views.read_text().replace(correct, wrong))
+    demo = start(f"env TMPDIR={tmp_path} {DEMO}")
+    assert message in demo.communicate(timeout=280)[0]
+    assert demo.returncode == 1
 
 
 def test_each_run_of_the_example_job_happens_in_one_process(start: Start) -> None:
