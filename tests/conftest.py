@@ -20,6 +20,7 @@ os.environ["GERAFT_PLUGINS_OFF"] = "all"
 os.environ.update(GERAFT_SECRET="", GERAFT_SECRET_FILE="", GERAFT_PLAIN="")
 
 import pytest
+from ci_selection import is_left_out
 from gevent._hub_local import get_hub_if_exists
 from hypothesis import settings
 
@@ -34,8 +35,9 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 sys.dont_write_bytecode = False
 gc.disable()  # until all tests are found
 
-# The time of an example depends on the load of the machine, not on the property.
-settings.register_profile("geraft", deadline=None)
+# The time of an example depends on the load of the machine, not on the property. CI has fixed seeds, so that its result
+# depends on the commit alone. Other runs try new examples.
+settings.register_profile("geraft", deadline=None, derandomize=bool(os.environ.get("CI")))
 settings.load_profile("geraft")
 
 
@@ -44,7 +46,8 @@ LONGEST_FIRST = (
     *("test_found_mutations.py", "test_hosts.py", "test_situations.py", "test_membership.py", "test_own_or_attach.py"),
     *("test_snapshots.py", "test_exactly_once.py", "test_cluster_crashes.py", "test_patched_host.py", "test_host.py"),
     *("test_docs.py", "test_upgrades.py", "test_structures_under_kills.py", "test_models.py", "test_sqlite_damage.py"),
-    *("test_power_loss.py", "test_jobs_guarantees.py"),
+    *("test_power_loss.py", "test_jobs_guarantees.py", "test_site_on_three_machines.py", "test_stores.py"),
+    *("test_differential.py", "test_held_levels.py", "test_secret_cluster.py", "test_example_programs.py"),
 )
 """Test files that take from half a minute to minutes. If one began last, all other processes would be idle."""
 
@@ -52,6 +55,9 @@ LONGEST_FIRST = (
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     places = {name: place for place, name in enumerate(LONGEST_FIRST)}
     items.sort(key=lambda item: places.get(item.path.name, len(places)))
+    for item in items:
+        if item.get_closest_marker("slow") and not item.get_closest_marker("essential") and is_left_out(item.nodeid):
+            item.add_marker(pytest.mark.extended)
     if sys.platform != "linux":
         for item in items:
             if item.get_closest_marker("linux") or "rocksd" in item.nodeid.lower():  # a store that needs Linux
