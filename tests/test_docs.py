@@ -324,7 +324,7 @@ def test_users_meet_feature_levels_only_on_the_page_about_upgrades() -> None:
 
 
 def test_readme_names_the_present_version() -> None:
-    assert re.findall(r"version (\d+\.\d+\.\d+)", (ROOT / "README.md").read_text()) == [__version__]
+    assert re.findall(r"version (\d[\w.]+\w)", (ROOT / "README.md").read_text()) == [__version__]
 
 
 def readme_code(mark: str, page: Path = ROOT / "README.md") -> str:

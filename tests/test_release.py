@@ -35,6 +35,7 @@ def tree(tmp_path: Path) -> Path:
     (tmp_path / "geraft" / "common").mkdir(parents=True)
     (tmp_path / "geraft" / "common" / "versions.py").write_text('"""A house."""\n\n__version__ = "0.1.0"\n')
     (tmp_path / "CHANGELOG.md").write_text(CHANGES)
+    (tmp_path / "README.md").write_text("This is version 0.1.1.dev0, an alpha.\n")
     git(tmp_path, "init", "--quiet")
     commit(tmp_path)
     return tmp_path
@@ -53,6 +54,7 @@ def commit(tree: Path) -> None:
 def test_a_release_gets_its_version_and_its_part_of_the_changelog(release: ModuleType, tree: Path) -> None:
     release.cut(tree, "0.2.0", TODAY)
     assert '__version__ = "0.2.0"' in (tree / "geraft" / "common" / "versions.py").read_text()
+    assert (tree / "README.md").read_text() == "This is version 0.2.0, an alpha.\n"
     assert (tree / "CHANGELOG.md").read_text() == (
         "# Changelog\n\n## [Unreleased]\n\n## [0.2.0] - 2026-12-24\n\n### Added\n\n- A door.\n"
     )
