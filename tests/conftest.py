@@ -48,6 +48,8 @@ LONGEST_FIRST = (
     *("test_docs.py", "test_upgrades.py", "test_structures_under_kills.py", "test_models.py", "test_sqlite_damage.py"),
     *("test_power_loss.py", "test_jobs_guarantees.py", "test_site_on_three_machines.py", "test_stores.py"),
     *("test_differential.py", "test_held_levels.py", "test_secret_cluster.py", "test_example_programs.py"),
+    *("test_jobs_results.py", "test_jobs_kombu.py", "test_jobs_outages.py", "test_jobs_celery_workers.py"),
+    *("test_django_under_kills.py", "test_gateway.py", "test_feed_crashes.py"),
 )
 """Test files that take from half a minute to minutes. If one began last, all other processes would be idle."""
 
