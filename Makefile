@@ -27,7 +27,7 @@ SIDE_BY_SIDE := -n 5 --dist loadfile --no-loadscope-reorder --max-worker-restart
 help: ## Show this list
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "make %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
-demo: $(VENV)/site ## Three copies of a Django site take orders: kill the leader, lose nothing (about 30 s)
+demo: $(VENV)/site ## Three copies of a Django site take orders: kill the leader, lose nothing (about 20 s)
 	$(BIN)/python examples/django_site/demo.py $(ARGS)
 
 page: $(VENV)/runtime ## Three temporary nodes and their web page, until Ctrl-C
