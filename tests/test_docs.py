@@ -88,6 +88,14 @@ def test_each_page_is_at_most_two_clicks_from_the_first() -> None:
         links_of(page)
 
 
+def test_pages_link_only_to_pages_of_the_site() -> None:
+    """Sphinx rejects other links, but CI does not build the site."""
+    site = {*PAGES, *ROOT.glob("*/README.md")}  # the site replaces the root's README by its first page
+    sources = site - {ROOT / "README.md"}
+    links = [(page, target) for page in sources for target in links_of(page) if target.suffix == ".md"]
+    assert [(page, target) for page, target in links if target not in site] == []
+
+
 @pytest.mark.slow  # imports, reads and writes everything
 @pytest.mark.timeout(900)
 def test_the_site_is_built_without_a_warning_and_needs_nothing_from_elsewhere(tmp_path: Path) -> None:
