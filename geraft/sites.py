@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Mapping, Sized
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
 from geraft.config import Config, typed, typed_number, typed_path
 from geraft.errors import ConfigError, NodeStopped
@@ -23,6 +23,21 @@ LONE_ADDRESS = "127.0.0.1:7001"
 OWN_WRITES = "own_writes"
 """Value of the setting CONSISTENCY with which the local node answers reads, once it has applied the visitor's
 writes."""
+PER_REQUEST: Final = "request"
+"""Value of the setting CONSISTENCY with which a web request asks only once for the newest version of a database."""
+
+
+def consistency_of_databases(setting: str) -> Literal["linearizable", "request", "stale"]:
+    """Return the argument of geraft.db.connect for a value of the setting CONSISTENCY.
+
+    With "lease" and "own_writes" each read asks, so it sees the visitor's commits on any machine without a cookie.
+    """
+    return PER_REQUEST if setting == PER_REQUEST else "stale" if setting == "stale" else "linearizable"
+
+
+def consistency_of_structures(setting: str) -> str:
+    """Return the consistency of the store's reads for a value of the setting CONSISTENCY."""
+    return {PER_REQUEST: "linearizable", OWN_WRITES: "stale"}.get(setting, setting)
 
 
 class SiteNode(NamedTuple):
@@ -408,7 +423,7 @@ _READERS: dict[str, Callable[[Any], Any]] = {
     "CONFIG": _config,
     "OPEN_TIMEOUT_SECONDS": _seconds,
     "TIMEOUT_SECONDS": _seconds,
-    "CONSISTENCY": _one_of("linearizable", "lease", "stale", OWN_WRITES),
+    "CONSISTENCY": _one_of("linearizable", PER_REQUEST, "lease", "stale", OWN_WRITES),
     "EXACTLY_ONCE": _boolean,
     "SITE": _text,
 }

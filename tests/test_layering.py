@@ -189,8 +189,9 @@ MAY_IMPORT: dict[str, set[str]] = {
     },
     "db": {
         *("db", "errors", "files", "node", "objects", "pages", "storage.node_files", "structures", "threads"),
-        "watches.notifications",
+        *("common.forks", "watches.notifications"),
     },
+    "db.dialect": {"db", "errors", "sites"},
     "db.url_nodes": {
         *("common.logs", "db", "errors", "names", "node", "opening", "simple", "sites", "storage"),
         *("structures", "threads"),
@@ -227,7 +228,6 @@ MAY_IMPORT: dict[str, set[str]] = {
         "errors",
         "objects",
         "pages.app",
-        "pages.requests",
         "replicated.background_work",
         "replicated.layered_dict",
         "replicated.seeded_dict",

@@ -7,6 +7,8 @@ SQL runs in the caller's process, and the pages that a transaction has changed g
 code of the nodes.
 
 connection  Connection: transactions, and what happens after an exception
+state       the states of a connection, with their transitions
+restarts    starts a statement again without a trace of the first attempt
 link        the calls to the cluster: the newest version, the write lease, the commit
 keeper      the thread that renews leases and ends idle transactions
 vfs         the file on which the caller's SQLite works
@@ -65,8 +67,9 @@ def connect(store: Any, name: str = "default", *, factory: type[Connection] = Co
     name: the name of the database, 1 to 64 ASCII letters, digits, _ or -.
     timeout: how many seconds a writer waits for the write lease; 30 by default.
     consistency: with "linearizable" (the default), a read sees every commit that was acknowledged before the read
-    began. With "stale", a read contacts no other process. It sees the version on this machine, including the commits of
-    this process.
+    began. With "request", it sees those that were acknowledged before its web request (see begin_request). With
+    "stale", a read contacts no other process, and sees the version on this machine. Each read sees the commits of its
+    own process.
     idle_seconds: a transaction is aborted if it runs no statement for this number of seconds; 60 by default, None for
     no limit.
     detect_types, isolation_level, check_same_thread, cached_statements, autocommit, factory: the same as in

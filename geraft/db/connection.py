@@ -2,21 +2,21 @@
 
 A write transaction has these steps:
 
-1. The caller appends an ACQUIRE command to the log, and waits until it is first in the queue of writers. It then holds
-the write lease. A background thread renews the caller's place in the queue each second.
+1. When SQLite locks its file for writing, the caller appends an ACQUIRE command to the log, and waits until it is first
+in the queue of writers. It then holds the write lease. A background thread renews its place in the queue each second.
 
 2. The caller waits until its node has applied the newest version, and begins to read that version from the page store.
 
 3. SQLite works on a virtual file (vfs.py). Written pages stay in memory, and beyond 4 MiB in a temporary file.
 
-4. After SQLite has committed, the caller sends a COMMIT command through an exactly-once session. The command contains
+4. When SQLite syncs its commit, the caller sends a COMMIT command through an exactly-once session. The command contains
 the version on which the transaction is based, and the changed blocks of each page. A transaction of more than 256 pages
 sends its pages ahead in STAGE commands.
 
 5. Each node accepts the pages only if their base version is still the newest one. It writes them in one transaction,
 and passes the lease to the next writer.
 
-Readers see only committed pages, so nothing has to be undone when a caller dies.
+Readers see only committed pages, so nothing has to be undone when a caller dies. state.py lists the states.
 """
 
 from __future__ import annotations
@@ -25,36 +25,41 @@ import contextlib
 import sqlite3
 import sys
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
-from typing import Any, Literal, TypeVar
+from typing import Any, TypeVar, get_args
 
 import apsw
 from gevent import monkey
 
+from geraft.common.forks import never_free
 from geraft.db import vfs
 from geraft.db.adapter import LEGACY_TRANSACTION_CONTROL, SqliteConnection, callbacks
 from geraft.db.errors import ClusterError, CommitUnknown, Locked, TransactionAborted, Unavailable
 from geraft.db.keeper import WriteLease
-from geraft.db.link import DatabaseLink, Progress
+from geraft.db.link import DatabaseLink, Progress, ReadConsistency
+from geraft.db.restarts import start_again
 from geraft.db.spill import WrittenPages
-from geraft.db.vfs import VFS_NAME, CannotStart, DatabaseFile, Need
+from geraft.db.state import ABANDONED, ABORTED, COMMITTED, COMMITTING, FAILED, READY, WRITING
+from geraft.db.vfs import VFS_NAME, DatabaseFile
 from geraft.errors import ConfigError, StorageError
 from geraft.pages.commands import check_name
+from geraft.pages.deltas import PAGE_BYTES
 from geraft.threads.native import fork_generation, monotonic
 from geraft.threads.signal_handlers import passed_signal_handler
 from geraft.threads.yield_timer import YieldTimer
 
 T = TypeVar("T")
 
-WRITING_KEYWORDS = frozenset({"INSERT", "UPDATE", "DELETE", "REPLACE", "CREATE", "DROP", "ALTER", "BEGIN IMMEDIATE"})
-"""Keywords of statements that acquire the write lease at once, without first reading the newest version. Other
-statements acquire it when SQLite needs it.
-"""
+ROW_WRITES = frozenset({"INSERT", "UPDATE", "DELETE", "REPLACE"})
 STATEMENT_ERRORS = (apsw.Error, sqlite3.Error, OverflowError, UnicodeError)
 """Ordinary errors of a statement. After such an error the transaction is in the state that an SQLite user expects."""
 FATAL_ERRORS = (apsw.IOError, apsw.FullError, apsw.NoMemError)
 """The subclasses of STATEMENT_ERRORS after which SQLite may have rolled the transaction back."""
 SECONDS_MAX = 1e9
+BUFFERED_BYTES = 32 * 2**20
+"""How much of an open result is buffered so that its connection can go on to a newer version. Twice the size of the
+database is added, so that a whole table fits."""
 YIELD_STEPS = 20_000
 """Steps of SQLite's virtual machine, about a millisecond, after which a statement may yield to other greenlets."""
 
@@ -65,10 +70,25 @@ COMMIT_INTERRUPTED: Failure = CommitUnknown, "an exception interrupted the commi
 FORKED: Failure = TransactionAborted, "the transaction belongs to the parent of this forked process"
 
 
+@dataclass(slots=True)
+class _Statement:
+    """The statement that SQLite is running."""
+
+    keyword: str = ""
+    has_asked: bool = False
+    """Whether it has asked for the newest version. SQLite may lock the file several times for one statement."""
+    is_nested: bool = False
+    """Whether a user-defined function of another statement has issued it."""
+
+
+class _StoreReplaced(Unavailable):
+    """The page store has been replaced, so SQLite's cached schema may belong to another history of commits."""
+
+
 class Connection(SqliteConnection):
     """A connection to a replicated database, with the interface of sqlite3.Connection. See geraft.db.connect.
 
-    SQLite commits into pages that only this connection sees. The statement that ends a transaction then sends these
+    SQLite writes into pages that only this connection sees. The statement that ends a transaction then sends these
     pages to the cluster, and returns once a majority has stored them.
 
     Smaller differences from sqlite3:
@@ -81,7 +101,8 @@ class Connection(SqliteConnection):
     - A sqlite3.Connection may be the target of a backup. For the other direction, import the file.
     - interrupt() has no effect on a statement that waits for the write lease.
     - A signal handler can't use a connection that is running a statement, but may read through another connection.
-    - A forked child may use its parent's connection, but not the parent's open transaction.
+    - A forked child may use its parent's connection, but not the parent's open transaction. A connection that was
+      running a statement at the fork is closed in the child.
     """
 
     _on_progress: Progress | None = None
@@ -98,30 +119,26 @@ class Connection(SqliteConnection):
         check_same_thread: bool = True,
         cached_statements: int = 128,
         autocommit: bool | int = LEGACY_TRANSACTION_CONTROL,
-        consistency: Literal["linearizable", "stale"] = "linearizable",
+        consistency: ReadConsistency = "linearizable",
         idle_seconds: float | None = 60.0,
     ) -> None:
-        if consistency not in ("linearizable", "stale"):
-            raise ConfigError(f'consistency must be "linearizable" or "stale", not {consistency!r}')
+        if consistency not in get_args(ReadConsistency):
+            raise ConfigError(f'consistency must be "linearizable", "request" or "stale", not {consistency!r}')
         if not _is_seconds(timeout):
             raise ConfigError(f"timeout must be a number of seconds, 0 or more, not {timeout!r}")
         if idle_seconds is not None and not (_is_seconds(idle_seconds) and idle_seconds):
             raise ConfigError(f"idle_seconds must be a positive number, or None for no limit, not {idle_seconds!r}")
         self._link = DatabaseLink.of(store, check_name(name))
-        self._file = DatabaseFile(self._link.directory, name)
+        self._file = DatabaseFile(self._link.directory, name, self)
         self._spill_directory = self._file.spill_directory
         self._timeout_seconds = min(timeout, SECONDS_MAX)
         self._idle_seconds = idle_seconds
-        self._is_stale = consistency == "stale"
+        self._consistency = consistency
+        self._state = READY
         self._lease: WriteLease | None = None
-        self._failure: Failure | None = None
-        self._is_abandoned = False
-        """Whether SQLite still holds a transaction, pages or a schema that were not committed to the cluster."""
-        self._is_committing = False
-        """Whether the present statement has begun to send its transaction."""
-        self._is_running = False
-        """Whether a statement is running. Any further statement then comes from a user's function or a signal handler.
-        """
+        self._failure = INTERRUPTED
+        """The error of the states ABORTED and FAILED."""
+        self._statement = _Statement()
         self._watch: object = None
         self._used_at = 0.0
         super().__init__(
@@ -143,21 +160,25 @@ class Connection(SqliteConnection):
     @property
     def needs_rollback(self) -> bool:
         """Whether the transaction has failed, so that each statement raises until a rollback. Sends no message."""
-        return self._failure is not None
+        return self._state in (ABORTED, FAILED)
+
+    def close(self) -> None:
+        """Close the connection. An open transaction is rolled back."""
+        self._follow_fork()
+        super().close()
 
     # Methods that the adapter calls
 
     def _is_in_transaction(self) -> bool:
-        return self._failure is not None or (not self._is_abandoned and self._db.in_transaction)
+        return self._state in (ABORTED, FAILED) or (self._state is not ABANDONED and self._db.in_transaction)
 
     def _run(self, step: Callable[[], T], keyword: str) -> T:
         return self._guard(self._run_statement, step, keyword)
 
     def _fetch(self, step: Callable[[], T]) -> T:
-        return self._guard(lambda step, _: step(), step, "")
+        return self._guard(self._step, step, "")
 
     def _close(self) -> None:
-        self._follow_fork()
         if self._is_running:
             raise sqlite3.ProgrammingError("the connection was closed during one of its statements")
         lease, self._lease = self._lease, None
@@ -169,8 +190,8 @@ class Connection(SqliteConnection):
 
     # Exceptions
 
-    def _guard(self, run: Callable[[Callable[[], T], str], T], step: Callable[[], T], keyword: str) -> T:
-        """Call run(step, keyword). If it raises an unexpected exception, abandon the transaction so that nothing is
+    def _guard(self, run: Callable[[Callable[[], T]], T], step: Callable[[], T], keyword: str) -> T:
+        """Call run(step). If it raises an unexpected exception, abandon the transaction so that nothing is
         committed.
 
         A signal handler may raise an exception at any function call. So the error path only assigns attributes, and
@@ -178,29 +199,34 @@ class Connection(SqliteConnection):
         """
         self._follow_fork()
         if self._is_running:
+            self._check_open()
             return self._run_nested(step, keyword)
-        was_abandoned = self._is_abandoned
-        was_in_transaction = not was_abandoned and self._db.in_transaction
-        self._is_running, self._is_committing = True, False
+        fails_transaction = self._state in (READY, WRITING) and self._db.in_transaction and keyword != "ROLLBACK"
+        self._is_running = True
         try:
-            if was_abandoned:
+            if self._state in (ABANDONED, ABORTED):
                 self._clean_up()
-                was_abandoned = False
-            result = run(step, keyword)
+            self._statement = _Statement(keyword)
+            result = run(step)
             self._note_use()
             return result
         except BaseException as error:
-            earlier, self._is_abandoned = self._failure, True
-            if was_in_transaction and keyword != "ROLLBACK":
-                self._failure = COMMIT_INTERRUPTED if self._is_committing else INTERRUPTED
-            if was_abandoned:
+            state, is_ordinary = self._state, False
+            if state in (ABANDONED, ABORTED, FAILED):
                 raise
-            if _is_statement_error(error) and (self._lease is None or self._db.in_transaction):
-                self._failure, self._is_abandoned = earlier, False
+            try:
+                is_ordinary = _is_statement_error(error) and (
+                    state is READY or (state is WRITING and self._db.in_transaction)
+                )
+            finally:
+                if not is_ordinary:
+                    self._failure = COMMIT_INTERRUPTED if state in (COMMITTING, COMMITTED) else INTERRUPTED
+                    self._state = ABORTED if fails_transaction else ABANDONED
+            if is_ordinary:
                 self._note_use()
                 raise
-            translated = _translate(error)
-            if was_in_transaction and isinstance(translated, ClusterError):
+            translated = _translate(error, is_committed=state is COMMITTED)
+            if isinstance(translated, ClusterError):
                 kind = CommitUnknown if isinstance(translated, CommitUnknown) else TransactionAborted
                 self._failure = kind, f"the transaction has failed ({translated})"
             self._clean_up()
@@ -220,7 +246,8 @@ class Connection(SqliteConnection):
             self._execute_own("ROLLBACK")
         file.end()
         self._forget_schema()
-        file.is_discarded = self._is_abandoned = False
+        file.is_discarded, file.error = False, None
+        self._state = FAILED if self._state is ABORTED else READY
         if lease is not None:
             self._link.release(lease)
 
@@ -249,11 +276,12 @@ class Connection(SqliteConnection):
     def _follow_fork(self) -> None:
         if self._link.generation != fork_generation():
             self._lease = self._watch = None  # the lease and the transaction belong to the parent
-            was_running, self._is_running = self._is_running, False
-            if was_running or self._file.head is not None or self._file.written is not None:
-                if self._db.in_transaction:
-                    self._failure = FORKED
-                self._is_abandoned = True
+            if self._is_running:  # SQLite is in the middle of a statement that only the parent can finish
+                never_free(self)
+                self._is_closed = self._is_released = True
+            elif self._state in (READY, WRITING) and (self._file.head is not None or self._file.written is not None):
+                self._failure = FORKED
+                self._state = ABORTED if self._db.in_transaction else ABANDONED
             self._link = DatabaseLink.of(self._link.node, self._link.name)
 
     # Idle transactions
@@ -282,10 +310,10 @@ class Connection(SqliteConnection):
         try:
             if len(self._turns) > 1 or not self._is_idle():
                 return False
-            if self._file.head is not None:
+            if self._file.head is not None and self._state in (READY, WRITING):
                 message = f"the transaction was ended, as it was idle for {self._idle_seconds:g} s"
                 self._failure = TransactionAborted, message
-                self._is_abandoned, self._lease = True, None
+                self._state, self._lease = ABORTED, None
                 with contextlib.suppress(StorageError):
                     self._file.end()
             self._watch = None
@@ -298,52 +326,52 @@ class Connection(SqliteConnection):
 
     # Statements
 
-    def _run_statement(self, step: Callable[[], T], keyword: str) -> T:
-        if self._failure is not None:
-            if keyword != "ROLLBACK":  # else the rest of the program's transaction would be committed alone
+    def _run_statement(self, step: Callable[[], T]) -> T:
+        keyword = self._statement.keyword
+        if self._state is FAILED:
+            if keyword != "ROLLBACK":
                 kind, message = self._failure
                 raise kind(f"{message}: roll back before the next statement")
-            self._failure = None
+            self._state = READY
             return None  # type: ignore[return-value]  # the adapter expects that
-        file = self._file
-        if self._open_cursors and not self._db.in_transaction:
-            self._drain_cursors()  # an unfinished query would keep SQLite at its version
-        if file.head is None:
-            file.least_version = None
-            if keyword == "BEGIN IMMEDIATE":
-                self._acquire_lease()
-            elif keyword in ("SELECT", "VALUES", "WITH"):
-                file.least_version = self._link.least_version(is_stale=self._is_stale)
+        is_query = keyword in ("SELECT", "VALUES")
+        if is_query and (self._file.head is None or not self._db.in_transaction):
+            self._ask_for_version()  # also for SELECT 1, with which programs check their database
+        if self._open_cursors and not self._db.in_transaction and not (is_query and self._reads_newest_version()):
+            self._buffer_results()
         try:
-            result = self._start(step, keyword)
+            result = self._start(step)
         except Exception as error:
-            if _is_statement_error(error):
-                self._finish()  # INSERT OR FAIL commits and raises
+            # INSERT OR FAIL commits and raises. Any other error of SQLite after a commit comes from a local file.
+            is_local_failure = self._state is COMMITTED and _is_local_failure(error)
+            if _is_statement_error(error) and self._state is not COMMITTING and not is_local_failure:
+                self._finish()
             raise
         self._finish()
         return result
 
-    def _start(self, step: Callable[[], T], keyword: str) -> T:
-        """Call `step`, which starts a statement, and return its result.
+    def _start(self, step: Callable[[], T]) -> T:
+        changes = self._db.changes()
+        with contextlib.suppress(_StoreReplaced):
+            return self._step(step)
+        self._buffer_results()
+        self._forget_schema()
+        return self._step(partial(start_again, self._db, step, changes))
 
-        If the statement fails because it needs the newest version or the write lease, get that from the cluster and
-        call `step` again.
-        """
+    def _step(self, step: Callable[[], T]) -> T:
+        """Call `step`. If a lock or the commit has failed, raise that error, whatever SQLite has made of it."""
         file = self._file
-        while True:
-            file.take_need()
-            try:
-                return step()
-            except (CannotStart, apsw.SQLError):  # SQLite reports an unknown table if it can't check its schema
-                if (need := file.take_need()) is None:
-                    raise
-            if need is Need.LEASE or (need is Need.NEWEST_VERSION and keyword in WRITING_KEYWORDS):
-                self._acquire_lease()
-            elif need is Need.NEWEST_VERSION:
-                file.least_version = self._link.least_version(is_stale=self._is_stale)
-            else:
-                self._begin_reading()
-                file.release_version()
+        try:
+            result = step()
+            if file.error is None:
+                return result
+        except apsw.Error:
+            if file.error is None:
+                raise
+        except BaseException:
+            file.error = None
+            raise
+        raise file.take_error()
 
     def _run_nested(self, step: Callable[[], T], keyword: str) -> T:
         """Run a statement that a user-defined SQL function has issued. It uses the database version and the write
@@ -352,28 +380,95 @@ class Connection(SqliteConnection):
             raise sqlite3.OperationalError(
                 "a signal handler or finalizer can't use the connection during one of its statements"
             )
+        if keyword in ("COMMIT", "END", "RELEASE", "ROLLBACK"):
+            raise sqlite3.OperationalError("a user-defined function can't end the transaction")
+        outer = self._statement
         try:
-            if keyword not in ("COMMIT", "END", "RELEASE", "ROLLBACK"):
-                return step()
-        except CannotStart:
-            self._file.take_need()
-        raise sqlite3.OperationalError(
-            "a user-defined function can't end the transaction, and can write only after BEGIN IMMEDIATE"
+            self._statement = _Statement(keyword, is_nested=True)
+            return self._step(step)
+        finally:
+            self._statement = outer
+
+    def _reads_newest_version(self) -> bool:
+        head = self._file.head
+        return head is None or (self._consistency != "stale" and self._link.is_newest(head))
+
+    def _buffer_results(self) -> None:
+        """Close the open queries, each of which would keep SQLite at its version."""
+        self._drain_cursors(BUFFERED_BYTES + 2 * self._file.page_count * PAGE_BYTES)
+
+    def _finish(self) -> None:
+        """Release the write lease and its version, unless SQLite's transaction on the file goes on."""
+        lease, file = self._lease, self._file
+        if lease is None:
+            return
+        if self._db.txn_state("main") != apsw.SQLITE_TXN_NONE:
+            if self._db.in_transaction:
+                return
+            self._buffer_results()
+        is_committed = self._state is COMMITTED
+        if not is_committed and file.has_commit():
+            raise TransactionAborted("nothing was committed, because SQLite has ended the transaction without a sync")
+        if is_committed and file.cached_token is not None:
+            file.cached_token = lease.token
+        file.end()
+        self._state, self._lease = READY, None
+        if not is_committed:
+            self._link.release(lease)
+
+    # Methods that the file calls
+
+    def _lock_to_read(self) -> None:
+        if self._will_write():
+            self._acquire_lease(read_version=None)  # its answer has the newest version, which spares a question
+        else:
+            self._ask_for_version()
+            self._begin_reading()
+
+    def _will_write(self) -> bool:
+        """Return True if SQLite is certain to ask for the write lock next."""
+        statement = self._statement
+        if statement.is_nested:
+            return False
+        return statement.keyword == "BEGIN IMMEDIATE" or (
+            statement.keyword in ROW_WRITES and not _may_have_local_tables(self._db)
         )
 
-    def _begin_reading(self) -> None:
-        self._link.begin_reading(self._file)
-        if self._file.needs_reset:
-            self._forget_schema()
+    def _lock_to_write(self) -> None:
+        if self._statement.is_nested:
+            raise sqlite3.OperationalError("a user-defined function can write only after BEGIN IMMEDIATE")
+        head = self._file.head
+        assert head is not None, "SQLite holds the shared lock"
+        may_move_on = self._timeout_seconds and self._db.txn_state("main") == apsw.SQLITE_TXN_NONE
+        self._acquire_lease(read_version=None if may_move_on else head.version)
+        if self._file.head != head:
+            raise apsw.BusyError  # SQLite has read only the header. It drops its lock, and locks the newer version.
 
-    def _acquire_lease(self) -> None:
-        """Wait for the write lease, and begin to write on the newest version."""
+    def _ask_for_version(self) -> None:
+        if not self._statement.has_asked:
+            self._link.ask_for_version(self._consistency)
+            self._statement.has_asked = True
+
+    def _begin_reading(self) -> None:
+        file = self._file
+        self._link.begin_reading(file, has_asked=self._consistency != "stale" or self._lease is not None)
+        if file.needs_reset:
+            file.release_version()
+            raise _StoreReplaced("the database is not available: the node has just replaced its page store")
+
+    def _acquire_lease(self, read_version: int | None) -> None:
+        """Wait for the write lease, and begin to write on the newest version.
+
+        read_version: the version that the transaction has read, and which must still be the newest.
+        """
         link, file = self._link, self._file
-        read_version = file.head.version if file.head is not None else None
         if read_version is not None and link.seen_version > read_version:
             raise _outdated()
+        if read_version is None:
+            file.release_version()  # the wait may be long
         link.check_writable()
-        lease = self._lease = WriteLease(link.name)
+        lease = WriteLease(link.name)
+        self._state, self._lease = WRITING, lease
         try:
             link.keeper.keep(lease, self)
             granted = link.acquire(lease, self._timeout_seconds)
@@ -382,29 +477,33 @@ class Connection(SqliteConnection):
             elif granted.version != read_version:
                 raise _outdated()
         except sqlite3.Error as error:
-            self._lease = None
-            if isinstance(error, Locked):  # after other errors the cluster may not answer, so the keeper does it
+            self._state, self._lease = READY, None
+            if isinstance(error, Locked | _StoreReplaced):  # else the cluster may not answer, so the keeper does it
                 link.release(lease)
             raise
         file.written = WrittenPages(file.spill_directory)
 
-    def _finish(self) -> None:
-        """If a write transaction has ended, send the pages that SQLite has committed, and release the lease."""
-        lease, file = self._lease, self._file
-        if lease is None or self._db.in_transaction:
-            return
-        if self._open_cursors:
-            self._drain_cursors()
-        if has_commit := file.has_commit():
-            file.check_page_size()
-            self._is_committing = True
-            self._link.commit(lease, file, self._timeout_seconds, self._on_progress)
-            if file.cached_token is not None:
-                file.cached_token = lease.token
-        self._lease = None
-        file.end()
-        if not has_commit:
-            self._link.release(lease)
+    def _commit(self) -> None:
+        if self._state is not WRITING or self._lease is None or not self._is_running:
+            raise apsw.IOError("the transaction has ended")
+        self._state, file = COMMITTING, self._file
+        try:
+            file.prepare_commit()
+            is_still_read = bool(self._open_cursors)
+            self._link.commit(self._lease, file, self._timeout_seconds, self._on_progress, is_still_read=is_still_read)
+        except BaseException:
+            file.is_discarded = True  # SQLite rolls back next
+            raise
+        self._state = COMMITTED
+
+
+def _may_have_local_tables(db: apsw.Connection) -> bool:
+    """Return whether the connection has attached a file or has used its temporary database."""
+    try:
+        db.readonly("temp")
+    except apsw.SQLError:  # SQLite has not opened it
+        return len(db.db_names()) > 2
+    return True
 
 
 def _yield_if_due(timer: YieldTimer) -> bool:
@@ -428,6 +527,10 @@ def _is_statement_error(error: BaseException) -> bool:
     return isinstance(error, STATEMENT_ERRORS) and not isinstance(error, FATAL_ERRORS)
 
 
+def _is_local_failure(error: BaseException) -> bool:
+    return isinstance(error, apsw.Error) and not isinstance(error, apsw.ConstraintError)
+
+
 def _outdated() -> Locked:
     return Locked(
         "database is locked: another transaction has committed since this one began to read. Roll back and begin again,"
@@ -436,12 +539,16 @@ def _outdated() -> Locked:
     )
 
 
-def _translate(error: BaseException) -> BaseException:
+def _translate(error: BaseException, *, is_committed: bool) -> BaseException:
     """Convert an error of the page store or of a temporary file to an error of sqlite3. Other errors are returned
     unchanged.
+
+    is_committed: whether the cluster had accepted the statement's commit before the error.
     """
     if isinstance(error, sqlite3.Error) or passed_signal_handler(error):
         return error
+    if is_committed and isinstance(error, apsw.Error | StorageError | OSError):
+        return CommitUnknown(f"the replicated tables are committed, but local ones may not be: {error}")
     if isinstance(error, StorageError | OSError):
         return Unavailable(f"the database is not available: {error}")
     return error

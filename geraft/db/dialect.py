@@ -10,7 +10,7 @@ import re
 import sqlite3
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any
+from typing import Any, get_args
 from urllib.parse import unquote
 from weakref import WeakKeyDictionary
 
@@ -22,9 +22,11 @@ from sqlalchemy.exc import ArgumentError
 from sqlalchemy.pool import Pool, QueuePool
 
 import geraft.db
+from geraft.db.link import ReadConsistency
 from geraft.db.repeated_reads import RepeatingConnection
 from geraft.db.url_nodes import UrlNode
 from geraft.errors import NodeStopped
+from geraft.sites import consistency_of_databases
 
 TAKE_LEASE = "PRAGMA main.incremental_vacuum(1)"
 """A statement that acquires the write lease: SQLite counts it as a write, although it changes no data."""
@@ -50,7 +52,7 @@ PARAMETERS: dict[str, Callable[[str], Any]] = {
     "database": str,
     "timeout": _seconds,
     "idle_seconds": _seconds,
-    "consistency": _one_of("linearizable", "stale"),
+    "consistency": _one_of(*get_args(ReadConsistency)),
     "transaction_mode": _one_of("deferred", "immediate"),
     **dict.fromkeys(("app", "id", "members", "tls"), str),
 }
@@ -156,7 +158,7 @@ class Dialect(SQLiteDialect_pysqlite):
         store = options.pop("store", None)
         if store is None:
             store, consistency = self._node.get()
-            options.setdefault("consistency", "stale" if consistency == "stale" else "linearizable")
+            options.setdefault("consistency", consistency_of_databases(consistency))
         elif callable(store):
             store = store()
         return RepeatingConnection(store, **options)

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import contextlib
-import math
 import os
 import sqlite3
 from collections.abc import Callable, Iterator
 from itertools import islice
-from typing import Any
+from typing import Any, Literal
 
 from geraft.db.errors import CommitUnknown, Locked, TransactionAborted, Unavailable
 from geraft.db.keeper import Keeper, WriteLease
@@ -42,6 +41,7 @@ from geraft.pages.commands import (
 from geraft.pages.deltas import PAGE_BYTES, encode_whole
 from geraft.pages.file import databases_path
 from geraft.pages.requests import present_request
+from geraft.pages.state import Head
 from geraft.structures.store import Structures
 from geraft.threads.native import fork_generation, fork_lock, monotonic
 from geraft.threads.signal_handlers import passed_signal_handler
@@ -61,15 +61,13 @@ RELEASE_SECONDS = 1.0
 CATCH_UP_SECONDS = 1.0
 """How long a reader waits for the node of this machine before it asks the cluster for the version again."""
 POLL_SECONDS = 0.005
-REQUEST_SECONDS = 1.0
-"""How long a web request reuses the newest version number before it asks the cluster again. The time is limited
-because the local node may be partitioned from the cluster."""
 FIRST_LEVEL_SECONDS = 5.0
 """How long a writer waits for the cluster to leave feature level 1. A new cluster stays at that level until its leader
 has learnt the levels of all members.
 """
 PAGES_PER_COMMAND = 256
 
+ReadConsistency = Literal["linearizable", "request", "stale"]
 Progress = Callable[[int, int], object]
 """A progress callback for a large transaction. It receives the bytes sent so far and the total bytes."""
 
@@ -125,19 +123,19 @@ class DatabaseLink:
     def seen_version(self) -> int:
         return self._seen[1]
 
-    def least_version(self, *, is_stale: bool) -> int:
-        """Return the oldest version that a read may see.
-
-        Unless is_stale is set, that version includes every commit that has been acknowledged so far.
-        """
-        if is_stale:  # a node without any commit may be new or rebuilding its file: then begin_reading asks
-            return max(self.seen_version, 1)
-        asked_at, now = present_request().asked_at, monotonic()
-        if now > asked_at.get(self, -math.inf) + REQUEST_SECONDS:
+    def ask_for_version(self, consistency: ReadConsistency) -> None:
+        """Learn the newest version from the cluster, if a read of this consistency has to."""
+        if consistency == "stale":
+            return
+        asked = present_request().asked if consistency == "request" else set()
+        if self not in asked:
             with _translating_errors():
                 self._query()
-            asked_at[self] = now
-        return self.seen_version
+            asked.add(self)
+
+    def is_newest(self, head: Head) -> bool:
+        """Return whether this is the newest version that this process has learnt of."""
+        return (head.version, head.entry_index) == self._seen[1:]
 
     def _query(self, token: bytes = NO_TOKEN, seconds: float = CALL_SECONDS, **options: Any) -> Reply:
         try:
@@ -159,10 +157,16 @@ class DatabaseLink:
             self._feature_level = reply.feature_level
         return reply
 
-    def begin_reading(self, file: DatabaseFile) -> None:
-        """Begin to read the newest version that this process has learnt of, once the node of this machine has it."""
+    def begin_reading(self, file: DatabaseFile, *, has_asked: bool) -> None:
+        """Begin to read the newest version that this process has learnt of, once the node of this machine has it.
+
+        has_asked: False for a stale read. It asks only if the node has no commit, as the node may be new or rebuilding
+        its file.
+        """
         deadline = monotonic() + CALL_SECONDS
-        if not self.seen_version:
+        if not has_asked and not self.seen_version:
+            if file.begin(1):
+                return
             with _translating_errors():
                 self._query()
         generation, version, entry_index = self._seen
@@ -179,7 +183,6 @@ class DatabaseLink:
             attempts += 1
             with _translating_errors(), contextlib.suppress(ReadTimeout):
                 self._query(seconds=CATCH_UP_SECONDS, consistency="stale", min_index=entry_index)
-        file.least_version = version
 
     # Writing
 
@@ -229,17 +232,27 @@ class DatabaseLink:
             self.keeper.forget(lease)
 
     def commit(
-        self, lease: WriteLease, file: DatabaseFile, timeout_seconds: float, on_progress: Progress | None
+        self,
+        lease: WriteLease,
+        file: DatabaseFile,
+        timeout_seconds: float,
+        on_progress: Progress | None,
+        *,
+        is_still_read: bool,
     ) -> None:
         """Commit the written pages of the file as the next version, and end the lease. Returns once a majority has
-        stored the pages durably."""
+        stored the pages durably.
+
+        is_still_read: whether a query of the connection needs the file's version after the commit.
+        """
         base, written = file.head, file.written
         assert base is not None and written is not None, "the transaction holds the lease"
         written.fill(range(base.page_count + 1, file.page_count + 1))  # SQLite skips pages that it has freed again
         count = written.count()
         is_small = count <= self._pages_per_command
         deltas = b"".join(file.differences()) if is_small else b""
-        file.release_version()  # else the page store's WAL would grow by all staged pages
+        if not is_still_read:
+            file.release_version()  # else the page store's WAL would grow by all staged pages
 
         def send(staged_count: int, deltas: bytes) -> Reply:
             body = COMMIT_HEAD.pack(base.version, base.token, file.page_count, staged_count) + deltas

@@ -13,6 +13,7 @@ import sqlite3
 from collections.abc import Callable, Iterable
 from contextlib import closing, suppress
 from copy import copy
+from functools import partial
 from hashlib import sha256
 from itertools import islice
 from typing import Any, Self, TypeVar
@@ -21,6 +22,8 @@ from geraft.db.adapter import Cursor
 from geraft.db.adapter.statements import parse_statement
 from geraft.db.connection import Connection
 from geraft.db.errors import Locked, TransactionAborted
+from geraft.db.restarts import start_again
+from geraft.db.state import ABORTED
 
 T = TypeVar("T")
 
@@ -118,6 +121,7 @@ class RepeatingConnection(Connection):
         if self._lease is not None or keyword in ("COMMIT", "END", "ROLLBACK"):
             self._reads = None
         self._statement_count += 1
+        changes = self._db.changes()
         try:
             return super()._run(step, keyword)
         except Locked as error:
@@ -125,7 +129,7 @@ class RepeatingConnection(Connection):
             if not (error.is_outdated and reads is not None and self._may_repeat(reads)):
                 raise
         self._begin_again(reads)
-        return super()._run(step, keyword)
+        return super()._run(partial(start_again, self._db, step, changes), keyword)
 
     def _may_repeat(self, reads: list[_Read]) -> bool:
         return (
@@ -153,4 +157,5 @@ class RepeatingConnection(Connection):
                     self.rollback()  # other writers need not wait until the program has handled the error
             finally:
                 self._failure = TransactionAborted, "the transaction could not continue on the newest version"
+                self._state = ABORTED
             raise

@@ -1,22 +1,27 @@
 """The virtual file on which the caller's SQLite works: one version of the page store, overlaid with the pages that
 the transaction has written.
 
-The VFS callbacks never wait for the cluster. If SQLite asks for a lock that requires a call to the cluster, the
-callback records what is missing as a Need, and fails the statement before it has any effect. The connection then calls
-the cluster, and starts the statement again.
+The file behaves as SQLite expects of a file on a disk, and its connection supplies the cluster:
+
+- the shared lock waits for the newest version;
+- the write lock waits for the write lease;
+- the sync of a commit returns once a majority has stored the pages. If it fails, SQLite rolls back the temporary and
+  attached tables of the transaction too.
+
+So SQLite alone decides what a statement needs, and a statement that has to wait does not start again.
 """
 
 from __future__ import annotations
 
 import math
 import os
+import re
 import secrets
 import sqlite3
 import weakref
-from collections.abc import Iterator
-from enum import Enum, auto
+from collections.abc import Callable, Iterator
 from functools import partial
-from typing import Any
+from typing import Any, Protocol
 
 import apsw
 
@@ -30,32 +35,31 @@ from geraft.pages.state import Head
 VFS_NAME = "geraft"
 PATH_PREFIX = "/geraft-db/"
 PATH_LENGTH = len(PATH_PREFIX) + 32
+SUPER_JOURNAL = re.compile(rf"{PATH_PREFIX}\w{{32}}-mj\w+".encode())
 FIXED_PRAGMAS = {"journal_mode": "delete", "locking_mode": "normal", "page_size": str(PAGE_BYTES)}
 """Settings on which replication depends, with their values. A pragma that would change one only returns its value."""
 CHANGE_COUNTER = slice(24, 28)
 """The bytes of page 1 that SQLite changes with each commit (https://www.sqlite.org/fileformat2.html, section 1.3)."""
 PAGE_SIZE = slice(16, 18)
+PAGE_COUNT = slice(28, 32)
 HEADER = 100, 0
 """Size and offset of the header, which SQLite reads when it opens the file."""
 FILE_VERSIONS = 16, 24
 """Size and offset of the bytes that SQLite compares to decide whether its cache is valid."""
 
 
-class Need(Enum):
-    """A precondition of a statement that the connection has to get from the cluster."""
+class FileOwner(Protocol):
+    """The interface of a connection that its file uses. SQLite calls these methods in the middle of a statement."""
 
-    NEWEST_VERSION = auto()
-    """The number of the oldest version that the statement may see."""
-    PAGES = auto()
-    """The pages of that version, in the page store of this machine."""
-    LEASE = auto()
+    def _lock_to_read(self) -> None:
+        """Call `begin` of the file with a version that the statement may see."""
 
+    def _lock_to_write(self) -> None:
+        """Acquire the write lease, and set `written` of the file. May raise BusyError, after which SQLite locks the
+        file again."""
 
-class CannotStart(Exception):
-    """Raised to fail a statement that first needs something from the cluster (see Need).
-
-    BusyError is not used for this, because SQLite would retry the operation.
-    """
+    def _commit(self) -> None:
+        """Send the written pages to the cluster."""
 
 
 class _VirtualFile:
@@ -81,7 +85,8 @@ class _VirtualFile:
 class DatabaseFile(_VirtualFile):
     """The main file of one connection. directory: the directory of the node's page stores."""
 
-    def __init__(self, directory: str, name: str) -> None:
+    def __init__(self, directory: str, name: str, owner: FileOwner) -> None:
+        self._owner = weakref.ref(owner)
         self.path = PATH_PREFIX + secrets.token_hex(16)
         self.spill_directory = os.path.dirname(directory)
         self._directory, self._name = directory, name
@@ -93,9 +98,8 @@ class DatabaseFile(_VirtualFile):
         """A cached copy of page 1, with its version. SQLite reads a part of this page for each statement."""
         self.written: WrittenPages | None = None
         """The pages of the transaction; None unless it holds the write lease."""
-        self.least_version: int | None = None
-        """The oldest version that the present statement may see; None if the cluster has not been asked yet."""
-        self._need: Need | None = None
+        self.error: BaseException | None = None
+        """The exception with which a lock or a commit has failed. SQLite may report another error instead, or none."""
         self.cached_token: bytes | None = None
         """The token that identifies the commit whose pages are in SQLite's cache; None if the cache is invalid."""
         self.needs_reset = False
@@ -116,7 +120,7 @@ class DatabaseFile(_VirtualFile):
         if head is None:
             head = self._begin_in_newest_file()
         if head is None or head.version < least_version:
-            self.end()
+            self.release_version()
             return False
         self.head, self.page_count = head, head.page_count
         return True
@@ -150,7 +154,7 @@ class DatabaseFile(_VirtualFile):
         self.release_version()
 
     def has_commit(self) -> bool:
-        """Return whether SQLite has committed changes to this file, judged by the change counter.
+        """Return whether SQLite has written a commit to this file, judged by the change counter.
 
         Written pages alone do not prove a commit: a rollback also writes pages, but leaves the change counter as it
         was.
@@ -158,14 +162,18 @@ class DatabaseFile(_VirtualFile):
         first = self.written.get(1) if self.written is not None else None
         return first is not None and first[CHANGE_COUNTER] != self._committed_page(1)[CHANGE_COUNTER]
 
-    def check_page_size(self) -> None:
-        """Raise NotSupportedError if a VACUUM or a backup has changed the page size of the database."""
-        first = self.written.get(1) if self.written is not None else None
-        if first is not None and int.from_bytes(first[PAGE_SIZE]) != PAGE_BYTES:
+    def prepare_commit(self) -> None:
+        """Give the file the size that its header states, as SQLite truncates it only after the sync.
+
+        Raises NotSupportedError if a VACUUM or a backup has changed the page size of the database.
+        """
+        first = self.xRead(PAGE_BYTES, 0)
+        if int.from_bytes(first[PAGE_SIZE]) != PAGE_BYTES:
             raise sqlite3.NotSupportedError(
                 f"nothing was committed, because a replicated database must keep pages of {PAGE_BYTES} bytes. Use"
                 " `geraft db import` for a file with another page size, and do not set page_size before a VACUUM"
             )
+        self.xTruncate(int.from_bytes(first[PAGE_COUNT]) * PAGE_BYTES)
 
     def differences(self) -> Iterator[bytes]:
         """Yield the written pages, encoded as differences to the version that is being read."""
@@ -188,27 +196,34 @@ class DatabaseFile(_VirtualFile):
             self._first_page = self.head, self._reader.page(1)
         return self._first_page[1]
 
-    def take_need(self) -> Need | None:
-        """Return and clear the Need that a statement has recorded since the last call."""
-        need, self._need = self._need, None
-        return need
+    def take_error(self) -> BaseException:
+        error, self.error = self.error, None
+        assert error is not None, "a lock or the commit has failed"
+        return error
 
-    def _refuse(self, need: Need) -> CannotStart:
-        self._need = need
-        return CannotStart()
+    def _call_owner(self, call: Callable[[FileOwner], None]) -> None:
+        owner = self._owner()
+        if owner is None or self.error is not None:  # SQLite ignores some errors, and would wait a second time
+            raise apsw.IOError("the statement has failed")
+        try:
+            call(owner)
+        except apsw.BusyError:
+            raise
+        except BaseException as error:
+            self.error = error
+            raise
 
     # For SQLite
 
     def xLock(self, level: int) -> None:
         if self.written is not None:
             return
-        if level > apsw.SQLITE_LOCK_SHARED:
-            raise self._refuse(Need.LEASE)
-        if self.least_version is None:
-            raise self._refuse(Need.NEWEST_VERSION)
-        if not self.begin(self.least_version) or self.needs_reset:
-            self.release_version()
-            raise self._refuse(Need.PAGES)
+        if level == apsw.SQLITE_LOCK_SHARED:
+            self._call_owner(lambda owner: owner._lock_to_read())
+        elif level == apsw.SQLITE_LOCK_RESERVED and self.head is not None:
+            self._call_owner(lambda owner: owner._lock_to_write())
+        else:
+            raise apsw.IOError("the transaction has ended")
 
     def xUnlock(self, level: int) -> None:
         # A writer keeps its version: SQLite also unlocks between reading the schema and running a statement.
@@ -252,6 +267,9 @@ class DatabaseFile(_VirtualFile):
         return self.page_count * PAGE_BYTES
 
     def xFileControl(self, operation: int, pointer: int) -> bool:
+        # Unlike xSync, this call also comes with PRAGMA synchronous = OFF.
+        if operation == apsw.SQLITE_FCNTL_SYNC and not self.is_discarded and self.has_commit():
+            self._call_owner(lambda owner: owner._commit())
         if operation != apsw.SQLITE_FCNTL_PRAGMA:
             return False
         pragma = apsw.VFSFcntlPragma(pointer)
@@ -286,6 +304,18 @@ class JournalFile(_VirtualFile):
         return 0 if self._main.is_discarded else self._content.size_bytes
 
 
+class AttachedJournal(apsw.VFSFile):
+    """The rollback journal of an attached file.
+
+    If a transaction changes several files, SQLite writes the name of a super-journal into their journals. It later
+    takes the transaction as committed if no such file exists, and ours is virtual. So this class blanks the name. Each
+    file then commits or rolls back by its own journal, as it does beside a database in WAL mode.
+    """
+
+    def xWrite(self, data: Any, offset: int) -> None:
+        super().xWrite(bytes(len(data)) if SUPER_JOURNAL.fullmatch(data) else data, offset)
+
+
 _files: weakref.WeakValueDictionary[str, DatabaseFile] = weakref.WeakValueDictionary()
 
 
@@ -295,7 +325,7 @@ class _Vfs(apsw.VFS):
     def xOpen(self, name: str | apsw.URIFilename | None, flags: list[int]) -> Any:
         path = name.filename() if isinstance(name, apsw.URIFilename) else name or ""
         if not path.startswith(PATH_PREFIX):
-            return apsw.VFSFile("", name, flags)
+            return (AttachedJournal if flags[0] & apsw.SQLITE_OPEN_MAIN_JOURNAL else apsw.VFSFile)("", name, flags)
         main = _files.get(path[:PATH_LENGTH])
         if main is not None and not flags[0] & apsw.SQLITE_OPEN_MAIN_DB:
             return JournalFile(main)

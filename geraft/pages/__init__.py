@@ -10,5 +10,5 @@ checkpoints  copies the WAL into that file; a long WAL is copied in the backgrou
 reader       PageReader: reads one version from that file, in any process of the machine
 file         names, format and connections of these files, and their handling in forked children
 snapshots    the format of a snapshot with databases
-requests     the scope of a web request, in which only the first read asks for the newest version
+requests     the scope of a web request: its commits, and its question for the newest version
 """

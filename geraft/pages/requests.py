@@ -1,6 +1,7 @@
-"""The scope of a web request, in which only the first read of a database asks the cluster for the newest version.
+"""The scope of a web request: whether it has committed, and for which databases it has asked for the newest version.
 
-So a request sees all commits that were answered before it began, and those of its own process.
+With the consistency "request", only the first read of a request asks. The request then sees all commits that were
+answered before it began, and those of its own process.
 """
 
 from __future__ import annotations
@@ -15,8 +16,8 @@ class WebRequest:
     share this object."""
 
     def __init__(self, *, is_block: bool = False) -> None:
-        self.asked_at: dict[object, float] = {}
-        """For each database, the time at which the request last asked for the newest version."""
+        self.asked: set[object] = set()
+        """The databases for whose newest version the request has asked."""
         self.commits: set[bytes] = set()
         """The tokens of the transactions that the request has committed, or may have committed."""
         self.is_block = is_block
@@ -37,9 +38,8 @@ def present_request() -> WebRequest:
 def begin_request() -> None:
     """Begin a request in this thread, greenlet or task. The plugins for Django and Flask do that themselves.
 
-    Only the first read of a request asks the cluster for the database's newest version. A later read asks again if a
-    second has passed, or if the request has acquired a lock meanwhile. A transaction with the write lease always reads
-    the newest version.
+    Until end_request(), connections with the consistency "request" ask the cluster for the newest version only once.
+    Other connections are not affected.
     """
     _request.set(WebRequest())
 
@@ -63,14 +63,6 @@ def request_block() -> Iterator[None]:
     finally:
         request.has_ended = True
         _request.set(outer)
-
-
-def ask_again() -> None:
-    """Make the request's next read ask the cluster for the newest version again.
-
-    This is needed after acquiring a lock, because the new holder must see the writes of the previous holder.
-    """
-    present_request().asked_at.clear()
 
 
 def may_have_committed() -> bool:

@@ -15,7 +15,7 @@ import sys
 import apsw
 from geraft.db.vfs import VFS_NAME, DatabaseFile
 
-file = DatabaseFile(sys.argv[1], "default")
+file = DatabaseFile(sys.argv[1], "default", owner=sys)
 # The last collection frees this cycle. It holds modules, as the objects of a large framework do.
 sys.cycle = [apsw.Connection(file.path, vfs=VFS_NAME)]
 modules = [module for name, module in sys.modules.items() if name.startswith(("geraft", "__main__"))]

@@ -20,7 +20,7 @@ import pytest
 import geraft
 import geraft.db
 from geraft import Config, MemoryStorage, RaftNode, to_raft_app
-from geraft.db import Connection, Locked, TransactionAborted, Unavailable, keeper, link
+from geraft.db import Connection, Locked, TransactionAborted, Unavailable, keeper
 from geraft.errors import ConfigError, NoLeader, StorageFailed
 from geraft.kv import KeyValueApp
 from geraft.objects.app import ObjectApp
@@ -212,7 +212,7 @@ def test_refused_commit_leaves_no_page_and_no_schema_behind(store: Any, connect:
 def test_task_that_outlives_its_request_asks_for_each_read(
     connect: Connect, monkeypatch: pytest.MonkeyPatch, is_block: bool
 ) -> None:
-    connection, asked = connect(), []
+    connection, asked = connect(consistency="request"), []
     with ExitStack() as request:
         if is_block:
             request.enter_context(request_block())
@@ -423,27 +423,24 @@ def test_closing_a_connection_during_its_statement_does_not_drop_the_commit(conn
     assert rows(connect()) == [(1, 1)]
 
 
-def test_only_the_first_read_of_a_request_asks_until_it_takes_a_lock(
-    store: Any, connect: Connect, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(
+    ("consistency", "outside", "within"), [("linearizable", 2, 2), ("request", 2, 1), ("stale", 0, 0)]
+)
+def test_consistency_decides_how_often_reads_ask(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch, consistency: str, outside: int, within: int
 ) -> None:
-    connection, asked = connect(), []
-    query = connection._link._query
-    monkeypatch.setattr(connection._link, "_query", lambda: asked.append(query()))
-    monkeypatch.setattr(link, "REQUEST_SECONDS", 600.0)
+    link, asked = connect()._link, []
+    query = link._query
+    monkeypatch.setattr(link, "_query", lambda: asked.append(query()))
 
-    def count_questions(reading: Connection) -> int:
+    def count_questions() -> int:
         asked.clear()
-        assert rows(reading) == rows(reading)
+        assert rows(connect(consistency=consistency)) == rows(connect(consistency=consistency))
         return len(asked)
 
-    assert (count_questions(connection), count_questions(connect(consistency="stale"))) == (2, 0)
-    geraft.db.begin_request()
-    try:
-        assert (count_questions(connection), count_questions(connect())) == (1, 0)
-        with store.lock("a lock"):
-            assert count_questions(connection) == 1
-    finally:
-        geraft.db.end_request()
+    with request_block():
+        assert count_questions() == within
+    assert count_questions() == outside
 
 
 @pytest.mark.slow

@@ -108,13 +108,15 @@ class BaseConnection:
         """Release the database. After an exception, the next `close` calls this method again."""
         self._db.close()
 
-    def _drain_cursors(self) -> None:
+    def _drain_cursors(self, bytes_max: int = _LARGEST_INT) -> None:
         """Buffer the remaining rows of the open statements and close them.
+
+        bytes_max: the limit of each buffer. A cursor with more rows returns the buffered ones, and then raises.
 
         A statement stays open if this call comes from one of its user functions.
         """
         for cursor in self._prune_open_cursors():
-            cursor._drain()
+            cursor._drain(bytes_max)
 
     def _abort_cursors(self, error: Exception) -> None:
         """Close the open statements. Each affected cursor first returns its buffered rows, and then raises a copy of

@@ -43,6 +43,10 @@ _ALL_ROWS = sys.maxsize
 _CLOSED = "Cannot operate on a closed cursor."
 _RECURSIVE_USE = "Recursive use of cursors not allowed."
 _INTERRUPTED = "an earlier exception ended this result before its last row: execute the statement again"
+_TOO_LONG = (
+    "a later statement of the connection has ended this result, because its remaining rows exceed {} MiB: read it"
+    " through a connection of its own, or within one transaction"
+)
 
 
 class Cursor:
@@ -379,8 +383,8 @@ class Cursor:
 
     # Ending a statement
 
-    def _drain(self) -> None:
-        """Move the remaining rows of the open statement to a buffer, and close the statement."""
+    def _drain(self, bytes_max: int) -> None:
+        """Move the remaining rows of the open statement to a buffer of this size, and close the statement."""
         raw = self._open_statement
         if raw is None or self._is_stepping:
             return
@@ -395,6 +399,8 @@ class Cursor:
                 except apsw.Error as error:
                     self._error = translate_error(error)
                 spilled.write(batch)
+                if is_open and spilled.total_bytes > bytes_max:
+                    self._error = sqlite3.OperationalError(_TOO_LONG.format(bytes_max >> 20))
             self._spilled = spilled
         except BaseException:
             self._error = sqlite3.OperationalError(_INTERRUPTED)

@@ -19,7 +19,7 @@ class SpilledRows:
 
     def __init__(self, directory: str | os.PathLike[str] | None) -> None:
         self._directory = directory
-        self._total_bytes = 0
+        self.total_bytes = 0
         self._in_memory: deque[bytes] = deque()
         self._file: IO[bytes] | None = None
         # The offset and the length of each unread batch in the file.
@@ -29,8 +29,8 @@ class SpilledRows:
         if not rows:
             return
         data = marshal.dumps(rows)
-        self._total_bytes += len(data)
-        if self._total_bytes <= MEMORY_BYTES:
+        self.total_bytes += len(data)
+        if self.total_bytes <= MEMORY_BYTES:
             self._in_memory.append(data)
             return
         if self._file is None:

@@ -11,7 +11,6 @@ import gevent
 
 from geraft.client.retry import retry_until
 from geraft.errors import LeaseLost, NodeStopped, NothingHappened, OutcomeUnknown
-from geraft.pages.requests import ask_again
 from geraft.structures.base.handle import StructureHandle, call_store, checked_seconds
 from geraft.structures.base.state import StructureState
 from geraft.structures.coordination.block_exit import BlockExit, BlockExitCall, pending, pending_exit
@@ -176,7 +175,6 @@ class ClaimHandle(StructureHandle[ClaimCommands]):
 
         deadline: the time at which to give up. None means no limit, and 0 means not to wait for other holders.
         """
-        ask_again()
         block = pending_exit(self)
         claim = b""
         while True:

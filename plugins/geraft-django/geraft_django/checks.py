@@ -12,7 +12,7 @@ from django.core.checks import CheckMessage, Error, Warning
 from django.core.exceptions import ImproperlyConfigured
 
 from geraft.errors import ConfigError, GeraftError
-from geraft.sites import OWN_WRITES, SETTING_NAMES, Site, SiteSettings, read_setting
+from geraft.sites import OWN_WRITES, PER_REQUEST, SETTING_NAMES, Site, SiteSettings, read_setting
 from geraft_django import conf
 from geraft_django.db import options
 
@@ -134,8 +134,8 @@ def _caches() -> Iterator[CheckMessage]:
 def _check_cache_option(key: str, value: Any) -> None:
     if key not in OPTIONS:
         raise ConfigError(f"there is no {key!r}; there are {', '.join(OPTIONS)}")
-    if key in SETTING_NAMES and read_setting(key, value) == OWN_WRITES:
-        raise ConfigError(f"{OWN_WRITES!r} applies to the whole store: set it in GERAFT")
+    if key in SETTING_NAMES and read_setting(key, value) in (OWN_WRITES, PER_REQUEST):
+        raise ConfigError(f"{value!r} applies to the whole store: set it in GERAFT")
 
 
 def _database_entries() -> dict[str, Any]:

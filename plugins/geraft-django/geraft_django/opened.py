@@ -8,7 +8,7 @@ from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 
 import geraft
-from geraft.sites import OWN_WRITES, SiteSettings
+from geraft.sites import OWN_WRITES, SiteSettings, consistency_of_structures
 from geraft.structures import Structures
 from geraft.web import SiteNames, Visits
 from geraft_django import conf
@@ -27,9 +27,9 @@ def with_call_options(given: SiteSettings, held: Any, cluster: Any) -> Any:
     held: the replicated object.
     cluster: the node or client through which the object is called.
     """
-    consistency = given.consistency
-    if consistency == OWN_WRITES:
-        held, consistency = type(held).over(visits.through(cluster)), "stale"
+    if given.consistency == OWN_WRITES:
+        held = type(held).over(visits.through(cluster))
+    consistency = consistency_of_structures(given.consistency)
     return held.with_options(
         timeout_seconds=given.timeout_seconds, consistency=consistency, exactly_once=given.exactly_once
     )

@@ -294,29 +294,27 @@ def questions(counter: None, monkeypatch: pytest.MonkeyPatch) -> list[object]:
         return query(link, *arguments, **options)
 
     monkeypatch.setattr(DatabaseLink, "_query", counting_query)
-    monkeypatch.setattr("geraft.db.link.REQUEST_SECONDS", 600.0)  # a busy machine makes requests slow
     return asked
 
 
 @pytest.mark.parametrize("get", [get_by_wsgi, get_by_asgi])
 @pytest.mark.parametrize("has_middleware", [True, False])
-def test_only_the_first_read_of_a_request_asks(
+def test_only_the_first_read_of_a_request_asks_with_the_consistency_request(
     questions: list[object], get: Callable[[str], bytes], has_middleware: bool
 ) -> None:
-    for n in (1, 2):
-        add_one()
+    with override_settings(GERAFT={**settings.GERAFT, "CONSISTENCY": "request"}), database():
+        for n in (1, 2):
+            add_one()
+            questions.clear()
+            with override_settings(MIDDLEWARE=settings.MIDDLEWARE if has_middleware else []):
+                assert (get("/read"), len(questions)) == (str([n] * 3).encode(), 1)
         questions.clear()
-        with override_settings(MIDDLEWARE=settings.MIDDLEWARE if has_middleware else []):
-            assert (get("/read"), len(questions)) == (str([n] * 3).encode(), 1)
-    questions.clear()
-    read_thrice(HttpRequest())
-    assert len(questions) == 3, "outside of a request each read asks"
+        read_thrice(HttpRequest())
+        assert len(questions) == 3, "outside of a request each read asks"
 
 
-@pytest.mark.parametrize(("consistency", "count"), [("stale", 0), ("own_writes", 1), ("lease", 1)])
-def test_only_stale_consistency_switches_the_question_off(
-    questions: list[object], consistency: str, count: int
-) -> None:
+@pytest.mark.parametrize(("consistency", "count"), [("stale", 0), ("linearizable", 3), ("own_writes", 3), ("lease", 3)])
+def test_each_read_asks_unless_the_consistency_is_stale(questions: list[object], consistency: str, count: int) -> None:
     with override_settings(GERAFT={**settings.GERAFT, "CONSISTENCY": consistency}), database():
         add_one()  # the restarted node has applied its log after this
         questions.clear()

@@ -61,8 +61,8 @@ def share_node(app: Flask, prefix: str) -> None:
 def _mark_requests(app: Flask) -> None:
     """Notify geraft.db of the start and end of each request.
 
-    Within a request, only the first read then asks the cluster for the newest version of a database. A streamed
-    response body does not count as part of the request.
+    With the consistency "request", only the first read of a request then asks the cluster for the newest version of a
+    database. A streamed response body does not count as part of the request.
     """
     serve: Callable[[WSGIEnvironment, StartResponse], Iterable[bytes]] = app.wsgi_app
 

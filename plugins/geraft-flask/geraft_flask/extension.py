@@ -11,7 +11,7 @@ from werkzeug.local import LocalProxy
 
 from geraft import PerProcess, ReplicatedObject
 from geraft.errors import ConfigError
-from geraft.sites import OWN_WRITES
+from geraft.sites import OWN_WRITES, consistency_of_structures
 from geraft.structures import Structures
 from geraft.web import SiteNames, Visits
 from geraft_flask.answers import answer_errors
@@ -136,7 +136,7 @@ class Geraft(Generic[Object]):
             opened = type(opened).over(visits.through(opened.node))
         return opened.with_options(
             timeout_seconds=settings.timeout_seconds,
-            consistency="stale" if visits is not None else settings.consistency,
+            consistency="stale" if visits is not None else consistency_of_structures(settings.consistency),
             exactly_once=settings.exactly_once,
         )
 

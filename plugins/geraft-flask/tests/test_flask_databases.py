@@ -88,12 +88,18 @@ def test_bare_url_means_the_current_site(site: Any, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_only_the_first_read_of_a_request_asks_the_leader(site: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    app, _, extension = site
+@pytest.mark.parametrize(("consistency", "count"), [("own_writes", 3), ("request", 1)])
+def test_consistency_of_the_site_decides_how_often_a_request_asks(
+    site: Any, monkeypatch: pytest.MonkeyPatch, consistency: str, count: int
+) -> None:
+    app, db, extension = site
     node, calls = extension.object.node._node, []
     read = node.read
+    monkeypatch.setitem(app.config, "GERAFT_CONSISTENCY", consistency)
     monkeypatch.setattr(node, "read", lambda *given, **options: calls.append(1) or read(*given, **options))
-    for expected in (1, 2):
+    with app.app_context():
+        db.engine.dispose()  # new connections read the setting
+    for expected in (count, 2 * count):
         assert app.test_client().get("/").json == [0, 0, 0]
         assert len(calls) == expected
 

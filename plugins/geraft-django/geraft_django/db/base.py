@@ -19,6 +19,7 @@ from django.utils.asyncio import async_unsafe
 from geraft import ReplicatedObject
 from geraft.errors import GeraftError
 from geraft.pages.requests import present_request
+from geraft.sites import consistency_of_databases
 from geraft.structures import Structures
 from geraft_django import conf, opened
 from geraft_django.db import options
@@ -111,9 +112,8 @@ class DatabaseWrapper(base.DatabaseWrapper):  # type: ignore[misc]
         return connection
 
     def _connect(self, store: Structures, arguments: dict[str, Any]) -> geraft.db.Connection:
-        # With "own_writes" each request asks too, so it sees the visitor's commits on any machine without a cookie.
-        is_stale = conf.read_settings().consistency == "stale"
-        connection = geraft.db.connect(store, **arguments, consistency="stale" if is_stale else "linearizable")
+        consistency = consistency_of_databases(conf.read_settings().consistency)
+        connection = geraft.db.connect(store, **arguments, consistency=consistency)
         try:
             _functions.register(connection)
             for command in ("PRAGMA foreign_keys = ON", "PRAGMA legacy_alter_table = OFF", *self.init_commands):
