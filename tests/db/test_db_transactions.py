@@ -9,7 +9,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import ExitStack, closing, suppress
 from contextvars import copy_context
 from pathlib import Path
@@ -34,32 +34,6 @@ from geraft.web import answer_to
 Connect = Callable[..., Connection]
 MEMBERS = {"n1": "127.0.0.1:0"}
 ROWS = "WITH RECURSIVE rows(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM rows WHERE i < {})"
-
-
-@pytest.fixture(scope="module")
-def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
-    with geraft.open(tmp_path_factory.mktemp("db") / "n1", Structures, id="n1", members=MEMBERS) as opened:
-        yield opened
-
-
-@pytest.fixture
-def name() -> str:
-    return f"Test-{os.urandom(4).hex()}"
-
-
-@pytest.fixture
-def connect(store: Any, name: str) -> Iterator[Connect]:
-    """Returns connections in autocommit mode to a new database, whose table t has the row (1, 0)."""
-    made: list[Connection] = []
-
-    def connect(**options: Any) -> Connection:
-        made.append(geraft.db.connect(store, name, **{"isolation_level": None, "check_same_thread": False, **options}))
-        return made[-1]
-
-    connect().executescript("CREATE TABLE t (id INTEGER PRIMARY KEY, v); INSERT INTO t VALUES (1, 0)")
-    yield connect
-    for connection in made:
-        connection.close()
 
 
 def rows(connection: Connection, sql: str = "SELECT * FROM t") -> list[Any]:
@@ -305,16 +279,6 @@ def test_dropped_connection_passes_the_lease_on(store: Any, name: str, connect: 
     finally:
         gc.enable()
     assert rows(connect()) == [(1, 1)]
-
-
-def test_temporary_and_attached_tables_stay_local(store: Any, name: str, connect: Connect, tmp_path: Path) -> None:
-    connection = connect(timeout=0)
-    connection.execute("ATTACH ? AS other", (str(tmp_path / "other.db"),))
-    connection.executescript("CREATE TEMP TABLE own (x); CREATE TABLE other.beside (x)")
-    connection.executescript("BEGIN; INSERT INTO beside VALUES (1); UPDATE t SET v = 1; COMMIT")
-    connect().execute("BEGIN IMMEDIATE")
-    connection.execute("INSERT INTO own VALUES (1)")
-    assert (rows(connection, "SELECT * FROM own, beside"), rows(connect())) == ([(1, 1)], [(1, 1)])
 
 
 def test_settings_on_which_replication_depends_do_not_change(connect: Connect) -> None:

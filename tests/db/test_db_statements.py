@@ -1,0 +1,161 @@
+"""A statement of geraft.db runs once, whatever it waits for. Also open results, and the states of a connection."""
+
+from __future__ import annotations
+
+import re
+import sqlite3
+from collections.abc import Callable
+from contextlib import closing, suppress
+from typing import Any
+
+import pytest
+from test_db_transactions import ROWS, lose_lease, rows
+
+import geraft.db
+from geraft.db import Connection, Locked, state
+from geraft.db.repeated_reads import RepeatingConnection
+
+Connect = Callable[..., Connection]
+COUNTERS = "changes(), total_changes(), last_insert_rowid()"
+READ_AND_WRITE = "SELECT 1; DELETE FROM t WHERE 0; UPDATE t SET v = {}"
+ENDLESS = "WITH RECURSIVE n(i) AS (SELECT id FROM t UNION ALL SELECT i + 1 FROM n) SELECT i, zeroblob(1000) FROM n"
+
+
+def commit_while_it_waits(waiting: Connection, other: Connection, patch: pytest.MonkeyPatch) -> None:
+    """Let the other connection commit just before the waiting one gets the lease."""
+    acquire = waiting._link.acquire
+
+    def acquire_second(*arguments: Any) -> Any:
+        patch.setattr(waiting._link, "acquire", acquire)
+        other.execute("UPDATE t SET v = 7 WHERE id = 1")
+        return acquire(*arguments)
+
+    patch.setattr(waiting._link, "acquire", acquire_second)
+
+
+@pytest.mark.parametrize("begin", ["", "BEGIN"])
+@pytest.mark.parametrize("setup", ["", "CREATE TEMP TABLE own (x)"])
+@pytest.mark.parametrize("prefix", ["", "WITH unused AS (SELECT 1)"])
+def test_wait_for_the_lease_leaves_no_trace(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch, begin: str, setup: str, prefix: str
+) -> None:
+    connection, seen = connect(), []
+    connection.create_function("note", -1, lambda *values: seen.append(values))
+    connection.executescript(f"{setup}; INSERT INTO t VALUES (2, 0), (3, 0); {begin}")
+    commit_while_it_waits(connection, connect(), monkeypatch)
+    connection.execute(f"{prefix} INSERT INTO t SELECT 4, note(v, {COUNTERS}) FROM t WHERE id = 1")
+    connection.commit()
+    assert (seen, len(rows(connect()))) == ([(7, 2, 2, 3)], 4)
+
+
+def test_statement_that_takes_the_lease_but_fails_to_start_releases_it(connect: Connect) -> None:
+    connection = connect()
+    with pytest.raises(sqlite3.OperationalError, match="no such table"):
+        connection.executescript("BEGIN; DELETE FROM missing")
+    connect(timeout=0).execute("UPDATE t SET v = 1")
+    assert (connection.in_transaction, rows(connection)) == (True, [(1, 1)])
+
+
+def test_statement_starts_again_on_a_replaced_page_store_unless_it_would_notice(connect: Connect) -> None:
+    connection = connect()
+    for sql in ("INSERT INTO t VALUES (2, 0)", "INSERT INTO t SELECT 3, last_insert_rowid()"):
+        connection.execute(sql)
+        connection._file._reader.close()  # as if the file were replaced
+    with pytest.raises(Locked, match="has reset changes"):
+        connection.execute("INSERT INTO t SELECT 4, 0 WHERE changes() = 0")
+    assert rows(connection) == [(1, 0), (2, 0), (3, 2)]
+
+
+def test_repeated_transaction_does_not_show_a_trigger_a_wrong_count_of_changes(connect: Connect) -> None:
+    connection = connect(factory=RepeatingConnection)
+    connection.executescript(
+        "CREATE TABLE u (x); CREATE TABLE seen (x); INSERT INTO t VALUES (2, 0);"
+        "CREATE TRIGGER note BEFORE INSERT ON u BEGIN INSERT INTO seen VALUES (changes()); END"
+    )
+    connection.execute("BEGIN")
+    rows(connection, "SELECT * FROM u")
+    connect().execute("UPDATE t SET v = 1")
+    with pytest.raises(Locked, match="has reset changes"):
+        connection.execute("INSERT INTO u VALUES (1)")
+
+
+@pytest.mark.parametrize("pragma", ["synchronous = OFF", "cache_size = 1", "auto_vacuum = FULL; VACUUM"])
+def test_commit_that_shrinks_or_grows_the_file_is_whole_with_any_setting(connect: Connect, pragma: str) -> None:
+    connection = connect()
+    connection.executescript(f"PRAGMA {pragma}; INSERT INTO t VALUES (2, zeroblob(1e5)); DELETE FROM t WHERE id = 2")
+    connection.execute("VACUUM")
+    assert rows(connect(), "PRAGMA integrity_check") == [("ok",)]
+    assert connection._file.page_count == rows(connect(), "PRAGMA page_count")[0][0] <= 3
+
+
+# Open results
+
+
+def test_query_beside_an_open_result_does_not_read_that_result(connect: Connect) -> None:
+    connection = connect()
+    result = connection.execute(ENDLESS)
+    assert (rows(connection), result._spilled, len(result.fetchmany(1000))) == ([(1, 0)], None, 1000)
+
+
+@pytest.mark.parametrize("sql", ["SELECT v FROM t", "UPDATE t SET v = v RETURNING v"])
+def test_result_that_exceeds_its_buffer_raises_after_the_buffered_rows(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch, sql: str
+) -> None:
+    monkeypatch.setattr("geraft.db.connection.BUFFERED_BYTES", 2**20)
+    connection, numbers = connect(), []
+    result = connection.execute(ENDLESS)
+    connect().execute("UPDATE t SET v = 1")
+    assert rows(connection, sql) == [(1,)]
+    with pytest.raises(sqlite3.OperationalError, match="exceed 1 MiB"):
+        numbers.extend(number for number, _ in result)
+    assert numbers == list(range(1, len(numbers) + 1)) and 1000 < len(numbers) < 1500
+
+
+@pytest.mark.parametrize("begin", ["", "BEGIN"])
+def test_whole_table_fits_into_the_buffer(connect: Connect, monkeypatch: pytest.MonkeyPatch, begin: str) -> None:
+    monkeypatch.setattr("geraft.db.connection.BUFFERED_BYTES", 0)
+    connection = connect()
+    connection.executescript(f"{ROWS.format(999)} INSERT INTO t SELECT NULL, zeroblob(100) FROM rows")
+    connection.executescript(f"PRAGMA cache_size = 1; {begin}")
+    result = connection.execute("SELECT * FROM t")
+    connection.execute("UPDATE t SET v = 1 WHERE id = 1")
+    connection.commit()
+    assert len(result.fetchall()) == 1000
+
+
+# States
+
+
+def test_connection_makes_exactly_the_documented_transitions(store: Any, name: str, connect: Connect) -> None:
+    documented = {
+        (source, target)
+        for sources, target in re.findall(r"^\| ([A-Z, ]+?) +\| ([A-Z]+) ", state.__doc__, re.MULTILINE)
+        for source in sources.split(", ")
+    }
+    made = set()
+
+    class Recording(Connection):
+        def __setattr__(self, key: str, value: Any) -> None:
+            if key == "_state" and key in vars(self):
+                made.add((self._state.name, value.name))
+            super().__setattr__(key, value)
+
+        def _step(self, step: Callable[[], Any]) -> Any:
+            result = super()._step(step)
+            if self._state is interrupted and self._statement.keyword not in ("BEGIN", "ROLLBACK"):
+                raise KeyboardInterrupt
+            return result
+
+    def lose_lease_to_a_writer() -> None:
+        lose_lease(store, connection)
+        connect().execute("VACUUM")
+
+    with closing(geraft.db.connect(store, name, factory=Recording, isolation_level=None)) as connection:
+        connection.create_function("lose", 0, lose_lease_to_a_writer)
+        for interrupted in (None, state.READY, state.WRITING, state.COMMITTED):  # noqa: B007  # Recording reads it
+            for begin, end in (("", ""), ("BEGIN", "COMMIT")):
+                for value in ("random()", "lose()"):
+                    with suppress(KeyboardInterrupt, geraft.db.TransactionAborted):
+                        connection.executescript(f"{begin}; {READ_AND_WRITE.format(value)}; {end}")
+                    connection.rollback()
+    assert made == documented
