@@ -3,9 +3,9 @@
     python benchmarks/models.py [--rounds 5] [--seconds 1.5] [--processes 8] [--delay-ms 0]
 
 geraft has three nodes, each in a process of a Django site; the workers are other processes, attached to a follower, and
-their reads are linearizable. SQLite is one file in WAL mode with `synchronous = FULL` and immediate transactions.
-PostgreSQL has a primary and two standbys on loopback, and a commit waits until one of them has synced it. Its workers
-use psycopg 3 over TCP without TLS, with Django's defaults.
+their reads are linearizable. The column "per request" is geraft with CONSISTENCY "request". SQLite is one file in WAL
+mode with `synchronous = FULL` and immediate transactions. PostgreSQL has a primary and two standbys on loopback, and a
+commit waits until one of them has synced it. Its workers use psycopg 3 over TCP without TLS, with Django's defaults.
 
 --delay-ms is the time that bytes take from one machine to another, one way: a round trip takes twice as long. Each node
 and each server of PostgreSQL counts as a machine. The workers are on the machine of a follower or a standby, so they
@@ -48,7 +48,7 @@ from web_worker import Process, Processes, free_ports
 
 from geraft.testing.cluster import free_addresses
 
-GERAFT, FLOOR, SQLITE, POSTGRESQL = "geraft", "floor", "SQLite", "PostgreSQL"
+GERAFT, PER_REQUEST, FLOOR, SQLITE, POSTGRESQL = "geraft", "per request", "floor", "SQLite", "PostgreSQL"
 GERAFT_DATABASE = {"ENGINE": "geraft_django.db"}
 WAIT_SECONDS = 60.0
 MISSING = "" if all(map(find_spec, ("django", "geraft_django", "apsw"))) else "make .venv/peers"
@@ -162,7 +162,8 @@ def measure_rounds(workers: dict[str, list[Process]], rounds: int, seconds: floa
     """Measure all rows, and check the balances."""
     figures: Figures = {row: defaultdict(list) for row in (PERSISTENT, RECONNECTING, ONE, MANY, LONGEST)}
     answered: Counter[str] = Counter()
-    for name, group in workers.items():
+    writers = {name: group for name, group in workers.items() if name != PER_REQUEST}  # it reads geraft's tables
+    for name, group in writers.items():
         group[0].ask("create")
         answered[name] += transfer(group, seconds / 2)[0]  # opens the connections and fills the caches
     for number in range(rounds):
@@ -173,14 +174,14 @@ def measure_rounds(workers: dict[str, list[Process]], rounds: int, seconds: floa
                 figures[row][name].append(workers[name][0].ask("time_requests", max_age_seconds, seconds / 2))
         for row in (ONE, MANY):
             for name in names:
-                if row == MANY and name == FLOOR:
+                if name not in writers or (row == MANY and name == FLOOR):
                     continue
                 count, rate, longest_ms = transfer(workers[name][: 1 if row == ONE else None], seconds)
                 answered[name] += count
                 figures[row][name].append(rate)
                 if row == MANY:
                     figures[LONGEST][name].append(longest_ms)
-    for name, group in workers.items():
+    for name, group in writers.items():
         recorded, wrong = group[0].ask("audit")
         if wrong or recorded != answered[name]:
             raise SystemExit(f"{name}: {recorded} of {answered[name]} transfers are recorded; {wrong} wrong balances")
@@ -201,6 +202,7 @@ def measure(
             database: [start_process(processes, "bank", *arguments) for _ in range(process_count)]
             for database, arguments in settings.items()
         }
+        workers[PER_REQUEST] = [start_process(processes, "bank", GERAFT_DATABASE, site | {"CONSISTENCY": "request"})]
         workers[FLOOR] = [start_process(processes, "floor", sqlite_database(folder / "floor.sqlite3", "OFF"), site)]
         figures = measure_rounds(workers, rounds, seconds)
         if cluster.count_elections():
@@ -216,7 +218,7 @@ def print_target(title: str, dividends: list[float], divisors: list[float], leas
 
 
 def print_figures(figures: Figures, process_count: int) -> None:
-    names = [name for name in (GERAFT, FLOOR, POSTGRESQL, SQLITE) if name in figures[ONE]]
+    names = [name for name in (GERAFT, PER_REQUEST, FLOOR, POSTGRESQL, SQLITE) if name in figures[PERSISTENT]]
     print(f"{'Django, medians':36}" + "".join(f"{name:>12}" for name in names))
     for row, columns in figures.items():
         digits = 2 if row in (PERSISTENT, RECONNECTING) else 0
@@ -228,6 +230,7 @@ def print_figures(figures: Figures, process_count: int) -> None:
     if POSTGRESQL in names:
         for row, title in ((PERSISTENT, "requests"), (RECONNECTING, "requests with CONN_MAX_AGE = 0")):
             print_target(f"{title}, to PostgreSQL", figures[row][POSTGRESQL], figures[row][GERAFT], 1.5)
+            print_target("  with one question per request", figures[row][POSTGRESQL], figures[row][PER_REQUEST], 1.5)
         print_target("transfers of one process, to PostgreSQL", figures[ONE][GERAFT], figures[ONE][POSTGRESQL], 0.5)
     print_target(f"transfers of {process_count} processes, to one", figures[MANY][GERAFT], figures[ONE][GERAFT], 1)
     if POSTGRESQL in names:
