@@ -61,7 +61,7 @@ test-fast: $(VENV)/dev ## The quick tests, which take less than half a second ea
 test-long: $(VENV)/dev ## The tests that take minutes each; no other command runs them
 	$(BIN)/python -m pytest -q -m long --timeout 1800
 
-prove: $(VENV)/runtime ## The simulator, the differential tests and chaos: about five minutes (ARGS="--long": 90 minutes)
+prove: $(VENV)/dev ## The simulator, the differential tests and chaos: about five minutes (ARGS="--long": 90 minutes)
 	$(BIN)/python tools/prove $(ARGS)
 
 fuzz: $(VENV)/dev ## Feed slightly damaged input to every decoder: about five minutes (ARGS="--seconds 300" for more)

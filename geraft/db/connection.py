@@ -91,18 +91,14 @@ class Connection(SqliteConnection):
     SQLite writes into pages that only this connection sees. The statement that ends a transaction then sends these
     pages to the cluster, and returns once a majority has stored them.
 
-    Smaller differences from sqlite3:
+    Differences from sqlite3, besides those in docs/database.md:
 
-    - A write with RETURNING is complete when execute() returns.
     - If a user-defined function raises an exception, that exception is the __cause__ of the OperationalError.
-    - A user-defined function can't end the transaction, and can write only while the transaction holds the write lease.
     - The callback of set_trace_callback() does not receive the statements that triggers run.
     - The source of backup() must have no uncommitted changes.
     - A sqlite3.Connection may be the target of a backup. For the other direction, import the file.
     - interrupt() has no effect on a statement that waits for the write lease.
     - A signal handler can't use a connection that is running a statement, but may read through another connection.
-    - A forked child may use its parent's connection, but not the parent's open transaction. A connection that was
-      running a statement at the fork is closed in the child.
     """
 
     _on_progress: Progress | None = None
