@@ -306,7 +306,7 @@ class Connection(SqliteConnection):
         try:
             if len(self._turns) > 1 or not self._is_idle():
                 return False
-            if self._file.head is not None and self._state in (READY, WRITING):
+            if self._file.head is not None:
                 message = f"the transaction was ended, as it was idle for {self._idle_seconds:g} s"
                 self._failure = TransactionAborted, message
                 self._state, self._lease = ABORTED, None

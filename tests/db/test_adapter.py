@@ -98,6 +98,7 @@ STATEMENTS: list[tuple[Any, ...]] = [
     ("INSERT INTO t (name) VALUES (?)", [("x",), ["y"]], "executemany"),
     ("INSERT INTO t (name) VALUES (:n)", [{"n": "x"}, {"n": "a"}], "executemany"),
     ("INSERT INTO t (name) VALUES (?)", [], "executemany"),
+    ("UPDATE missing SET name = ?", [], "executemany"),
     ("SELECT ?", [(1,)], "executemany"),
 ]
 

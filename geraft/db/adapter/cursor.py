@@ -6,6 +6,7 @@ import sqlite3
 import sys
 from collections import deque
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from functools import partial
 from itertools import islice
 from operator import index, length_hint
@@ -137,7 +138,7 @@ class Cursor:
                 changes += self._run_one_of_many(statement, adapt_parameters(parameters), is_first)
                 is_first = False
             if is_first and statement.is_dml:
-                self._begin_without_statement()
+                self._begin_without_running(statement)
             self._rowcount = changes if statement.is_dml else -1
         except apsw.Error as error:
             raise translate_error(error) from error.__cause__
@@ -221,9 +222,12 @@ class Cursor:
         )
 
     @in_turn
-    def _begin_without_statement(self) -> None:
-        if self._connection._needs_implicit_begin():
-            self._connection._begin()
+    def _begin_without_running(self, statement: ParsedStatement) -> None:
+        connection = self._connection
+        with suppress(apsw.BindingsError):  # SQLite has accepted the statement by then.
+            connection._run(lambda: _describe_without_running(connection._db.cursor(), statement, ()), "")
+        if connection._needs_implicit_begin():
+            connection._begin()
 
     def _begin_and_run(
         self, run: Callable[[ParsedStatement, Any, Tracer], T], statement: ParsedStatement, bindings: Any
@@ -234,7 +238,7 @@ class Cursor:
         tracer = Tracer(connection._trace)
         try:
             return connection._run(partial(run, statement, bindings, tracer), statement.keyword)
-        except apsw.SQLError:
+        except (apsw.SQLError, apsw.BusyError, apsw.AuthError):
             # `sqlite3` prepares before BEGIN. Here that order would cost each transaction another call of `_run`.
             if not tracer.was_prepared:
                 connection.rollback()
