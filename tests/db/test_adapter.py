@@ -305,6 +305,17 @@ def test_handlers_and_limits() -> None:
     compare(program)
 
 
+def test_statement_that_is_too_long_to_expand_is_traced_with_its_placeholders() -> None:
+    def program(db: Any) -> Iterator[Any]:
+        trace: list[str] = []
+        db.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, 200)
+        db.set_trace_callback(trace.append)
+        db.execute("SELECT length(?) AS n", ["a" * 200])
+        yield trace
+
+    assert compare(program) == [["SELECT length(?) AS n"]]
+
+
 def test_script_runs_up_to_its_first_error() -> None:
     def program(db: Any) -> Iterator[Any]:
         yield outcome(db.executescript, f"{TRIGGER};; DELETE FROM t WHERE id = 1 -- ;\n; wrong; DELETE FROM t")
