@@ -305,6 +305,38 @@ def test_handlers_and_limits() -> None:
     compare(program)
 
 
+@pytest.mark.parametrize("is_enabled", [True, False])
+@pytest.mark.parametrize(
+    ("register", "sql"),
+    [
+        (lambda db, callback: db.create_function("f", 0, callback), "SELECT f()"),
+        (lambda db, callback: db.create_aggregate("f", 0, callback), "SELECT f()"),
+        (lambda db, callback: db.set_authorizer(callback), "SELECT 1"),
+        (lambda db, callback: db.set_progress_handler(callback, 50), COUNT),
+        (lambda db, callback: db.set_trace_callback(callback), "SELECT 1"),
+    ],
+    ids=["function", "aggregate", "authorizer", "progress", "trace"],
+)
+def test_exception_of_a_callback_is_reported_if_tracebacks_are_enabled(
+    register: Callable[[Any, Any], None], sql: str, is_enabled: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def broken(*_: object) -> None:
+        raise KeyError
+
+    def program(db: Any) -> Iterator[Any]:
+        reported = []
+        monkeypatch.setattr(sys, "unraisablehook", lambda report: reported.append(report.exc_type))
+        register(db, broken)
+        yield observe(db, sql)
+        yield reported
+
+    sqlite3.enable_callback_tracebacks(is_enabled)
+    try:
+        assert compare(program)[1] == ([KeyError] if is_enabled else [])
+    finally:
+        sqlite3.enable_callback_tracebacks(False)
+
+
 def test_statement_that_is_too_long_to_expand_is_traced_with_its_placeholders() -> None:
     def program(db: Any) -> Iterator[Any]:
         trace: list[str] = []

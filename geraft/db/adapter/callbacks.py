@@ -7,7 +7,10 @@ such as KeyboardInterrupt or gevent.Timeout, ends the statement and reaches the 
 from __future__ import annotations
 
 import operator
+import sqlite3
 from collections.abc import Callable
+from contextlib import closing, suppress
+from functools import update_wrapper
 from typing import Any
 
 import apsw
@@ -15,6 +18,22 @@ import apsw
 from geraft.db.adapter.values import PLAIN_TYPES, is_storable
 
 Callback = Callable[..., Any]
+
+
+def _report(error: Exception, callback: Callback) -> None:
+    """Pass the callback's exception to `sys.unraisablehook` if `sqlite3.enable_callback_tracebacks` is on.
+
+    That setting can't be read, so a callback of the `sqlite3` module raises the exception once more.
+    """
+
+    def raise_again() -> None:
+        raise error
+
+    traceback = error.__traceback__
+    with suppress(Exception), closing(sqlite3.Connection(":memory:")) as connection:
+        connection.create_function("raise_again", 0, update_wrapper(raise_again, callback, updated=()))
+        connection.execute("SELECT raise_again()")
+    error.__traceback__ = traceback
 
 
 def _failure(error: Exception, message: str) -> Exception:
@@ -46,6 +65,7 @@ def wrap_function(function: Callback) -> Callback:
         try:
             return _check_result(function(*arguments))
         except Exception as error:
+            _report(error, function)
             raise _failure(error, "user-defined function raised exception") from error
 
     return call
@@ -84,6 +104,7 @@ class Aggregate:
             if has_result:
                 _check_result(result)
         except Exception as error:
+            _report(error, self._user_class)
             if self._instance is None:
                 method = "__init__"
             problem = "raised error" if method == "__init__" or hasattr(self._instance, method) else "not defined"
@@ -107,7 +128,8 @@ def wrap_authorizer(authorize: Callback) -> Callback:
     def call(*arguments: Any) -> int:
         try:
             verdict = authorize(*arguments)
-        except Exception:
+        except Exception as error:
+            _report(error, authorize)
             return apsw.SQLITE_DENY
         return verdict if isinstance(verdict, int) and -(2**31) <= verdict < 2**31 else apsw.SQLITE_DENY
 
@@ -118,7 +140,8 @@ def wrap_progress_handler(handler: Callback) -> Callable[[], bool]:
     def call() -> bool:
         try:
             return bool(handler())
-        except Exception:
+        except Exception as error:
+            _report(error, handler)
             return True
 
     return call
@@ -137,8 +160,8 @@ class Tracer:
         if is_first and self._callback is not None and cursor.has_vdbe:
             try:
                 self._callback(_expand_sql(cursor))
-            except Exception:
-                pass
+            except Exception as error:
+                _report(error, self._callback)
         return True
 
 
