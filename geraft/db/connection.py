@@ -96,6 +96,7 @@ class Connection(SqliteConnection):
     - If a user-defined function raises an exception, that exception is the __cause__ of the OperationalError.
     - The callback of set_trace_callback() does not receive the statements that triggers run.
     - The source of backup() must have no uncommitted changes.
+    - A backup to a connection of this class runs in one step.
     - A sqlite3.Connection may be the target of a backup. For the other direction, import the file.
     - interrupt() has no effect on a statement that waits for the write lease.
     - A signal handler can't use a connection that is running a statement, but may read through another connection.
