@@ -84,6 +84,7 @@ class DatabasesApp(TimedAppAdapter):
 
     def _geraft_open_files(self, read_entry: ReadEntry) -> None:
         self._read_entry = read_entry
+        self._files.open()  # an error in install_snapshot would count as damage of the snapshot
 
     def _geraft_close_files(self) -> None:
         self._files.close()

@@ -14,9 +14,9 @@ import tempfile
 from collections.abc import Callable, Iterator
 
 from geraft.common.logs import Logger
-from geraft.errors import StorageError, StorageFailed
+from geraft.errors import StorageCorrupt, StorageFailed
 from geraft.files import wait_for_disk
-from geraft.pages.commands import Kind, encode_request
+from geraft.pages.commands import COMMIT_HEAD, Kind, encode_request
 from geraft.pages.file import find_stores, remove_store, store_path
 from geraft.pages.snapshots import DecodedSnapshot
 from geraft.pages.state import Head
@@ -76,9 +76,8 @@ class PageStores:
         Without read_entry, as for a snapshot from the leader, all files are rebuilt, because a damaged file may be the
         reason why the node needs the snapshot.
         """
+        self.open()
         with self._errors(), contextlib.ExitStack() as stack:
-            if not self.stores and self._path:
-                self._open_all()
             kept = {
                 name: store
                 for name, store in self.stores.items()
@@ -110,16 +109,29 @@ class PageStores:
         if self._temporary is not None:
             self._temporary.cleanup()
 
+    def open(self) -> None:
+        """Open the newest file of each database, and delete older and damaged files. Does nothing if files are open.
+
+        A file that can't be opened for another reason, such as a missing permission, is kept, and raises StorageFailed.
+        """
+        if not self.stores and self._path:
+            with self._errors(), contextlib.ExitStack() as on_error:
+                on_error.callback(self.close)
+                self._open_all()
+                on_error.pop_all()
+
     def _open_all(self) -> None:
-        """Open the newest file of each database, and delete all others."""
         for name, number, path in find_stores(self.path):
             self._last_number = max(self._last_number, number)
             if name in self.stores:
                 self.stores.pop(name).remove()
             try:
                 self.stores[name] = PageStore(path)
-            except StorageError as error:
+                self.stores[name].drop_staged()
+            except StorageCorrupt as error:
                 log.warning("the database %s is rebuilt from snapshot and log: %s", name, error)
+                if name in self.stores:
+                    self.stores.pop(name).end()
                 wait_for_disk(remove_store, path)
         in_use = {store.path + suffix for store in self.stores.values() for suffix in ("-wal", "-shm")}
         for path in glob.glob(os.path.join(glob.escape(self.path), "*.pages-*")):
@@ -144,5 +156,6 @@ def _is_of_history(name: str, head: Head, snapshot: DecodedSnapshot, index: int,
     """Return whether the database version `head` is the snapshot's version, or was made by a log entry after the
     snapshot."""
     if head.entry_index > index:
-        return encode_request(Kind.COMMIT, name, head.token) in read_entry(head.entry_index)
+        body = read_entry(head.entry_index).partition(encode_request(Kind.COMMIT, name, head.token))[2]
+        return len(body) >= COMMIT_HEAD.size and COMMIT_HEAD.unpack_from(body)[0] + 1 == head.version
     return name in snapshot.databases and head == snapshot.databases[name].head

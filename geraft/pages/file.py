@@ -21,22 +21,25 @@ from zlib import crc32
 from geraft.common.forks import never_free
 from geraft.errors import StorageCorrupt, StorageError, StorageFailed
 from geraft.files import make_private, unpatched, wait_for_disk
+from geraft.pages.state import Head
 
-FORMAT = 1
+FORMAT = 2
 SCHEMA = """
-CREATE TABLE head (version, token, entry_index, page_count, checksum);
+CREATE TABLE head (version, token, entry_index, page_count, checksum, seal);
 CREATE TABLE pages (number INTEGER PRIMARY KEY, slot, checksum);
 CREATE TABLE staged (number INTEGER PRIMARY KEY, slot, checksum);
 CREATE TABLE slots (slot INTEGER PRIMARY KEY, data);
 """
-"""The tables of a page store, in format 1.
+"""The tables of a page store, in format 2.
 
-- `head` has one row: the database's version, the token and log index of its last commit, the number of pages, and the
-  sum of their checksums.
+- `head` has one row: the database's version, the token and log index of its last commit, the number of pages, the sum
+  of their checksums, and the seal, which is the CRC-32 of these five values.
 - `pages` has one row for each page of 4,096 bytes: the slot that holds the page's data, and the page's CRC-32.
 - `staged` has the same rows for the pages of a large transaction that has not committed yet.
 
 The page data is stored separately, in slots, so that committing staged pages moves no data.
+
+Format 1 lacks the seal. Workers and nodes of both formats may share a machine, so each must read the other's files.
 """
 FILE_NAME = re.compile(r"((?:[a-z0-9_-]|\+[a-z])+)\.(\d+)\.pages")
 DAMAGED = "-damaged"
@@ -47,6 +50,10 @@ BUSY_SECONDS = 5.0
 """How long SQLite waits while another process recovers the WAL."""
 FORK_SECONDS = 10.0
 """How long a fork waits for a thread that uses a connection."""
+DAMAGE_ERRORS = ("ERROR", "CORRUPT", "NOTADB", "CONSTRAINT", "MISMATCH", "TOOBIG", "IOERR_READ", "IOERR_SHORT_READ")
+"""The errors of SQLite that a damaged file causes. Our statements are valid, so ERROR means a damaged schema."""
+SQLITE_ERRORS = sqlite3.Error, UnicodeDecodeError
+"""What the sqlite3 module raises. It fails to decode a message of SQLite that quotes a damaged schema."""
 
 
 def databases_path(snapshots_path: str) -> str:
@@ -93,6 +100,11 @@ def checksum_of(number: int, page: bytes) -> int:
     return crc32(page, number)
 
 
+def sealed(*header: object) -> tuple[object, ...]:
+    """Return the header row for these values. The seal also covers their types."""
+    return *header, crc32(repr(header).encode())
+
+
 class StoreFile:
     """A connection to a page store. Each use must hold `lock`, and must not switch to another greenlet.
 
@@ -119,6 +131,7 @@ class StoreFile:
                 )
             except sqlite3.Error as error:
                 raise self.storage_error(error) from error
+            self.connection.text_factory = bytes  # one wrong bit turns a blob into text, which may not be UTF-8
             self.is_open = True
 
     def close(self) -> None:
@@ -131,6 +144,14 @@ class StoreFile:
         if self.is_open:
             self.close()
 
+    def query(self, sql: str, *parameters: int) -> list[Any]:
+        """Return the rows of a statement, which runs in the calling thread. Raises StorageError."""
+        try:
+            with self.lock:
+                return self.connection.execute(sql, parameters).fetchall()
+        except SQLITE_ERRORS as error:
+            raise self.storage_error(error) from error
+
     def call(self, run: Callable[..., Any], *arguments: Any) -> Any:
         """Run a function that uses the connection, while other greenlets go on. Raises StorageError."""
 
@@ -140,12 +161,18 @@ class StoreFile:
 
         try:
             return wait_for_disk(locked)
-        except sqlite3.Error as error:
+        except SQLITE_ERRORS as error:
             raise self.storage_error(error) from error
 
-    def storage_error(self, error: sqlite3.Error) -> StorageError:
-        """Convert an error of SQLite to a StorageError."""
-        if getattr(error, "sqlite_errorcode", 0) & 0xFF in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB):
+    def storage_error(self, error: Exception) -> StorageError:
+        """Convert an error of SQLite to a StorageError, and mark the file if the error proves damage."""
+        name = getattr(error, "sqlite_errorname", "").removeprefix("SQLITE_")
+        if name == "READONLY":  # either a permission is missing, or the file has a wrong version of SQLite's format
+            paths = (self.path + suffix for suffix in SUFFIXES)
+            is_damage = all(os.access(path, os.W_OK, effective_ids=True) for path in paths if os.path.exists(path))
+        else:
+            is_damage = name.startswith(DAMAGE_ERRORS) or isinstance(error, UnicodeDecodeError)
+        if is_damage:
             return self.mark_damaged(str(error))
         return StorageFailed(f"{self.path} can't be used: {error}", path=self.path)
 
@@ -165,6 +192,23 @@ class StoreFile:
         if type(page) is not bytes or checksum_of(number, page) != checksum:
             raise self.mark_damaged(f"page {number} has the wrong checksum")
         return page
+
+    def verified_header(self, rows: list[Any]) -> tuple[Head, int]:
+        """Return the version and the sum of the page checksums in the rows of `head`. Raises StorageCorrupt.
+
+        In format 1, the page count is compared with the pages. The cluster rejects a commit on a wrong version or
+        token.
+        """
+        if len(rows) != 1:
+            raise self.mark_damaged("its header row is missing")
+        (row,) = rows
+        if list(map(type, row)) == [int, bytes, int, int, int]:
+            is_intact = self.query("SELECT coalesce(max(number), 0) FROM pages") == [(row[3],)]
+        else:
+            is_intact = row == sealed(*row[:5])
+        if not is_intact:
+            raise self.mark_damaged("its header row is wrong")
+        return Head(*row[:4]), row[4]
 
 
 _files: dict[int, weakref.ref[StoreFile]] = {}

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import sqlite3
 from collections.abc import Iterator
 from typing import Any, Literal
 
@@ -14,7 +13,7 @@ from geraft.pages.state import Head
 from geraft.threads.signal_handlers import passed_signal_handler
 
 PAGES_AT_ONCE = 64
-READ_HEAD = "SELECT version, token, entry_index, page_count, checksum FROM head"
+READ_HEAD = "SELECT * FROM head"
 READ_PAGE = "SELECT data, checksum FROM pages LEFT JOIN slots USING (slot) WHERE number = ?"
 
 Pages = list[tuple[int, bytes]]
@@ -29,31 +28,24 @@ class PageReader(StoreFile):
     def __init__(self, path: str) -> None:
         self._inode = _inode_of(path)
         super().__init__(path, is_writable=False)
-        self._checksum = 0
-
-    def _query(self, sql: str, *parameters: int) -> list[Any]:
-        try:
-            with self.lock:
-                return self.connection.execute(sql, parameters).fetchall()
-        except sqlite3.Error as error:
-            raise self.storage_error(error) from error
+        self._head, self._checksum = Head(), 0
+        self._verified_rows: list[Any] | None = None
 
     def begin(self) -> Head | None:
         """Begin to read the newest version, and return it; None if the node has deleted this file."""
         self.end()  # an exception may have prevented the last call
         try:
-            self._query("BEGIN")
-            rows = self._query(READ_HEAD)
+            self.query("BEGIN")
+            rows = self.query(READ_HEAD)
         except StorageError:
             if not self._is_replaced():
                 raise
             return None
         if self._is_replaced():  # checked last, as the node deletes the WAL with the file
             return None
-        if len(rows) != 1:
-            raise self.mark_damaged("its header row is missing")
-        *head, self._checksum = rows[0]
-        return Head(*head)
+        if rows != self._verified_rows:
+            (self._head, self._checksum), self._verified_rows = self.verified_header(rows), rows
+        return self._head
 
     def _is_replaced(self) -> bool:
         return _inode_of(self.path) != self._inode or not self._inode
@@ -62,14 +54,14 @@ class PageReader(StoreFile):
         """End the read transaction that begin() has started. Until then, the file's WAL grows with each commit."""
         with self.lock:
             if self.is_open and self.connection.in_transaction:
-                self._query("ROLLBACK")
+                self.query("ROLLBACK")
 
     def page(self, number: int) -> bytes:
         """Return the page with this number, which must be within the version's page count.
 
         A missing page means that the file is damaged, because writers send every new page.
         """
-        rows = self._query(READ_PAGE, number)
+        rows = self.query(READ_PAGE, number)
         if not rows:
             raise self.mark_damaged(f"page {number} is missing")
         return self.verified(number, *rows[0])
@@ -78,8 +70,8 @@ class PageReader(StoreFile):
         """Yield all stored pages in batches. Damage may be detected only after the last batch."""
         total = 0
         for rows in self._rows("pages"):
-            total += sum(checksum for _, _, checksum in rows)
             yield [(row[0], self.verified(*row)) for row in rows]
+            total += sum(checksum for _, _, checksum in rows)
         if total != self._checksum:
             raise self.mark_damaged("pages are missing")
 
@@ -92,9 +84,13 @@ class PageReader(StoreFile):
             raise StorageFailed(f"{self.path} does not have the staged pages of this entry", path=self.path)
 
     def sum_checksums(self) -> int:
-        """Return the sum of the page checksums, recomputed from the data on disk. Damaged pages are included."""
+        """Return the sum of the page checksums, recomputed from the data on disk. Damaged pages are included, and
+        mark the file."""
         pages = (row for rows in self._rows("pages") for row in rows)
-        return sum(checksum_of(number, page) for number, page, _ in pages if type(page) is bytes)
+        total = sum(checksum_of(number, page) for number, page, _ in pages if type(page) is bytes)
+        if total != self._checksum:
+            self.mark_damaged("pages are wrong")
+        return total
 
     def _rows(self, table: Literal["pages", "staged"]) -> Iterator[list[Any]]:
         sql = (
@@ -102,7 +98,9 @@ class PageReader(StoreFile):
             " WHERE number > ? ORDER BY number LIMIT ?"
         )
         last = 0
-        while rows := wait_for_disk(self._query, sql, last, PAGES_AT_ONCE):
+        while rows := wait_for_disk(self.query, sql, last, PAGES_AT_ONCE):
+            if rows[-1][0] <= last:
+                raise self.mark_damaged("its pages are out of order")
             last = rows[-1][0]
             yield rows
 

@@ -9,23 +9,32 @@ from __future__ import annotations
 import os
 import sqlite3
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
-from geraft.errors import StorageFailed
+from geraft.errors import StorageCorrupt, StorageFailed
 from geraft.files import make_directory, make_private, sync, wait_for_disk
 from geraft.pages.checkpoints import Checkpoints
 from geraft.pages.deltas import EMPTY_PAGE, WHOLE, Delta
-from geraft.pages.file import DAMAGED, FORMAT, SCHEMA, StoreFile, checksum_of, remove_store
-from geraft.pages.reader import READ_HEAD, READ_PAGE, Pages
+from geraft.pages.file import DAMAGED, FORMAT, SCHEMA, StoreFile, checksum_of, remove_store, sealed
+from geraft.pages.reader import READ_HEAD, Pages
 from geraft.pages.state import Head
 
 SETTINGS = "synchronous = NORMAL", "secure_delete = OFF", "wal_autocheckpoint = 0", f"journal_size_limit = {8 * 2**20}"
+WRITE_HEAD = "UPDATE head SET (version, token, entry_index, page_count, checksum, seal) = (?, ?, ?, ?, ?, ?)"
+PAGES_SUM = "SELECT sum(checksum) FROM pages"
+STAGED_SUM = "SELECT sum(number + checksum) FROM staged"
 DELETED_AT_ONCE = 4096
 UNFINISHED = "-new"
 """Suffix of a page store that is being built."""
 UNSYNCED_PAGES_MAX = 2048
 """Number of pages after which a page store that is being built is synced. One large sync at the end would delay the
 syncs of the log."""
+
+
+class StoredPage(NamedTuple):
+    slot: int
+    data: bytes
+    checksum: int
 
 
 class PageStore(StoreFile):
@@ -38,9 +47,11 @@ class PageStore(StoreFile):
     """
 
     def __init__(self, path: str) -> None:
-        """Open an existing file."""
+        """Open an existing file, and migrate it from format 1. Raises StorageCorrupt if it must be rebuilt."""
         super().__init__(path, is_writable=True)
         self.head, self.checksum = Head(), 0
+        self._staged_sum = 0
+        """The sum of the numbers and checksums of the staged pages, as they were written."""
         self._checkpoints = Checkpoints()
         try:
             self.call(self._prepare)
@@ -50,20 +61,28 @@ class PageStore(StoreFile):
 
     def _prepare(self) -> None:
         execute = self.connection.execute
-        if os.path.exists(self.path + DAMAGED) or execute("PRAGMA user_version").fetchall() != [(FORMAT,)]:
-            raise StorageFailed(f"{self.path} is marked as damaged, or has another format", path=self.path)
-        if execute("PRAGMA journal_mode = WAL").fetchall() != [("wal",)]:
+        if os.path.exists(self.path + DAMAGED) or (found := self.query("PRAGMA user_version")[0][0]) not in (1, FORMAT):
+            raise StorageCorrupt(f"{self.path} is marked as damaged, or has another format", path=self.path)
+        if execute("PRAGMA journal_mode = WAL").fetchall() != [(b"wal",)]:
             raise StorageFailed(f"the file system of {self.path} does not support SQLite's WAL mode", path=self.path)
         for setting in SETTINGS:
             execute(f"PRAGMA {setting}").fetchall()
         self._read_head()
+        self._verify_sum()
+        self._staged_sum = self._sum(STAGED_SUM)
+        if found == 1:
+            with self.connection:
+                execute("BEGIN IMMEDIATE")
+                execute("ALTER TABLE head ADD COLUMN seal")
+                execute(f"PRAGMA user_version = {FORMAT}")
+                execute(WRITE_HEAD, sealed(*self.head, self.checksum))
 
     def _read_head(self) -> None:
-        rows = self.connection.execute(READ_HEAD).fetchall()
-        if len(rows) != 1:
-            raise self.mark_damaged("its header row is missing")
-        *head, self.checksum = rows[0]
-        self.head = Head(*head)
+        self.head, self.checksum = self.verified_header(self.query(READ_HEAD))
+
+    def _verify_sum(self) -> None:
+        if self._sum(PAGES_SUM) != self.checksum:
+            raise self.mark_damaged("the checksums of its pages do not have the sum in its header row")
 
     def _write(self, change: Callable[..., Any], *arguments: Any) -> Any:
         def transaction() -> Any:
@@ -83,66 +102,83 @@ class PageStore(StoreFile):
         """Store pages for the next commit as staged pages. Their page numbers must be higher than those of the pages
         staged before."""
 
-        def change() -> None:
+        def change() -> int:
             self._delete("staged", "number >= ?", deltas[0].number)  # left by an attempt that failed after its commit
-            _insert(self.connection, "staged", [(delta.number, self._changed(delta)) for delta in deltas])
+            stored = self._stored_pages([delta for delta in deltas if delta.mask != WHOLE])
+            return _insert(self.connection, "staged", [(delta.number, _changed(delta, stored)) for delta in deltas])
 
-        self._write(change)
+        self._staged_sum += self._write(change) + sum(delta.number for delta in deltas)
 
     def drop_staged(self) -> None:
         """Delete the staged pages, in several transactions to keep the WAL short."""
         lowest = "number IN (SELECT number FROM staged ORDER BY number LIMIT ?)"
         while self._write(self._delete, "staged", lowest, DELETED_AT_ONCE):
             pass
+        self._staged_sum = 0
 
     def commit(self, head: Head, deltas: Sequence[Delta], staged_count: int) -> None:
         """Commit the next version, `head`, which consists of the changes in `deltas` or of the staged pages."""
         self.checksum = self._write(self._commit, head, deltas, staged_count)
         self.head = head
+        if staged_count:
+            self._staged_sum = 0
 
     def _commit(self, head: Head, deltas: Sequence[Delta], staged_count: int) -> int:
-        execute = self.connection.execute
         self._read_head()
         if self.head == head:  # an earlier attempt failed after its commit
             return self.checksum
-        total = self.checksum
-        if head.page_count < self.head.page_count:
-            total -= self._sum("pages", "number > ?", head.page_count)
+        total, stored = self.checksum, self._stored_pages(deltas)
+        if staged_count or head.page_count < self.head.page_count:
+            self._verify_sum()
             self._delete("pages", "number > ?", head.page_count)
-        if staged_count:
-            if execute("SELECT count(*) FROM staged").fetchall() != [(staged_count,)]:
-                raise self.mark_damaged("staged pages are missing")
-            replaced = "number IN (SELECT number FROM staged)"
-            total += self._sum("staged", "1") - self._sum("pages", replaced)
-            self._delete("pages", replaced)
-            execute("INSERT INTO pages SELECT * FROM staged")
-            execute("DELETE FROM staged")
+            if staged_count:
+                self._move_staged()
+            total = self._sum(PAGES_SUM)
         for delta in deltas:
-            total += self._put(delta.number, self._changed(delta))
-        execute("UPDATE head SET (version, token, entry_index, page_count, checksum) = (?, ?, ?, ?, ?)", (*head, total))
+            total += self._put(delta.number, _changed(delta, stored), stored.get(delta.number))
+        self.connection.execute(WRITE_HEAD, sealed(*head, total))
         return total
 
-    def _changed(self, delta: Delta) -> bytes:
-        if delta.mask == WHOLE:
-            return delta.blocks
-        rows = self.connection.execute(READ_PAGE, (delta.number,)).fetchall()
-        return delta.apply_to(self.verified(delta.number, *rows[0]) if rows else EMPTY_PAGE)
+    def _move_staged(self) -> None:
+        if self._sum(STAGED_SUM) != self._staged_sum:
+            raise self.mark_damaged("staged pages are missing")
+        self._delete("pages", "number IN (SELECT number FROM staged)")
+        self.connection.execute("INSERT INTO pages SELECT * FROM staged")
+        self.connection.execute("DELETE FROM staged")
 
-    def _put(self, number: int, page: bytes) -> int:
-        """Overwrite a page in place; return the amount by which the sum of the page checksums changes."""
-        execute = self.connection.execute
-        rows = execute("SELECT slot, checksum FROM pages WHERE number = ?", (number,)).fetchall()
+    def _stored_page(self, number: int) -> StoredPage | None:
+        rows = self.query(
+            "SELECT slot, data, checksum FROM pages LEFT JOIN slots USING (slot) WHERE number = ?", number
+        )
         if not rows:
-            return _insert(self.connection, "pages", [(number, page)])
-        slot, earlier = rows[0]
-        checksum = checksum_of(number, page)
-        execute("UPDATE slots SET data = ? WHERE slot = ?", (page, slot))
-        execute("UPDATE pages SET checksum = ? WHERE number = ?", (checksum, number))
-        return checksum - int(earlier)
+            return None
+        slot, data, checksum = rows[0]
+        return StoredPage(slot, self.verified(number, data, checksum), checksum)
 
-    def _sum(self, table: str, where: str, *parameters: int) -> int:
-        rows = self.connection.execute(f"SELECT sum(checksum) FROM {table} WHERE {where}", parameters).fetchall()
-        return rows[0][0] or 0
+    def _stored_pages(self, deltas: Sequence[Delta]) -> dict[int, StoredPage]:
+        """Return the verified pages that the deltas change, by number.
+
+        A valid commit may leave a page out, although geraft.db never does. So a missing page counts as lost only if
+        the pages that can be found do not have the sum in the header row.
+        """
+        stored = {delta.number: page for delta in deltas if (page := self._stored_page(delta.number))}
+        if any(delta.number <= self.head.page_count and delta.number not in stored for delta in deltas):
+            pages = (self._stored_page(number) for (number,) in self.query("SELECT number FROM pages"))
+            if sum(page.checksum for page in pages if page) != self.checksum:
+                raise self.mark_damaged("pages are missing")
+        return stored
+
+    def _put(self, number: int, page: bytes, earlier: StoredPage | None) -> int:
+        """Overwrite a page in place; return the amount by which the sum of the page checksums changes."""
+        if earlier is None:
+            return _insert(self.connection, "pages", [(number, page)])
+        checksum = checksum_of(number, page)
+        self.connection.execute("UPDATE slots SET data = ? WHERE slot = ?", (page, earlier.slot))
+        self.connection.execute("UPDATE pages SET checksum = ? WHERE number = ?", (checksum, number))
+        return checksum - earlier.checksum
+
+    def _sum(self, sql: str) -> int:
+        return int(self.query(sql)[0][0] or 0)
 
     def _delete(self, table: str, where: str, *parameters: int) -> int:
         """Delete the matching pages from the table, together with the slots that hold their data; return the number
@@ -190,7 +226,7 @@ class NewPageStore(StoreFile):
     def finish(self) -> PageStore:
         """Sync the file, rename it durably to its final name, and open it."""
         execute = self.connection.execute
-        self.call(execute, "INSERT INTO head VALUES (?, ?, ?, ?, ?)", (*self._head, self._checksum))
+        self.call(execute, "INSERT INTO head VALUES (?, ?, ?, ?, ?, ?)", sealed(*self._head, self._checksum))
         self.call(lambda: execute("PRAGMA journal_mode = WAL").fetchall())
         self.close()
         sync(self.path)
@@ -203,6 +239,12 @@ class NewPageStore(StoreFile):
         """Delete the file, unless it is finished."""
         self.close()
         remove_store(self.path)
+
+
+def _changed(delta: Delta, stored: dict[int, StoredPage]) -> bytes:
+    if delta.mask == WHOLE:
+        return delta.blocks
+    return delta.apply_to(stored[delta.number].data if delta.number in stored else EMPTY_PAGE)
 
 
 def _insert(connection: sqlite3.Connection, table: str, pages: Iterable[tuple[int, bytes]]) -> int:

@@ -8,6 +8,7 @@ import subprocess
 import sys
 import tarfile
 import tomllib
+from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -15,6 +16,8 @@ from typing import Any
 import pytest
 
 from geraft.pages.file import find_stores
+from geraft.pages.state import Head
+from geraft.pages.store import NewPageStore
 
 STORES = Path(__file__).parent / "stores"
 RELEASES = sorted(path.name.removesuffix(".tar.xz") for path in STORES.glob("*.tar.xz"))
@@ -88,6 +91,17 @@ def test_stored_databases_have_page_stores_a_snapshot_and_later_commits(tmp_path
             (index,) = pages.execute("SELECT entry_index FROM head").fetchone()
         is_ahead[store.name] = index > int(snapshot.name.removeprefix("snapshot-"))
     assert is_ahead == {"default": True, "Archive": False, "late": True}
+
+
+@pytest.mark.slow
+def test_worker_of_an_earlier_release_reads_a_present_page_store(export: Callable[..., Path], tmp_path: Path) -> None:
+    path, head = str(tmp_path / "a.1.pages"), Head(1, bytes(16), 2, 1)
+    new = NewPageStore(path, head)
+    new.add("pages", [(1, b"content")])
+    new.finish().end()
+    program = f"import geraft.pages.reader as old; file = old.PageReader({path!r}); print(file.begin(), file.page(1))"
+    printed = subprocess.check_output([sys.executable, "-c", program], cwd=export("f8d2845", "geraft"), timeout=60)
+    assert printed.decode() == f"{head} b'content'\n"
 
 
 @pytest.mark.slow

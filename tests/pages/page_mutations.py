@@ -48,14 +48,14 @@ MUTATIONS = (
     Mutation(
         "a page store is kept although its last commit is not in the log",
         "directory.py",
-        "encode_request(Kind.COMMIT, name, head.token) in read_entry(head.entry_index)",
+        "len(body) >= COMMIT_HEAD.size and COMMIT_HEAD.unpack_from(body)[0] + 1 == head.version",
         "True",
         ("test_rule_26_page_store_with_a_commit_that_the_log_has_lost_is_rebuilt",),
     ),
     Mutation(
         "any entry at the right index counts as the last commit of a page store",
         "directory.py",
-        "encode_request(Kind.COMMIT, name, head.token) in read_entry(head.entry_index)",
+        "len(body) >= COMMIT_HEAD.size and COMMIT_HEAD.unpack_from(body)[0] + 1 == head.version",
         "bool(read_entry(head.entry_index))",
         ("test_rule_26_page_store_with_a_commit_that_the_log_has_lost_is_rebuilt",),
     ),
@@ -102,8 +102,8 @@ MUTATIONS = (
     Mutation(
         "the sum of the checksums is ignored",
         "reader.py",
-        "if total != self._checksum:",
-        "if False:",
+        'raise self.mark_damaged("pages are missing")',
+        "pass",
         ("test_rule_27_no_snapshot_is_made_of_damaged_pages",),
     ),
     Mutation(
@@ -112,6 +112,34 @@ MUTATIONS = (
         "os.path.exists(self.path + DAMAGED) or ",
         "",
         ("test_rule_27_difference_is_not_applied_to_a_damaged_page_and_a_restart_repairs_it",),
+    ),
+    Mutation(
+        "the seal of the header is ignored",
+        "file.py",
+        "row == sealed(*row[:5])",
+        "True",
+        ("test_rule_27_damaged_header_is_not_used",),
+    ),
+    Mutation(
+        "a lost page counts as empty",
+        "store.py",
+        "delta.number <= self.head.page_count",
+        "False",
+        ("test_rule_27_lost_page_is_not_taken_for_an_empty_one",),
+    ),
+    Mutation(
+        "damaged staged pages are committed",
+        "store.py",
+        "self._sum(STAGED_SUM) != self._staged_sum",
+        "False",
+        ("test_rule_27_staged_pages_are_not_committed_after_damage",),
+    ),
+    Mutation(
+        "a wrong version is migrated",
+        "directory.py",
+        " and COMMIT_HEAD.unpack_from(body)[0] + 1 == head.version",
+        "",
+        ("test_rule_27_format_1_is_migrated_only_if_its_header_is_right",),
     ),
     Mutation(
         "a full hash uses the stored checksums instead of the pages",

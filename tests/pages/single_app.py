@@ -13,7 +13,7 @@ from geraft.app import LogTime
 from geraft.objects.app import ObjectApp
 from geraft.pages.commands import COMMIT_HEAD, DATABASES_LEVEL, NO_TOKEN, Kind, Reply, encode_request
 from geraft.pages.deltas import PAGE_BYTES, encode_whole
-from geraft.pages.file import find_stores
+from geraft.pages.file import find_stores, sealed
 from geraft.pages.reader import PageReader
 from geraft.simple import to_raft_app
 from geraft.structures import Structures
@@ -37,6 +37,7 @@ def store_path(directory: Path) -> str:
 def change_store(directory: Path, script: str) -> None:
     """Change a page store behind the back of its node, as a failing disk does."""
     with closing(sqlite3.connect(store_path(directory))) as connection:
+        connection.create_function("seal_of", 5, lambda *header: sealed(*header)[-1])
         connection.executescript(script)
 
 

@@ -103,6 +103,7 @@ def damage(directory: Path, *, with_checksum: bool = False) -> None:
         change = checksum_of(number, wrong) - checksum_of(number, page)
         script += f"UPDATE pages SET checksum = checksum + {change} WHERE number = {number};"
         script += f"UPDATE head SET checksum = checksum + {change};"
+        script += "UPDATE head SET seal = seal_of(version, token, entry_index, page_count, checksum);"
     change_store(directory, script)
 
 

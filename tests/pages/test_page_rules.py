@@ -13,6 +13,7 @@ from geraft.pages.deltas import encode_difference, encode_whole
 from geraft.pages.reader import PageReader
 
 DAMAGE = "UPDATE slots SET data = zeroblob(4096)"
+AS_TEXT = "UPDATE slots SET data = CAST(x'ff' AS TEXT)"
 
 # 25: pages apply only to the version from which they were made
 
@@ -133,7 +134,9 @@ def test_rule_27_difference_is_not_applied_to_a_damaged_page_and_a_restart_repai
         assert node.pages == {1: changed}
 
 
-@pytest.mark.parametrize("damage", [DAMAGE, "DELETE FROM slots", "DELETE FROM pages", "UPDATE pages SET number = 2"])
+@pytest.mark.parametrize(
+    "damage", [DAMAGE, AS_TEXT, "DELETE FROM slots", "DELETE FROM pages", "UPDATE pages SET number = 2"]
+)
 def test_rule_27_no_snapshot_is_made_of_damaged_pages(damage: str) -> None:
     with single_app() as node:
         node.commit_in_turn("a")
@@ -143,6 +146,49 @@ def test_rule_27_no_snapshot_is_made_of_damaged_pages(damage: str) -> None:
         assert list(node.app.list_snapshots()) == []
 
 
+@pytest.mark.parametrize("change", ["{0} = {0} + 1", "{0} = CAST({0} AS REAL)"])
+@pytest.mark.parametrize("column", ["version", "token", "entry_index", "page_count", "checksum"])
+def test_rule_27_damaged_header_is_not_used(column: str, change: str) -> None:
+    with single_app() as node:
+        node.commit_in_turn("a")
+        change_store(node.directory, f"UPDATE head SET {change.format(column)}")
+        for use in (lambda: node.pages, node.take_snapshot, lambda: node.commit("b", 1, "a")):
+            with pytest.raises(StorageCorrupt, match="header row is wrong"):
+                use()
+
+
+def test_rule_27_lost_page_is_not_taken_for_an_empty_one() -> None:
+    with single_app() as node:
+        node.commit_in_turn("a")
+        change_store(node.directory, "UPDATE pages SET number = 2")
+        with pytest.raises(StorageCorrupt):
+            node.commit("b", 1, "a", encode_difference(1, page("a"), b"b" + page("a")[1:]))
+
+
+@pytest.mark.parametrize("damage", ["UPDATE staged SET number = 2", "UPDATE pages SET checksum = 0"])
+def test_rule_27_staged_pages_are_not_committed_after_damage(damage: str) -> None:
+    with single_app() as node:
+        node.commit_in_turn("a")
+        node.write(Kind.ACQUIRE, "b")
+        node.write(Kind.STAGE, "b", encode_whole(1, page("b")))
+        change_store(node.directory, damage)
+        with pytest.raises(StorageCorrupt):
+            node.commit("b", 1, "a", b"", staged=1)
+
+
+@pytest.mark.parametrize("damage", ["", "version = 2", "page_count = 3", "checksum = 0"])
+def test_rule_27_format_1_is_migrated_only_if_its_header_is_right(damage: str) -> None:
+    with single_app() as node:
+        node.write(Kind.ACQUIRE, "a")
+        node.commit("a", 0, deltas=encode_whole(2, page("a")))
+        path, downgrade = store_path(node.directory), "ALTER TABLE head DROP seal; PRAGMA user_version = 1;"
+        change_store(node.directory, f"{downgrade} UPDATE head SET {damage or 'version = 1'}")
+        node.restart()
+        assert (store_path(node.directory) == path) == (not damage)
+        node.commit_in_turn("b", 1, "a")
+        assert node.pages == {1: page("b"), 2: page("a")}
+
+
 def test_rule_27_hash_of_the_whole_state_reads_the_pages_from_the_disk() -> None:
     with single_app() as node:
         node.commit_in_turn("a")
@@ -150,3 +196,5 @@ def test_rule_27_hash_of_the_whole_state_reads_the_pages_from_the_disk() -> None
         assert before == node.hash(full=False)
         change_store(node.directory, DAMAGE)
         assert node.hash(full=True) != before
+        node.restart()
+        assert node.hash(full=True) == before
