@@ -3,6 +3,10 @@
 An open reader blocks checkpoints, so a snapshot or a long query leaves a large backlog in the WAL. SQLite's automatic
 checkpoint would copy the whole backlog during the next commit.
 
+SQLite resets the WAL only at a moment when no reader uses it. Under overlapping reads there is no such moment, unless
+the writer pauses: new readers then read the file alone, as soon as the WAL is copied. So the writer pauses when the WAL
+has grown too long.
+
 SQLite before 3.51.3 can lose pages if a write resets the WAL while another connection begins a checkpoint. A write
 resets the WAL only if the WAL has been copied completely. To avoid this race, a checkpoint begins only after a write,
 and only one checkpoint runs at a time.
@@ -13,8 +17,9 @@ from __future__ import annotations
 from contextlib import closing, suppress
 
 from geraft.errors import GeraftError
-from geraft.pages.file import StoreFile
-from geraft.threads.native import native_lock, start_native_thread
+from geraft.files import unpatched, wait_for_disk
+from geraft.pages.file import BUSY_SECONDS, StoreFile
+from geraft.threads.native import monotonic, native_lock, start_native_thread
 
 INTERVAL_ROWS = 1000
 """Number of changed rows between two checkpoint attempts. Each changed row adds about one page to the WAL."""
@@ -24,6 +29,11 @@ BACKLOG_ROWS_MAX = 4 * INTERVAL_ROWS
 A larger backlog is copied in the background. The applier then copies the remainder itself, because the WAL can be reset
 only after a complete checkpoint.
 """
+WAL_FRAMES_MAX = 4096
+"""Length of the WAL, in pages of 4 KiB, from which the writer pauses until the WAL can be reset."""
+PAUSE_SECONDS = 1.0
+"""Time limit of that pause. It must outlast up to three reads in a row, as readers share SQLite's four read marks."""
+POLL_SECONDS = 0.003
 END_SECONDS = 60.0
 
 
@@ -34,6 +44,12 @@ class Checkpoints:
         self._tried_at = self._copied = 0
         """Two values of the writing connection's counter of changed rows: its value at the last checkpoint attempt,
         and the value up to which the changes were copied to the file."""
+        self._frames = self._copied_frames = 0
+        """The length of the WAL and of its copied part, after the last checkpoint attempt."""
+        self._has_advanced = False
+        """Whether that attempt copied anything. If not, a long reader may be open, and a pause would be in vain."""
+        self._frames_at_timeout = 0
+        """The length of the present WAL when a pause last timed out. The next pause is due at twice that length."""
         self._in_background = native_lock()
 
     def after_write(self, writer: StoreFile) -> None:
@@ -43,6 +59,10 @@ class Checkpoints:
         if changed < self._tried_at + INTERVAL_ROWS or self._in_background.locked():
             return
         self._tried_at = changed
+        if self._has_advanced and self._frames >= max(WAL_FRAMES_MAX, 2 * self._frames_at_timeout):
+            with suppress(GeraftError):
+                self._pause_for_readers(writer, changed)
+            return
         if changed - self._copied <= BACKLOG_ROWS_MAX:
             with suppress(GeraftError):
                 self._copy(writer, changed)
@@ -58,6 +78,20 @@ class Checkpoints:
         if self._in_background.acquire(True, END_SECONDS):
             self._in_background.release()
 
+    def _pause_for_readers(self, writer: StoreFile, changed: int) -> None:
+        """Empty the WAL as soon as no reader uses it, or give up after PAUSE_SECONDS.
+
+        This polls, because SQLite's own wait may go on waiting for a read mark that newer readers have taken over.
+        """
+        deadline = monotonic() + PAUSE_SECONDS
+        try:
+            writer.query("PRAGMA busy_timeout = 0")
+            while not self._copy(writer, changed, "TRUNCATE") and monotonic() < deadline:
+                wait_for_disk(unpatched("time", "sleep"), POLL_SECONDS)
+        finally:
+            self._frames_at_timeout = self._frames
+            writer.query(f"PRAGMA busy_timeout = {BUSY_SECONDS * 1000:.0f}")
+
     def _copy_in_background(self, path: str, changed: int) -> None:
         try:
             with suppress(GeraftError), closing(StoreFile(path, is_writable=True)) as file:
@@ -65,7 +99,12 @@ class Checkpoints:
         finally:
             self._in_background.release()
 
-    def _copy(self, file: StoreFile, changed: int) -> None:
-        is_busy, frames, copied = file.call(lambda: file.connection.execute("PRAGMA wal_checkpoint").fetchall()[0])
-        if not is_busy:
-            self._copied = changed - (frames - copied)
+    def _copy(self, file: StoreFile, changed: int, mode: str = "PASSIVE") -> bool:
+        """Attempt a checkpoint; return False if it found a lock that its mode needs in use."""
+        ((is_busy, frames, copied),) = file.call(file.query, f"PRAGMA wal_checkpoint({mode})")
+        if frames >= 0:
+            if frames < self._frames:  # the WAL was reset
+                self._frames_at_timeout = 0
+            self._has_advanced = copied != self._copied_frames
+            self._frames, self._copied_frames, self._copied = frames, copied, changed - (frames - copied)
+        return not is_busy

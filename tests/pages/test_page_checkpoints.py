@@ -5,7 +5,9 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 from contextlib import closing
+from itertools import count, cycle
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -23,20 +25,46 @@ PAGES = 10
 def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[PageStore]:
     monkeypatch.setattr(checkpoints, "INTERVAL_ROWS", 50)
     monkeypatch.setattr(checkpoints, "BACKLOG_ROWS_MAX", 200)
+    monkeypatch.setattr(checkpoints, "WAL_FRAMES_MAX", 100)
     with closing(NewPageStore(str(tmp_path / "a.1.pages"), Head()).finish()) as opened:
         yield opened
 
 
 def append_pages(store: PageStore) -> None:
-    version, _, _, count = store.head
-    deltas = [Delta(count + 1 + at, WHOLE, os.urandom(PAGE_BYTES)) for at in range(PAGES)]
-    store.commit(Head(version + 1, bytes(16), version + 1, count + PAGES), deltas, 0)
+    version, _, _, last = store.head
+    deltas = [Delta(last + 1 + at, WHOLE, os.urandom(PAGE_BYTES)) for at in range(PAGES)]
+    store.commit(Head(version + 1, bytes(16), version + 1, last + PAGES), deltas, 0)
 
 
 def test_wal_starts_again_under_a_stream_of_commits(store: PageStore) -> None:
     for _ in range(50):
         append_pages(store)
     assert os.path.getsize(store.path + "-wal") < 10 * PAGES * PAGE_BYTES
+
+
+def test_wal_stays_short_under_overlapping_reads(store: PageStore, monkeypatch: pytest.MonkeyPatch) -> None:
+    with closing(PageReader(store.path)) as first, closing(PageReader(store.path)) as second:
+        readers = cycle([first, second])
+        monkeypatch.setattr(checkpoints, "wait_for_disk", lambda *_: next(readers).begin())  # in place of the sleep
+        for _ in range(50):
+            next(readers).begin()
+            append_pages(store)
+            assert os.path.getsize(store.path + "-wal") < 300 * PAGE_BYTES
+
+
+@pytest.mark.parametrize(("is_renewed", "pauses_max"), [(False, 0), (True, 4)])
+def test_long_reads_rarely_pause_the_writer(
+    store: PageStore, monkeypatch: pytest.MonkeyPatch, is_renewed: bool, pauses_max: int
+) -> None:
+    clock = Mock(side_effect=count(step=60))  # each pause reads it twice, and times out
+    monkeypatch.setattr(checkpoints, "monotonic", clock)
+    with closing(PageReader(store.path)) as reader:
+        reader.begin()
+        for _ in range(50):
+            if is_renewed:
+                reader.begin()
+            append_pages(store)
+    assert clock.call_count <= 2 * pauses_max
 
 
 def test_backlog_of_a_long_reader_is_not_copied_by_the_writer(store: PageStore) -> None:
