@@ -428,7 +428,7 @@ class Connection(SqliteConnection):
         if statement.is_nested:
             return False
         return statement.keyword == "BEGIN IMMEDIATE" or (
-            statement.keyword in ROW_WRITES and not _may_have_local_tables(self._db)
+            statement.keyword in ROW_WRITES and self._tracer.was_prepared and not _may_have_local_tables(self._db)
         )
 
     def _lock_to_write(self) -> None:

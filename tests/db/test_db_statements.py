@@ -48,10 +48,18 @@ def test_wait_for_the_lease_leaves_no_trace(
     assert (seen, len(rows(connect()))) == ([(7, 2, 2, 3)], 4)
 
 
+def test_invalid_write_does_not_wait_for_the_lease(connect: Connect) -> None:
+    connect().execute("BEGIN IMMEDIATE")
+    with pytest.raises(sqlite3.OperationalError, match="no such table"):
+        connect(timeout=0).execute("DELETE FROM missing")
+
+
 def test_statement_that_takes_the_lease_but_fails_to_start_releases_it(connect: Connect) -> None:
     connection = connect()
+    connection.execute("CREATE TABLE dropped (x)")
+    connect().execute("DROP TABLE dropped")
     with pytest.raises(sqlite3.OperationalError, match="no such table"):
-        connection.executescript("BEGIN; DELETE FROM missing")
+        connection.executescript("BEGIN; DELETE FROM dropped")
     connect(timeout=0).execute("UPDATE t SET v = 1")
     assert (connection.in_transaction, rows(connection)) == (True, [(1, 1)])
 

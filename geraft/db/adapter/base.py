@@ -75,6 +75,8 @@ class BaseConnection:
         # Each open statement, with a weak reference to its cursor. A statement without a cursor waits to be closed.
         self._open_cursors: dict[apsw.Cursor, Callable[[], Any]] = {}
         self._trace: Callback | None = None
+        # The tracer of the last statement, which shows a subclass whether SQLite has prepared that statement yet.
+        self._tracer = Tracer(None)
         self._turns = {}
         self._db = call_translating(apsw.Connection, path, vfs=vfs, statementcachesize=cache_size)
         self._db.set_busy_timeout(timeout_ms)
@@ -188,8 +190,9 @@ class BaseConnection:
             self._check_thread()
             self._check_open()
 
-    def _new_tracer(self) -> Tracer | None:
-        return None if self._trace is None else Tracer(self._trace)
+    def _new_tracer(self) -> Tracer:
+        self._tracer = Tracer(self._trace)
+        return self._tracer
 
     @in_turn
     def _run_to_end(self, statement: ParsedStatement) -> None:

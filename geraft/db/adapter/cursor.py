@@ -235,7 +235,7 @@ class Cursor:
         """Begin a transaction and run the statement. If the statement can't be prepared, roll the transaction back."""
         connection = self._connection
         connection._begin()
-        tracer = Tracer(connection._trace)
+        tracer = connection._new_tracer()
         try:
             return connection._run(partial(run, statement, bindings, tracer), statement.keyword)
         except (apsw.SQLError, apsw.BusyError, apsw.AuthError):
@@ -244,7 +244,7 @@ class Cursor:
                 connection.rollback()
             raise
 
-    def _start(self, statement: ParsedStatement, bindings: Any, tracer: Tracer | None) -> None:
+    def _start(self, statement: ParsedStatement, bindings: Any, tracer: Tracer) -> None:
         """Run the statement and fetch its first batch. After an error, this can be called again."""
         connection = self._connection
         db = connection._db
@@ -286,7 +286,7 @@ class Cursor:
         if statement.keyword:
             self._lastrowid = db.last_insert_rowid()
 
-    def _write(self, statement: ParsedStatement, bindings: Any, tracer: Tracer | None) -> int:
+    def _write(self, statement: ParsedStatement, bindings: Any, tracer: Tracer) -> int:
         """Run the statement for `executemany`. Return the number of changed rows."""
         connection = self._connection
         columns: RawColumns = ()
@@ -465,7 +465,7 @@ def _row_error(error: Exception) -> Exception:
 
 
 def _describe_and_run(
-    raw: apsw.Cursor, statement: ParsedStatement, bindings: Any, tracer: Tracer | None, must_write: bool = False
+    raw: apsw.Cursor, statement: ParsedStatement, bindings: Any, tracer: Tracer, must_write: bool = False
 ) -> RawColumns:
     """Run the statement up to its first row. Return the description of its columns, as read before the execution."""
     columns: RawColumns = ()
@@ -476,7 +476,7 @@ def _describe_and_run(
             raise sqlite3.ProgrammingError("executemany() can only execute DML statements.")
         # APSW caches `get_description()` apart from this property, so that one is still fresh after the first step.
         columns = cursor.description
-        return tracer is None or tracer(cursor, sql, values)
+        return tracer(cursor, sql, values)
 
     raw.exec_trace = describe
     raw.execute(statement.sql, bindings)
