@@ -206,19 +206,22 @@ class Connection(SqliteConnection):
             self._statement = _Statement(keyword)
             result = run(step)
             self._note_use()
+            if self._state is COMMITTED:
+                self._state = READY
             return result
         except BaseException as error:
             state, is_ordinary = self._state, False
             if state in (ABANDONED, ABORTED, FAILED):
                 raise
             try:
-                is_ordinary = _is_statement_error(error) and (
-                    state is READY or (state is WRITING and self._db.in_transaction)
-                )
+                has_finished = self._lease is None or (state is WRITING and self._db.in_transaction)
+                is_ordinary = has_finished and _is_statement_error(error)
             finally:
                 if not is_ordinary:
                     self._failure = COMMIT_INTERRUPTED if state in (COMMITTING, COMMITTED) else INTERRUPTED
                     self._state = ABORTED if fails_transaction else ABANDONED
+                elif state is COMMITTED:
+                    self._state = READY
             if is_ordinary:
                 self._note_use()
                 raise
@@ -409,8 +412,9 @@ class Connection(SqliteConnection):
         if is_committed and file.cached_token is not None:
             file.cached_token = lease.token
         file.end()
-        self._state, self._lease = READY, None
+        self._lease = None
         if not is_committed:
+            self._state = READY
             self._link.release(lease)
 
     # Methods that the file calls

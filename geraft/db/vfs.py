@@ -31,6 +31,7 @@ from geraft.pages.deltas import EMPTY_PAGE, PAGE_BYTES, encode_difference, encod
 from geraft.pages.file import find_stores
 from geraft.pages.reader import PageReader
 from geraft.pages.state import Head
+from geraft.threads.waiters import Waiter
 
 VFS_NAME = "geraft"
 PATH_PREFIX = "/geraft-db/"
@@ -106,6 +107,12 @@ class DatabaseFile(_VirtualFile):
         """Whether SQLite has to drop its cached pages and schema, for example after the page store was replaced."""
         self.is_discarded = False
         """Whether the transaction is abandoned, so that SQLite's rollback need not restore any page."""
+        self.has_new_header = False
+        """Whether SQLite has written page 1 since it last measured the journal.
+
+        A rollback syncs the file too, also one that restores nothing. It always measures the journal first, while a
+        commit does not use the journal between its pages and its sync.
+        """
         self.is_opened = False
         _files[self.path] = self
 
@@ -257,6 +264,8 @@ class DatabaseFile(_VirtualFile):
         self.written.put(number, data)
         if number > self.page_count:
             self.page_count = number
+        if number == 1:
+            self.has_new_header = True
 
     def xTruncate(self, size_bytes: int) -> None:
         if self.written is not None:
@@ -268,7 +277,7 @@ class DatabaseFile(_VirtualFile):
 
     def xFileControl(self, operation: int, pointer: int) -> bool:
         # Unlike xSync, this call also comes with PRAGMA synchronous = OFF.
-        if operation == apsw.SQLITE_FCNTL_SYNC and not self.is_discarded and self.has_commit():
+        if operation == apsw.SQLITE_FCNTL_SYNC and self.has_new_header and self.head is not None and self.has_commit():
             self._call_owner(lambda owner: owner._commit())
         if operation != apsw.SQLITE_FCNTL_PRAGMA:
             return False
@@ -295,25 +304,33 @@ class JournalFile(_VirtualFile):
         self._main = main
         self._content = SpilledBytes(main.spill_directory)
         self.xRead = self._content.read
-        self.xWrite = self._content.write
+
+    def xWrite(self, data: bytes, offset: int) -> None:
+        self._content.write(_without_super_journal(data), offset)
 
     def xTruncate(self, size_bytes: int) -> None:
         self._content.size_bytes = min(size_bytes, self._content.size_bytes)
 
     def xFileSize(self) -> int:
+        self._main.has_new_header = False
         return 0 if self._main.is_discarded else self._content.size_bytes
 
 
 class AttachedJournal(apsw.VFSFile):
-    """The rollback journal of an attached file.
-
-    If a transaction changes several files, SQLite writes the name of a super-journal into their journals. It later
-    takes the transaction as committed if no such file exists, and ours is virtual. So this class blanks the name. Each
-    file then commits or rolls back by its own journal, as it does beside a database in WAL mode.
-    """
+    """The rollback journal of an attached file."""
 
     def xWrite(self, data: Any, offset: int) -> None:
-        super().xWrite(bytes(len(data)) if SUPER_JOURNAL.fullmatch(data) else data, offset)
+        super().xWrite(_without_super_journal(data), offset)
+
+
+def _without_super_journal(data: bytes) -> bytes:
+    """Return the data to write to a journal: zeros in place of the name of a super-journal.
+
+    If a transaction changes several files, SQLite writes that name into their journals. It skips their rollback if no
+    such file exists, and ours is virtual. Without the name, each file commits or rolls back by its own journal, as it
+    does beside a database in WAL mode.
+    """
+    return bytes(len(data)) if SUPER_JOURNAL.fullmatch(data) else data
 
 
 _files: weakref.WeakValueDictionary[str, DatabaseFile] = weakref.WeakValueDictionary()
@@ -343,6 +360,10 @@ class _Vfs(apsw.VFS):
     def xDelete(self, filename: str, syncdir: bool) -> None:
         if not filename.startswith(PATH_PREFIX):
             super().xDelete(filename, syncdir)
+
+    def xSleep(self, microseconds: int) -> int:
+        Waiter().wait(microseconds / 1e6)  # the lock of an attached file may belong to a greenlet of this thread
+        return microseconds
 
 
 _vfs = _Vfs(VFS_NAME, "")

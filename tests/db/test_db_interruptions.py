@@ -290,7 +290,8 @@ def test_programs_reach_each_callback_and_each_step_of_a_commit(store: Structure
         if name.startswith("x") and inspect.isfunction(function)
     }
     steps = {"geraft.db.link:DatabaseLink._stage", "geraft.db.spill:SpillFile.write", "geraft.db.spill:SpillFile.read"}
-    assert (callbacks | steps) - reached == {"geraft.db.vfs:JournalFile.xTruncate"}  # SQLite deletes the journal
+    # SQLite deletes the journal, and sleeps only for the lock of another connection.
+    assert (callbacks | steps) - reached == {"geraft.db.vfs:JournalFile.xTruncate", "geraft.db.vfs:_Vfs.xSleep"}
 
 
 @pytest.mark.parametrize(("name", "kind"), [("small", KeyboardInterrupt), ("staged", TimeLimit)])

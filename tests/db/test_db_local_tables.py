@@ -12,10 +12,12 @@ from pathlib import Path
 from typing import Any
 
 import apsw
+import gevent
 import pytest
 from test_db_transactions import lose_lease, rows
 
-from geraft.db import CommitUnknown, Connection, TransactionAborted, vfs
+from geraft.db import CommitUnknown, Connection, TransactionAborted, Unavailable, vfs
+from geraft.db.spill import WrittenPages
 
 Connect = Callable[..., Connection]
 ALL_TABLES = "SELECT (SELECT v FROM t), (SELECT count(*) FROM own), (SELECT count(*) FROM beside)"
@@ -114,3 +116,36 @@ def test_attached_files_are_whole_after_a_crash_in_the_commit(tmp_path: Path) ->
                 ("ok",),
                 (2, 0),
             ]
+
+
+@pytest.mark.parametrize("restores_pages", [True, False])
+def test_rollback_of_a_half_written_commit_is_not_sent(
+    connect: Connect, local: Connection, monkeypatch: pytest.MonkeyPatch, restores_pages: bool
+) -> None:
+    """A rollback syncs the file as a commit does. SQLite restores no page if the journal names a super-journal."""
+    put, failing = WrittenPages.put, [2]
+
+    def put_or_fail(pages: WrittenPages, number: int, page: bytes) -> None:
+        if number in failing:
+            failing.clear()
+            raise OSError("No space left on device")
+        put(pages, number, page)
+
+    local.executescript(f"{WRITE_ALL}; CREATE TABLE u (x)")
+    monkeypatch.setattr(WrittenPages, "put", put_or_fail)
+    if not restores_pages:
+        monkeypatch.setattr(vfs, "_without_super_journal", bytes)
+    with pytest.raises(Unavailable, match="No space left"):
+        local.commit()
+    assert rows(connect(), "SELECT name, v FROM sqlite_schema, t") == [("t", 0)]
+
+
+def test_wait_for_an_attached_file_lets_other_greenlets_run(
+    connect: Connect, local: Connection, tmp_path: Path
+) -> None:
+    waiting = connect(timeout=30)
+    waiting.execute("ATTACH ? AS other", (str(tmp_path / "other.db"),))
+    local.executescript("BEGIN; INSERT INTO beside VALUES (1)")
+    gevent.spawn(local.commit)
+    waiting.execute("INSERT INTO beside VALUES (3)")
+    assert rows(waiting, "SELECT * FROM beside") == [(1,), (3,)]

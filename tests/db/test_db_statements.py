@@ -7,6 +7,7 @@ import sqlite3
 from collections.abc import Callable
 from contextlib import closing, suppress
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from test_db_transactions import ROWS, lose_lease, rows
@@ -54,12 +55,12 @@ def test_invalid_write_does_not_wait_for_the_lease(connect: Connect) -> None:
         connect(timeout=0).execute("DELETE FROM missing")
 
 
-def test_statement_that_takes_the_lease_but_fails_to_start_releases_it(connect: Connect) -> None:
+def test_write_that_sqlite_does_not_retry_releases_the_lease(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
     connection = connect()
-    connection.execute("CREATE TABLE dropped (x)")
-    connect().execute("DROP TABLE dropped")
-    with pytest.raises(sqlite3.OperationalError, match="no such table"):
-        connection.executescript("BEGIN; DELETE FROM dropped")
+    connection.executescript("PRAGMA busy_timeout = 0; BEGIN")
+    commit_while_it_waits(connection, connect(), monkeypatch)
+    with pytest.raises(sqlite3.OperationalError, match="database is locked"):
+        connection.execute("DROP TABLE t")
     connect(timeout=0).execute("UPDATE t SET v = 1")
     assert (connection.in_transaction, rows(connection)) == (True, [(1, 1)])
 
@@ -94,6 +95,17 @@ def test_commit_that_shrinks_or_grows_the_file_is_whole_with_any_setting(connect
     connection.execute("VACUUM")
     assert rows(connect(), "PRAGMA integrity_check") == [("ok",)]
     assert connection._file.page_count == rows(connect(), "PRAGMA page_count")[0][0] <= 3
+
+
+def test_exception_after_the_commit_does_not_deny_that_commit(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    connection = connect()
+    connection.executescript("BEGIN; UPDATE t SET v = 1")
+    monkeypatch.setattr(connection, "_note_use", Mock(side_effect=KeyboardInterrupt))
+    for error in (KeyboardInterrupt, geraft.db.CommitUnknown):
+        with pytest.raises(error):
+            connection.commit()
 
 
 # Open results
