@@ -185,7 +185,7 @@ MAY_IMPORT: dict[str, set[str]] = {
             "pages",
             "runtime.reports.status",
         ),
-        *("simple", "threads.native", "threads.signal_handlers", "watches.notifications"),
+        *("simple", "threads.native", "threads.signal_handlers", "threads.waiters", "watches.notifications"),
     },
     "db": {
         *("db", "errors", "files", "node", "objects", "pages", "storage.node_files", "structures", "threads"),

@@ -472,7 +472,7 @@ class Connection(SqliteConnection):
         self._state, self._lease = WRITING, lease
         try:
             link.keeper.keep(lease, self)
-            granted = link.acquire(lease, self._timeout_seconds)
+            granted = link.acquire(lease, self._timeout_seconds, read_version)
             if read_version is None:
                 self._begin_reading()
             elif granted.version != read_version:

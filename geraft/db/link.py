@@ -61,6 +61,8 @@ RELEASE_SECONDS = 1.0
 CATCH_UP_SECONDS = 1.0
 """How long a reader waits for the node of this machine before it asks the cluster for the version again."""
 POLL_SECONDS = 0.005
+OUTDATED_SECONDS = 0.1
+"""How often a waiting writer checks that the version which it has read is still the newest."""
 FIRST_LEVEL_SECONDS = 5.0
 """How long a writer waits for the cluster to leave feature level 1. A new cluster stays at that level until its leader
 has learnt the levels of all members.
@@ -189,21 +191,28 @@ class DatabaseLink:
     def _write(self, kind: Kind, lease: WriteLease, body: bytes = b"", seconds: float = CALL_SECONDS) -> Reply:
         return self._take(self._session.apply(encode_request(kind, self.name, lease.token, body), seconds))
 
-    def acquire(self, lease: WriteLease, timeout_seconds: float) -> Reply:
-        """Wait in the queue until the lease is granted."""
-        deadline = monotonic() + timeout_seconds
+    def acquire(self, lease: WriteLease, timeout_seconds: float, read_version: int | None = None) -> Reply:
+        """Wait in the queue until the lease is granted.
+
+        read_version: the version that the transaction has read. The wait also ends once that version is outdated,
+        because the transaction can't write then, and holds up the checkpoints of the page store.
+        """
+        deadline, topic = monotonic() + timeout_seconds, turn_topic(self.name, lease.token)
+
+        def if_final(reply: Reply) -> Reply | None:
+            return reply if reply.place is QueuePlace.HOLDER or read_version not in (None, reply.version) else None
 
         def look() -> Reply | None:
             reply = self._query(lease.token)
             if reply.place is QueuePlace.ABSENT:  # the process was stopped for longer than a lease
                 reply = self._write(Kind.ACQUIRE, lease, self._description)
-            return reply if reply.place is QueuePlace.HOLDER else None
+            return if_final(reply)
 
         with _translating_errors():
-            reply: Reply | None = self._write(Kind.ACQUIRE, lease, self._description)
-            if reply is not None and reply.place is not QueuePlace.HOLDER:
-                topic = turn_topic(self.name, lease.token)
-                reply = wait_for(look, topic, deadline, self._structures, answered=False) if timeout_seconds else None
+            reply, until = if_final(self._write(Kind.ACQUIRE, lease, self._description)), 0.0
+            while reply is None and timeout_seconds and until < deadline:
+                until = deadline if read_version is None else min(deadline, monotonic() + OUTDATED_SECONDS)
+                reply = wait_for(look, topic, until, self._structures, answered=until < deadline)
         if reply is None:
             raise Locked(f"database is locked: other transactions held the write lease for {timeout_seconds:g} s")
         lease.is_granted = True

@@ -263,6 +263,7 @@ class DatabasesApp(TimedAppAdapter):
             return self._hash_structures(entry_index, anew)
         if self._is_any_ahead():
             return None
+        self._files.resume()
         state = encode_state(self._databases)
         # Before its first commit, a database has a file on some nodes only.
         names = sorted(name for name, database in self._databases.items() if database.head.version)
@@ -286,6 +287,7 @@ class DatabasesApp(TimedAppAdapter):
 
     def _begin_reading(self) -> dict[str, PageReader]:
         """Return a reader of the present version of each page store, by name."""
+        self._files.resume()
         readers = {name: PageReader(store.path) for name, store in sorted(self._files.stores.items())}
         for reader in readers.values():
             reader.begin()

@@ -58,6 +58,11 @@ class PageStores:
                 self.stores[name] = self._begin(name, Head(), stack).finish()
         return self.stores[name]
 
+    def resume(self) -> None:
+        """Write all postponed commits, so that each file has the version of the replicated state."""
+        for store in self.stores.values():
+            store.resume()
+
     def remove(self, name: str) -> None:
         """Delete the store of a database whose first transaction did not commit."""
         if name in self.stores:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import sqlite3
+from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Literal, NamedTuple
 
@@ -42,7 +43,7 @@ class PageStore(StoreFile):
 
     Each method that writes is one transaction, and may be repeated after an error. All methods raise StorageError.
 
-    head: the database version that the file holds.
+    head: the database version that the file holds. It lags while commits are postponed (checkpoints.py).
     checksum: the sum of the checksums of that version's pages.
     """
 
@@ -53,6 +54,7 @@ class PageStore(StoreFile):
         self._staged_sum = 0
         """The sum of the numbers and checksums of the staged pages, as they were written."""
         self._checkpoints = Checkpoints()
+        self._postponed: deque[tuple[Head, Sequence[Delta]]] = deque()
         try:
             self.call(self._prepare)
         except BaseException:
@@ -85,18 +87,41 @@ class PageStore(StoreFile):
             raise self.mark_damaged("the checksums of its pages do not have the sum in its header row")
 
     def _write(self, change: Callable[..., Any], *arguments: Any) -> Any:
-        def transaction() -> Any:
-            try:
-                self.connection.execute("BEGIN IMMEDIATE")
-                result = change(*arguments)
-                self.connection.execute("COMMIT")
-                return result
-            finally:
-                self.connection.rollback()
-
-        result = self.call(transaction)
-        self._checkpoints.after_write(self)
+        if self._checkpoints.is_paused:
+            wait_for_disk(self._checkpoints.wait_out_pause)
+        self.resume()
+        result = self.call(self._transaction, change, *arguments)
+        self._checkpoints.after_write(self, self.resume)
         return result
+
+    def _transaction(self, change: Callable[..., Any], *arguments: Any) -> Any:
+        try:
+            self.connection.execute("BEGIN IMMEDIATE")
+            result = change(*arguments)
+            self.connection.execute("COMMIT")
+            return result
+        finally:
+            self.connection.rollback()
+
+    def _postpone(self, head: Head, deltas: Sequence[Delta]) -> bool:
+        if self._checkpoints.is_paused:
+            self._postponed.append((head, deltas))
+            return True
+        return False
+
+    def resume(self) -> None:
+        """End a pause, and write the commits that were postponed during it. Any thread."""
+
+        def write() -> None:
+            self._checkpoints.is_paused = False
+            while self._postponed:
+                head, deltas = self._postponed[0]
+                self.checksum = self._transaction(self._commit, head, deltas, 0)
+                self.head = head
+                self._postponed.popleft()
+
+        if self._checkpoints.is_paused or self._postponed:
+            self.call(write)
 
     def stage(self, deltas: Sequence[Delta]) -> None:
         """Store pages for the next commit as staged pages. Their page numbers must be higher than those of the pages
@@ -118,6 +143,8 @@ class PageStore(StoreFile):
 
     def commit(self, head: Head, deltas: Sequence[Delta], staged_count: int) -> None:
         """Commit the next version, `head`, which consists of the changes in `deltas` or of the staged pages."""
+        if self._checkpoints.is_paused and not staged_count and self.call(self._postpone, head, deltas):
+            return
         self.checksum = self._write(self._commit, head, deltas, staged_count)
         self.head = head
         if staged_count:
@@ -187,7 +214,10 @@ class PageStore(StoreFile):
         return self.connection.execute(f"DELETE FROM {table} WHERE {where}", parameters).rowcount
 
     def end(self) -> None:
-        """Close the file, once a checkpoint in the background has ended."""
+        """Close the file, once a checkpoint in the background has ended. Postponed commits are dropped, as the log
+        has them."""
+        self.call(self._postponed.clear)
+        self.resume()
         wait_for_disk(self._checkpoints.wait_until_ended)
         wait_for_disk(self.close)
 

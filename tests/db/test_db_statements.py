@@ -49,6 +49,16 @@ def test_wait_for_the_lease_leaves_no_trace(
     assert (seen, len(rows(connect()))) == ([(7, 2, 2, 3)], 4)
 
 
+def test_transaction_stops_waiting_for_the_lease_once_its_read_is_outdated(connect: Connect) -> None:
+    late = connect(timeout=600)
+    late.executescript("BEGIN; SELECT * FROM t")
+    connect().executescript("UPDATE t SET v = 1; BEGIN IMMEDIATE")
+    late._link._seen = 0, 0, 0  # as if another process had written
+    with pytest.raises(Locked) as raised:
+        late.execute("UPDATE t SET v = 2")
+    assert raised.value.is_outdated
+
+
 def test_invalid_write_does_not_wait_for_the_lease(connect: Connect) -> None:
     connect().execute("BEGIN IMMEDIATE")
     with pytest.raises(sqlite3.OperationalError, match="no such table"):

@@ -80,6 +80,20 @@ MUTATIONS = (
         "False",
         ("test_rule_26_page_store_that_is_ahead_gives_no_snapshot_and_no_hash",),
     ),
+    Mutation(
+        "a snapshot lacks postponed commits",
+        "app.py",
+        "self._files.resume()\n        readers",
+        "readers",
+        ("test_rule_26_snapshot_and_hash_include_postponed_commits",),
+    ),
+    Mutation(
+        "the hash lacks postponed commits",
+        "app.py",
+        "self._files.resume()\n        state",
+        "state",
+        ("test_rule_26_snapshot_and_hash_include_postponed_commits",),
+    ),
     # Rule 27
     Mutation(
         "the checksum of a page is ignored",

@@ -110,6 +110,20 @@ def test_rule_26_page_store_that_is_ahead_gives_no_snapshot_and_no_hash() -> Non
             node.app.copy_snapshot(2)
 
 
+def test_rule_26_snapshot_and_hash_include_postponed_commits() -> None:
+    with single_app() as node:
+        node.commit_in_turn("a")
+        checkpoints = node.app._files.get("default")._checkpoints
+        checkpoints.is_paused = True
+        node.commit_in_turn("b", 1, "a")
+        assert node.pages == {1: page("a")}
+        assert node.hash(full=False) == node.hash(full=True)
+        checkpoints.is_paused = True
+        node.commit_in_turn("c", 2, "b")
+        node.restart(node.take_snapshot())
+        assert node.pages == {1: page("c")}
+
+
 # 27: a damaged page does not leave its node
 
 
