@@ -176,8 +176,6 @@ class Connection(SqliteConnection):
         return self._guard(self._step, step, "")
 
     def _close(self) -> None:
-        if self._is_running:
-            raise sqlite3.ProgrammingError("the connection was closed during one of its statements")
         lease, self._lease = self._lease, None
         self._file.is_discarded = True
         self._db.close()
@@ -409,7 +407,7 @@ class Connection(SqliteConnection):
         is_committed = self._state is COMMITTED
         if not is_committed and file.has_commit():
             raise TransactionAborted("nothing was committed, because SQLite has ended the transaction without a sync")
-        if is_committed and file.cached_token is not None:
+        if is_committed:
             file.cached_token = lease.token
         file.end()
         self._lease = None
@@ -452,7 +450,7 @@ class Connection(SqliteConnection):
 
     def _begin_reading(self) -> None:
         file = self._file
-        self._link.begin_reading(file, has_asked=self._consistency != "stale" or self._lease is not None)
+        self._link.begin_reading(file, has_asked=self._consistency != "stale")
         if file.needs_reset:
             file.release_version()
             raise _StoreReplaced("the database is not available: the node has just replaced its page store")
@@ -508,7 +506,7 @@ def _may_have_local_tables(db: apsw.Connection) -> bool:
 
 
 def _yield_if_due(timer: YieldTimer) -> bool:
-    timer.yield_if_due()
+    vfs.wait_within_sqlite(timer.yield_if_due)
     return False  # the statement goes on
 
 

@@ -20,17 +20,21 @@ import secrets
 import sqlite3
 import weakref
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from functools import partial
 from typing import Any, Protocol
 
 import apsw
+import gevent
 
+from geraft.common.forks import never_free
 from geraft.db.spill import SpilledBytes, WrittenPages
 from geraft.errors import StorageFailed
 from geraft.pages.deltas import EMPTY_PAGE, PAGE_BYTES, encode_difference, encode_new
 from geraft.pages.file import find_stores
 from geraft.pages.reader import PageReader
 from geraft.pages.state import Head
+from geraft.threads.native import fork_generation
 from geraft.threads.waiters import Waiter
 
 VFS_NAME = "geraft"
@@ -61,6 +65,22 @@ class FileOwner(Protocol):
 
     def _commit(self) -> None:
         """Send the written pages to the cluster."""
+
+
+def wait_within_sqlite(wait: Callable[..., object], *arguments: object) -> None:
+    """Call a function that may switch to other greenlets, from a callback of SQLite.
+
+    If one of them forks, this greenlet exists in the child too. There it never returns, because the statement belongs
+    to the parent, and SQLite would block the whole thread on the parent's mutex.
+    """
+    generation = fork_generation()
+    try:
+        wait(*arguments)
+    finally:
+        while generation != fork_generation() and gevent.getcurrent().parent is not None:
+            never_free(gevent.getcurrent())
+            with suppress(BaseException):
+                gevent.get_hub().switch()
 
 
 class _VirtualFile:
@@ -213,7 +233,7 @@ class DatabaseFile(_VirtualFile):
         if owner is None or self.error is not None:  # SQLite ignores some errors, and would wait a second time
             raise apsw.IOError("the statement has failed")
         try:
-            call(owner)
+            wait_within_sqlite(call, owner)
         except apsw.BusyError:
             raise
         except BaseException as error:
@@ -362,7 +382,8 @@ class _Vfs(apsw.VFS):
             super().xDelete(filename, syncdir)
 
     def xSleep(self, microseconds: int) -> int:
-        Waiter().wait(microseconds / 1e6)  # the lock of an attached file may belong to a greenlet of this thread
+        # The lock of an attached file may belong to a greenlet of this thread.
+        wait_within_sqlite(Waiter().wait, microseconds / 1e6)
         return microseconds
 
 

@@ -70,6 +70,25 @@ print(value(connection), *connection.execute("PRAGMA integrity_check").fetchone(
     assert run(tmp_path, program) == ["0", "0", "True", "2", "ok"]
 
 
+def test_greenlet_that_waits_for_the_lease_at_a_fork_goes_on_only_in_the_parent(tmp_path: Path) -> None:
+    program = """
+import gevent
+connection.execute("BEGIN IMMEDIATE")
+waiting = gevent.spawn(connect().execute, "UPDATE t SET v = v + 1")
+while not store.node.status().databases[0].waiting_writers:
+    gevent.sleep(0.01)  # polls; the time limit of the process ends it
+if not (child := os.fork()):
+    waiting.kill(block=False)  # ends the wait
+    print(waiting.join(0.1) or waiting.ready(), flush=True)
+    os._exit(0)
+os.waitpid(child, 0)
+connection.rollback()
+waiting.get()
+print(value(connection))
+"""
+    assert run(tmp_path, program, is_patched=True) == ["False", "1"]
+
+
 def test_forked_child_closes_a_connection_on_which_a_thread_of_its_parent_waits(tmp_path: Path) -> None:
     program = """
 import threading, time
