@@ -51,6 +51,7 @@ from geraft.threads.yield_timer import YieldTimer
 
 T = TypeVar("T")
 
+COMMITS = frozenset({"COMMIT", "END", "RELEASE"})
 ROW_WRITES = frozenset({"INSERT", "UPDATE", "DELETE", "REPLACE"})
 STATEMENT_ERRORS = (apsw.Error, sqlite3.Error, OverflowError, UnicodeError)
 """Ordinary errors of a statement. After such an error the transaction is in the state that an SQLite user expects."""
@@ -216,7 +217,8 @@ class Connection(SqliteConnection):
                 is_ordinary = has_finished and _is_statement_error(error)
             finally:
                 if not is_ordinary:
-                    self._failure = COMMIT_INTERRUPTED if state in (COMMITTING, COMMITTED) else INTERRUPTED
+                    has_ended = keyword in COMMITS and not self._db.in_transaction  # local tables commit by themselves
+                    self._failure = COMMIT_INTERRUPTED if has_ended or state in (COMMITTING, COMMITTED) else INTERRUPTED
                     self._state = ABORTED if fails_transaction else ABANDONED
                 elif state is COMMITTED:
                     self._state = READY
@@ -378,7 +380,7 @@ class Connection(SqliteConnection):
             raise sqlite3.OperationalError(
                 "a signal handler or finalizer can't use the connection during one of its statements"
             )
-        if keyword in ("COMMIT", "END", "RELEASE", "ROLLBACK"):
+        if keyword in COMMITS or keyword == "ROLLBACK":
             raise sqlite3.OperationalError("a user-defined function can't end the transaction")
         outer = self._statement
         try:

@@ -107,11 +107,12 @@ def test_commit_that_shrinks_or_grows_the_file_is_whole_with_any_setting(connect
     assert connection._file.page_count == rows(connect(), "PRAGMA page_count")[0][0] <= 3
 
 
+@pytest.mark.parametrize("sql", ["UPDATE t SET v = 1", "CREATE TEMP TABLE own (x)"])
 def test_exception_after_the_commit_does_not_deny_that_commit(
-    connect: Connect, monkeypatch: pytest.MonkeyPatch
+    connect: Connect, monkeypatch: pytest.MonkeyPatch, sql: str
 ) -> None:
     connection = connect()
-    connection.executescript("BEGIN; UPDATE t SET v = 1")
+    connection.executescript(f"BEGIN; {sql}")
     monkeypatch.setattr(connection, "_note_use", Mock(side_effect=KeyboardInterrupt))
     for error in (KeyboardInterrupt, geraft.db.CommitUnknown):
         with pytest.raises(error):
