@@ -42,7 +42,7 @@ sys.exit({bad!r} in surroundings)
 def prove(*arguments: str, **environment: str) -> tuple[int, str]:
     """Run the tool; without the differential tests, unless the arguments ask for them."""
     done = subprocess.run(
-        [sys.executable, str(ROOT / "tools" / "prove"), "--entries", "0", *arguments],
+        [sys.executable, str(ROOT / "tools" / "prove"), "--entries", "0", "--examples", "0", *arguments],
         env={**os.environ, **environment},
         capture_output=True,
         text=True,
@@ -169,3 +169,30 @@ def test_prove_parses_the_output_of_the_differential_tests(tmp_path: Path) -> No
     code, said = prove(*options, NEWER_PYTHON="", NEWER_SQLITE="")
     assert code == 0, said
     assert "differential: kv: seeds 1 to 1, entries 103, logs with differences 0" in said
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("bad_seed", [0, 2])
+def test_prove_compares_databases_with_one_seed_for_each_process(tmp_path: Path, bad_seed: int) -> None:
+    program = tmp_path / "against.py"
+    program.write_text(
+        "import sys\n"
+        "_, examples, _, seed = sys.argv[1:]\n"
+        f"if seed == '{bad_seed}': sys.exit('other rows')\n"
+        "print(f'geraft.db: seed {seed}, examples {examples}')\n"
+    )
+    code, said = prove("--seeds", "0", "--chaos-seconds", "0", "--examples", "2100", "--against-sqlite3", str(program))
+    assert (code, "other rows" in said) == (bool(bad_seed), bool(bad_seed))
+    assert said.partition("\nprove: ")[2].splitlines()[1:] == [
+        "  geraft.db: seed 1, examples 1000",
+        "  geraft.db: seed 2, FAILED" if bad_seed else "  geraft.db: seed 2, examples 1000",
+        "  geraft.db: seed 3, examples 100",
+        *([f"  failed: {sys.executable} {program} --examples 1000 --seed 2"] if bad_seed else []),
+    ]
+
+
+@pytest.mark.slow
+def test_prove_parses_the_output_of_the_comparison_with_sqlite3() -> None:
+    code, said = prove("--seeds", "0", "--chaos-seconds", "0", "--examples", "1")
+    assert code == 0, said
+    assert "geraft.db: seed 1, examples 1, steps " in said
