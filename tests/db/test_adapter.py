@@ -99,6 +99,7 @@ STATEMENTS: list[tuple[Any, ...]] = [
     ("INSERT INTO t (name) VALUES (:n)", [{"n": "x"}, {"n": "a"}], "executemany"),
     ("INSERT INTO t (name) VALUES (?)", [], "executemany"),
     ("UPDATE missing SET name = ?", [], "executemany"),
+    ("WITH one AS (SELECT ?) DELETE FROM missing", [], "executemany"),
     ("SELECT ?", [(1,)], "executemany"),
 ]
 

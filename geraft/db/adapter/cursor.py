@@ -137,7 +137,7 @@ class Cursor:
             for parameters in parameter_sets:
                 changes += self._run_one_of_many(statement, adapt_parameters(parameters), is_first)
                 is_first = False
-            if is_first and statement.is_dml:
+            if is_first and statement.keyword:
                 self._begin_without_running(statement)
             self._rowcount = changes if statement.is_dml else -1
         except apsw.Error as error:
@@ -226,7 +226,7 @@ class Cursor:
         connection = self._connection
         with suppress(apsw.BindingsError):  # SQLite has accepted the statement by then.
             connection._run(lambda: _describe_without_running(connection._db.cursor(), statement, ()), "")
-        if connection._needs_implicit_begin():
+        if statement.is_dml and connection._needs_implicit_begin():
             connection._begin()
 
     def _begin_and_run(
