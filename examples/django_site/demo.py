@@ -114,7 +114,7 @@ class Customers:
         while not self._closing.is_set():
             number, product = next(self._numbers), random.choice(PRODUCTS)
             while not random.choice(self._machines).request("PUT", f"/orders/{number}/{product}"):
-                time.sleep(0.01)
+                time.sleep(0.01)  # a killed machine refuses at once, and a tight loop would slow the others down
             self._acknowledged_at.append(time.monotonic())
             self.acknowledged[number] = product
 
@@ -125,7 +125,7 @@ def wait_until(event: str, condition: Callable[[], Any]) -> Any:
     while not (value := condition()):
         if time.monotonic() > deadline:
             sys.exit(f"{WAIT_SECONDS:.0f} s have passed before {event}")
-        time.sleep(0.02)
+        time.sleep(0.02)  # polls until the deadline
     return value
 
 
