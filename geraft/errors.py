@@ -261,10 +261,10 @@ class RecoveryRefused(StartRefused):
 
 
 class ClassEdited(StartRefused):
-    """The code of a replicated object's command was edited, and the new code would replay entries that the old code
-    applied.
+    """A replay of a replicated object's commands has produced something else than their first run did.
 
-    The message names the command and the possible remedies.
+    Their code was edited, or is not deterministic. The message names the first entry and method that differ, and the
+    remedies.
     """
 
 

@@ -224,12 +224,12 @@ class RaftState:
         """The index after which entries may be sent to followers. A follower that needs earlier entries is offered a
         snapshot.
 
-        This is the base of the log, unless the app's code was edited. Entries from before the edit are not sent,
-        because the edited code could compute results that differ from the results that callers have received.
+        This is the base of the log, unless the app's code may have been edited. Entries from before the edit are not
+        sent if a snapshot has them, because the edited code could compute results that differ from the results that
+        callers have received.
         """
-        is_covered = self.edited_index and not self.diverged and self.snapshots
-        if is_covered and self.log.base.index < self.edited_index <= self.snapshots[-1].index:
-            return self.edited_index
+        if self.edited_index and not self.diverged and self.snapshots:
+            return max(self.log.base.index, min(self.edited_index, self.snapshots[-1].index))
         return self.log.base.index
 
     @property

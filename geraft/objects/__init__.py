@@ -20,10 +20,10 @@ abilities       the methods and types that a process supports, for ranking the p
 command_future  CommandFuture: the pending result of an asynchronous command
 batch_sender    BatchSender: sends asynchronous commands in batches
 app             ObjectApp: runs the object as the state machine of a node
-user_code       UserCode: notes the first use of each of the user's methods after a snapshot
-code_record     CodeRecord: the file by which a restarted node detects that these methods were edited
-fingerprints    digests of a method's code and of the code and values that it refers to
-code_walk       finds the code and the values that a method refers to
+user_code       UserCode: the user's methods, and whether a snapshot would keep what they did
+outer_state     OuterState: finds class attributes and global variables that commands change
+replay_check    ReplayCheck: compares a replay with the outcomes of the first run
+state_digests   the digests of the state that are part of this comparison
 default_hash    the state hash of a class that defines none
 omitted         log entries that an operator excludes on all nodes, as no node can apply them
 factory         creates the app for a node, and the object for a caller

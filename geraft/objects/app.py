@@ -8,8 +8,10 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from itertools import chain
+from types import ModuleType
 from typing import Any
 from weakref import ref
+from zlib import crc32
 
 import msgpack
 
@@ -34,7 +36,6 @@ from geraft.objects.calls import (
     NONE_RESULT,
     REFUSED,
     SCALAR_TYPES,
-    pack_batch,
     pack_batch_result,
     pack_failure,
     pack_result,
@@ -46,8 +47,10 @@ from geraft.objects.context import QUERY, TIME, Context
 from geraft.objects.default_hash import hash_attributes
 from geraft.objects.methods import Method
 from geraft.objects.omitted import OmittedEntries, add_omit_hint, omit_instructions
+from geraft.objects.replay_check import NO_RESULT, REFUSAL, Outcome, ReplayCheck
 from geraft.objects.replicated import RESERVED_NAMES, ReplicatedObject
 from geraft.objects.snapshots import (
+    CHECKED_PARTS_MAX,
     GradualSnapshot,
     GradualStateHash,
     check_round_trip,
@@ -56,10 +59,11 @@ from geraft.objects.snapshots import (
     own_record_head,
     save,
 )
+from geraft.objects.state_digests import HASH, Digests, StateDigests, hash_digest
 from geraft.objects.user_code import UserCode
 from geraft.objects.values import DECODE_ERRORS, ClassMismatch, Malformed, Unserializable, has_part, unseal
 from geraft.objects.versions import why_level_too_low
-from geraft.replicated.background_work import STEP_SECONDS, BackgroundWork
+from geraft.replicated.background_work import STEP_SECONDS, BackgroundWork, TimeBudget
 from geraft.replicated.unknown_commands import UnknownCommandGuard
 from geraft.rights import Key
 from geraft.simple import SimpleRaftApp
@@ -76,6 +80,11 @@ REPLAYED_BYTES = 64 * 1024
 The next copy is made after this many bytes of commands, or after twice the size of the last copy if that is more. To
 undo a failed command, the node restores the copy and replays the commands since.
 """
+SMALL_STATE_BYTES = 16 * 1024
+"""Maximum size of a state that is also copied and digested after each batch of entries, as far as SMALL_STATE_SHARE
+permits. An undo then replays no acknowledged command, and a replay after a crash can compare the state."""
+SMALL_STATE_SHARE = 0.01
+"""Maximum share of the time for that work."""
 COMMAND_OVERHEAD_BYTES = 64
 """Memory that a stored command needs in addition to its own bytes."""
 CHANGES_AT_ONCE = 2000
@@ -98,6 +107,9 @@ LEVEL_CHANGE = -1
 UNKNOWN: tuple[Any, int] = None, 0
 UNPACK_ERRORS = (*DECODE_ERRORS, LookupError, Malformed)
 """The exceptions that Python and msgpack raise for invalid bytes."""
+
+Step = tuple[int, bytes | LogTime | int, Outcome]
+"""An applied command, log time or feature level, between the index of its entry and its outcome."""
 
 
 class GradualCopy:
@@ -137,7 +149,7 @@ class ObjectApp(SimpleRaftApp):
         if taken := sorted(self._initial.intersection(RESERVED_NAMES)):
             raise ConfigError(f"{kind.__name__}.{taken[0]}: geraft reserves this name, choose another one")
         try:
-            save(state, self._name, self._initial)
+            self._initial_bytes = len(save(state, self._name, self._initial))
             check_round_trip(state)
         except Unserializable as error:
             raise ConfigError(
@@ -160,18 +172,25 @@ class ObjectApp(SimpleRaftApp):
             self.state_hash = self._hash_state  # type: ignore[method-assign]  # otherwise there is no hash
         self._geraft_default_hash = self._hash_attributes if self._state_hash is None else None
         self._geraft_make_adapter = kind._geraft_make_adapter
-        self._user_code = UserCode(make, state)
-        self._geraft_has_user_code = bool(self._user_code.unrecorded)
+        self._user_code = UserCode(kind)
+        self._user_commands = self._user_code.commands
+        self._geraft_has_user_code = bool(self._user_code)
+        self._geraft_command_index = 0
+        self._time_index = 0  # the last entry for which the user's time_passed has run
+        self._digests = StateDigests(self._digest_hash)
+        self._check = ReplayCheck(self._name, self._digests)
+        self._geraft_expect = self._check.expect
+        self._budget = TimeBudget(SMALL_STATE_SHARE)
         self._geraft_lacked_a_method = False
         """Whether a read has called a method that only a newer version of the class has.
 
         OpenedNode resets this flag, and looks for a process that has the newer class.
         """
-        self._unrecorded = self._user_code.unrecorded
         self._left_out = UnknownCommandGuard(log)
         self._omitted = OmittedEntries() or None
         self._newest = 0, b""  # the entry that was begun last
-        self._rejected_index = 0  # the last entry with a call that its method refused or failed
+        self._running: tuple[Method[..., Any], int]  # the method that was called last, and its place in its batch
+        self._rejected_index = 0  # the last entry with a call that was refused or has failed
         self._is_compared = False  # whether the hash was ever requested
         self._is_hashing = False  # whether a hash is being computed beside commands
         # A patched lock in a patched process, where all its users run in one hub.
@@ -180,19 +199,20 @@ class ObjectApp(SimpleRaftApp):
 
     def _reset_state(self, state: Any, copy: bytes | None) -> None:
         self._use_state(state)
-        self._user_code.reset_uses()
-        self._user_code.is_initial = copy is None
+        self._geraft_state_bytes = self._initial_bytes if copy is None else len(copy)
+        if self._is_small:
+            self._digests.begin(state)
+        self._check.last_step = 0
         self._knows_any = copy is not None
         """Whether the state contains anything from the log."""
         self._copy: Sequence[bytes] | None = None if copy is None else [copy]
         """The serialised state before the commands in `_older` and `_since`; None: the initial state."""
-        self._since: list[tuple[int, bytes | LogTime | int]] = []
-        """The commands and log times that were applied since the last copy of the state, each with the index of its
-        entry.
+        self._since: list[Step] = []
+        """The commands and log times that were applied since the last copy of the state.
 
         The index is 0 for a log time that was not passed to the object's time_passed().
         """
-        self._older: list[tuple[int, bytes | LogTime | int]] = []
+        self._older: list[Step] = []
         """Former items of `_since` that were applied before the copy in progress began. They are dropped when that
         copy is complete."""
         self._copying: ref[GradualCopy] | None = None
@@ -214,6 +234,10 @@ class ObjectApp(SimpleRaftApp):
         self._half_changed = False
 
     @property
+    def _is_small(self) -> bool:
+        return self._geraft_has_user_code and self._geraft_state_bytes <= SMALL_STATE_BYTES
+
+    @property
     def context(self) -> Context:
         """Log time and feature level of the last applied entry."""
         context: Context = self._context
@@ -226,64 +250,74 @@ class ObjectApp(SimpleRaftApp):
             if self._half_changed:
                 self._undo()
             self._context.begin(entry_index)
-            if self._omitted is not None:
-                self._omitted.check(entry_index, request, self._context.omitted)
             self._newest = entry_index, request
-            is_plain = is_fit = False
-            checks_arguments = self._checks and self._context.feature_level > 1
-            if len(request) <= CONTAINERS_MAX:
-                try:  # most calls have plain arguments only, and are decoded in half the time
-                    if len(request) > UNCHECKED_BYTES_MAX:
-                        check_lengths(request)
-                    call = msgpack.unpackb(request)
-                    method, length = self._commands.get(call[0], UNKNOWN)
-                    if checks_arguments:
-                        kinds = (method, *map(type, call))
-                        is_fit = kinds in self._fit
-                    is_plain = is_fit or (len(call) == length and SCALAR_TYPES.issuperset(map(type, call)))
-                except UNPACK_ERRORS:
-                    pass
-            if not is_plain:
-                try:
-                    check_lengths(request)
-                    reader = BoundedReader() if self._context.feature_level > 1 else None
-                    call = read_call(request, reader.unpack) if reader else read_call(request)
-                    if call[0] == BATCH:
-                        return self._run_batch(entry_index, request, call[1:], self._read_batch(call, reader))
-                    method = self._find("command", call)
-                except TooCostly as error:
-                    raise Refused(f"a call can't have {error}") from None
-                except MemoryError as error:
-                    add_omit_hint(error, entry_index, request)
-                    raise
-                except Malformed as error:
-                    self._leave_out(error)
-                    raise Refused(f"this is no command of a {self._name}: {error}") from None
-            if checks_arguments and not is_fit and self._state._geraft_check(method, call[1:]) and is_plain:
-                self._fit.add(kinds)
-            call[0] = self._state
-            if method.version > 1:
-                self._context.note_version(method.name, method.version)
             try:
-                result = method.run(*call)
-            except Refused:
+                if self._omitted is not None:
+                    self._omitted.check(entry_index, request, self._context.omitted)
+                answer, outcome = self._run_command(request)
+            except Refused as refused:
+                if isinstance(refused.__cause__, Malformed) and entry_index not in self._check.recorded:
+                    raise  # unrecorded: if this class is the wrong one, the right one must still be able to start
                 self._rejected_index = entry_index
-                self._record(method, entry_index)
-                self._keep_for_replay(
-                    entry_index, request
-                )  # it should have changed nothing; if it did, replay has to repeat that
+                if failure := self._settle(entry_index, request, REFUSAL):
+                    return failure
                 raise
             except BaseException as error:
                 add_omit_hint(error, entry_index, request)
-                failure = self._answer_failure(method, error)
-                self._record(method, entry_index, has_failed=True)
-                return failure
-            if method in self._unrecorded:
-                self._record(method, entry_index)
-            answer = NONE_RESULT if result is None else pack_result(method, result)
-            self._knows_any = True
-            self._keep_for_replay(entry_index, request)
-            return answer
+                if not self._half_changed:  # no method has run
+                    raise
+                failure = self._answer_failure(error, entry_index)
+                return self._settle(entry_index, request, failure) or failure
+            return self._settle(entry_index, request, outcome) or answer
+
+    def _run_command(self, request: bytes) -> tuple[bytes, int]:
+        """Decode a command and run it. Return its answer and its outcome; raise what its method raises.
+
+        Sets `_half_changed` as soon as a method runs.
+        """
+        is_plain = is_fit = False
+        checks_arguments = self._checks and self._context.feature_level > 1
+        if len(request) <= CONTAINERS_MAX:
+            try:  # most calls have plain arguments only, and are decoded in half the time
+                if len(request) > UNCHECKED_BYTES_MAX:
+                    check_lengths(request)
+                call = msgpack.unpackb(request)
+                method, length = self._commands.get(call[0], UNKNOWN)
+                if checks_arguments:
+                    kinds = (method, *map(type, call))
+                    is_fit = kinds in self._fit
+                is_plain = is_fit or (len(call) == length and SCALAR_TYPES.issuperset(map(type, call)))
+            except UNPACK_ERRORS:
+                pass
+        if not is_plain:
+            try:
+                check_lengths(request)
+                reader = BoundedReader() if self._context.feature_level > 1 else None
+                call = read_call(request, reader.unpack) if reader else read_call(request)
+                batch = self._read_batch(call, reader) if call[0] == BATCH else None
+                if batch is None:
+                    method = self._find("command", call)
+            except TooCostly as error:
+                raise Refused(f"a call can't have {error}") from None
+            except Malformed as error:
+                self._leave_out(error)
+                raise Refused(f"this is no command of a {self._name}: {error}") from error
+            if batch is not None:
+                return self._run_batch(batch)
+        if checks_arguments and not is_fit and self._state._geraft_check(method, call[1:]) and is_plain:
+            self._fit.add(kinds)
+        call[0] = self._state
+        self._running, self._half_changed = (method, 0), True
+        if method.version > 1:
+            self._context.note_version(method.name, method.version)
+        if method in self._user_commands:
+            self._geraft_command_index = self._newest[0]
+        result = method.run(*call)
+        self._knows_any = True
+        if result is None:
+            return NONE_RESULT, NO_RESULT
+        answer = pack_result(method, result)
+        return answer, crc32(answer)
 
     def _geraft_way_out(self) -> str:
         return omit_instructions(*self._newest)
@@ -302,23 +336,22 @@ class ObjectApp(SimpleRaftApp):
             knows_any=self._knows_any,
         )
 
-    def _read_batch(
-        self, calls: list[Any], reader: BoundedReader | None = None
-    ) -> list[tuple[Method[..., Any], list[Any]]]:
+    def _read_batch(self, calls: list[Any], reader: BoundedReader | None) -> list[tuple[Method[..., Any], list[Any]]]:
         """Decode all calls of a batch before the first call runs, so that no call runs if this node can't run all of
         them."""
         read = [read_call(call, reader.unpack) if reader else read_call(call) for call in calls[1:]]
         return [(self._find("command", call), call) for call in read]
 
-    def _run_batch(
-        self, index: int, request: bytes, packed: list[bytes], calls: list[tuple[Method[..., Any], list[Any]]]
-    ) -> bytes:
-        """Apply the calls of a batch. packed: the bytes of each call."""
+    def _run_batch(self, calls: list[tuple[Method[..., Any], list[Any]]]) -> tuple[bytes, int]:
+        """Run the calls of a batch; otherwise like _run_command."""
         answers = []
-        ran = []  # an undo repeats only these calls, so it needs none of the checks that refuse the others
-        room = ANSWERS_BYTES_MAX
+        outcome, room = 0, ANSWERS_BYTES_MAX
+        self._half_changed = True
         for place, (method, call) in enumerate(calls):
             call[0] = self._state
+            self._running = method, place
+            if method in self._user_commands:
+                self._geraft_command_index = self._newest[0]
             try:
                 if self._context.feature_level > 1:
                     if self._context.work > WORK_MAX:
@@ -326,26 +359,19 @@ class ObjectApp(SimpleRaftApp):
                     self._state._geraft_check(method, call[1:])
                 if method.version > 1:
                     self._context.note_version(method.name, method.version)
-                ran.append(packed[place])
                 result = method.run(*call)
                 if room > 0 or self._context.feature_level < 2 or result is None:
                     answers.append(pack_result(method, result))
                     room -= len(answers[-1])
                 else:
                     answers.append(pack_failure(LOST, f"{method.attribute} was applied, {MANY_LOST}"))
+                outcome = crc32(answers[-1], outcome)
             except Refused as refused:
-                self._rejected_index = index
+                self._rejected_index = max(self._rejected_index, self._context.index)
                 answers.append(pack_failure(REFUSED, _shorten(str(refused))))
-            except BaseException as error:
-                add_omit_hint(error, index, request)
-                failure = self._answer_failure(method, error, place)
-                self._record_all(calls, index)
-                self._record(method, index, has_failed=True)
-                return failure
-        self._record_all(calls, index)
+                outcome = crc32(answers[-1][:1], outcome)
         self._knows_any = True
-        self._keep_for_replay(index, request if len(ran) == len(calls) else pack_batch(ran))
-        return pack_batch_result(answers)
+        return pack_batch_result(answers), outcome
 
     def process_read(self, request: bytes) -> bytes:
         with self._lock:
@@ -453,7 +479,8 @@ class ObjectApp(SimpleRaftApp):
             if self._half_changed:
                 self._undo()
             self._context.feature_level = level
-            self._since.append((LEVEL_CHANGE, level))
+            self._since.append((LEVEL_CHANGE, level, NO_RESULT))
+            self._check.last_step = 0
 
     def time_passed(self, time: LogTime, entry_index: int) -> None:
         with self._lock:
@@ -463,11 +490,15 @@ class ObjectApp(SimpleRaftApp):
             if time_passed is not None:
                 self._context.time = time
                 self._context.begin(entry_index, TIME)
+                outcome: Outcome = NO_RESULT
+                if self._user_code.has_time_passed:
+                    self._time_index = entry_index
+                self._half_changed = True
                 try:
                     time_passed(self._state)
                 except BaseException as error:
-                    message, seconds = self._undo_failure("time_passed", error)
-                    self._record(time_passed, entry_index, has_failed=True)
+                    message, seconds = self._undo_failure("time_passed", error, -entry_index)
+                    outcome = pack_failure(FAILED, message)
                     log.error(
                         "%s: %s. It was undone, which took %.3f s, and is called again with the next entry: until then"
                         " nothing expires",
@@ -476,18 +507,15 @@ class ObjectApp(SimpleRaftApp):
                         seconds,
                         exc_info=error,
                     )
-                else:
-                    if time_passed in self._unrecorded:
-                        self._record(time_passed, entry_index)
-                    self._keep_for_replay(entry_index, time)
+                if not self._settle(-entry_index, time, outcome) and outcome == NO_RESULT:
                     return
             self._context.time = time
             self._context.index = self._context.index or entry_index  # a snapshot does not contain the index
             since = self._since
             if since and since[-1][0] == 0:
-                since[-1] = 0, time
+                since[-1] = 0, time, NO_RESULT
             else:
-                since.append((0, time))
+                since.append((0, time, NO_RESULT))
 
     def next_deadline(self) -> float | None:
         if self._next_deadline is None:
@@ -507,7 +535,10 @@ class ObjectApp(SimpleRaftApp):
                 self._undo()
             gradual: GradualStateHash | None = self._state._geraft_begin_hash(anew)
             if gradual is None:
-                return self._state_hash(self._state, anew)
+                hash = self._state_hash(self._state, anew)
+                if not anew:  # after a difference, the nodes decide which state is right
+                    self._check.note_digests(hash_digest(self.state_hash_version, hash))
+                return hash
         self._is_hashing = True
 
         def complete() -> bytes:
@@ -522,33 +553,64 @@ class ObjectApp(SimpleRaftApp):
         with self._lock:
             if self._half_changed:
                 self._undo()
-            return hash_attributes(self._state, self._make)
+            hash = hash_attributes(self._state, self._make)
+            self._check.note_digests({HASH: hash} if hash else {})
+            return hash
 
-    # Edits of the class; see UserClassApp
+    def _digest_hash(self, state: Any) -> Digests:
+        with contextlib.suppress(Exception):  # the next state check reports it
+            if self._state_hash is None:
+                return {HASH: hash_attributes(state, self._make)}
+            if not self._is_hashing:
+                return hash_digest(self.state_hash_version, self._state_hash(state, False))
+        return {}
 
-    def _record(self, method: object, index: int, *, has_failed: bool = False) -> None:
-        """Record in the CodeRecord that the method has run for the entry at `index`. If recording fails, the entry
-        is undone and retried."""
-        if has_failed or method in self._unrecorded:
-            self._half_changed = True
-            self._user_code.note(method, index, has_failed=has_failed)
+    # Outcomes; see UserClassApp and ReplayCheck
+
+    def _settle(self, step: int, done: bytes | LogTime, outcome: Outcome) -> bytes:
+        """Complete a step: record its outcome or compare it with the recorded one, and keep the step for an undo.
+
+        Returns b"", or the recorded failure that replaces the answer. Raises ClassEdited.
+        """
+        check, failure = self._check, b""
+        if step in check.recorded:
+            if (failure := check.kept_failure(step)) and not isinstance(outcome, bytes):
+                log.warning("%s failed in the first run, so it is undone", check.describe(step, done))
+                self._rejected_index = max(self._rejected_index, step)
+                self._undo()
+            check.check_replayed(step, done, failure or outcome, self._state)
+        elif check.outcomes is not None:
+            check.last_step = step
+            if step > 0 or self._user_code.has_time_passed:
+                check.outcomes[step] = outcome
+        if self._half_changed:  # also after a refusal: if the method has changed something, a replay must repeat that
             self._half_changed = False
+            self._since.append((abs(step), done, outcome))
+            self._since_bytes += len(done) + COMMAND_OVERHEAD_BYTES
+            if self._since_bytes > self._copy_at_bytes:
+                self._renew_copy()
+        return failure
 
-    def _record_all(self, calls: list[tuple[Method[..., Any], list[Any]]], index: int) -> None:
-        if self._unrecorded:
-            for method in {method for method, _ in calls}:
-                self._record(method, index)
+    def _geraft_begin_batch(self) -> None:
+        self._check.outcomes = {}
+        self._user_code.outer.begin_batch()
 
-    def _geraft_check_code(self, directory: str, store_id: str, snapshot_index: int) -> int:
-        return self._user_code.open(directory, store_id, snapshot_index)
+    def _geraft_end_batch(self, index: int) -> tuple[bytes, bool]:
+        outcomes = self._check.outcomes or {}
+        self._user_code.end_batch()
+        if outcomes and self._is_small and self._budget.has_time():
+            with self._lock, self._budget:
+                if self._copy_small_state():
+                    digests = {} if self._user_code.has_snapshot else self._digests.of_attributes(self._state)
+                    self._check.note_digests(digests | self._digest_hash(self._state) if self._state_hash else digests)
+        has_failure = self._rejected_index in outcomes and bytes in map(type, outcomes.values())
+        return self._check.end_batch(index), has_failure
 
-    def _geraft_expect_snapshot(self, index: int) -> None:
-        self._user_code.record.expect_snapshot(index)
-        self._user_code.reset_uses()
-
-    def _geraft_wants_last_snapshot(self, snapshot_index: int, feed_indexes: Iterable[int]) -> bool:
-        if self._user_code.record.last_index <= snapshot_index:
+    def _geraft_wants_snapshot(self, snapshot_index: int, feed_indexes: Iterable[int]) -> bool:
+        if max(self._geraft_command_index, self._time_index) <= snapshot_index:
             return False
+        if self._check.last_index:
+            raise SnapshotFailed("the replay after its start is not complete")
         if any(snapshot_index <= index < self._rejected_index for index in feed_indexes):
             raise SnapshotFailed(
                 "a feed has not confirmed a refused or failed call, whose result a snapshot would lack"
@@ -556,17 +618,18 @@ class ObjectApp(SimpleRaftApp):
         with self._lock:
             if self._half_changed:
                 self._undo()
-            self._user_code.check_restorable(self._state, is_first_snapshot=not snapshot_index)
+            self._user_code.check_restorable(self._state, CHECKED_PARTS_MAX if snapshot_index else None)
         return True
 
     # Undoing failed commands
 
-    def _answer_failure(self, method: Method[..., Any], error: BaseException, place: int = 0) -> bytes:
+    def _answer_failure(self, error: BaseException, index: int) -> bytes:
         """Undo a method that raised an exception, and return the answer for its caller. The answer is the same on every
         node.
         """
-        message, seconds = self._undo_failure(method.attribute, error)
-        self._rejected_index = self._newest[0]
+        method, place = self._running
+        message, seconds = self._undo_failure(method.attribute, error, index)
+        self._rejected_index = index
         log.warning(
             "%s: %s. It was undone, which took %.3f s; raise geraft.Refused for what callers may do wrong, before"
             " anything is changed: that costs nothing",
@@ -577,14 +640,15 @@ class ObjectApp(SimpleRaftApp):
         )
         return pack_failure(FAILED, message, place)
 
-    def _undo_failure(self, attribute: str, error: BaseException) -> tuple[str, float]:
+    def _undo_failure(self, attribute: str, error: BaseException, step: int) -> tuple[str, float]:
         """Undo a method that raised. Return a description of the error, and how long the undo took in seconds.
 
         Re-raises the error if the method may succeed when it is called again.
         """
-        self._half_changed = True
         if not isinstance(error, Exception) or isinstance(error, LOCAL_ERRORS) or raised_by_signal_handler(error):
             raise error
+        if _lacks_global(error) and not isinstance(self._check.recorded.get(step, b""), bytes):
+            raise ClassMismatch(f"{attribute} has succeeded before the restart, but now raises {error!r}") from error
         seconds = self._undo()
         try:
             has_set = has_part(error.args, lambda part: type(part) in (set, frozenset))
@@ -594,43 +658,69 @@ class ObjectApp(SimpleRaftApp):
         return _shorten(f"{attribute} raised {description}"), seconds
 
     def _undo(self) -> float:
-        """Rebuild the state as it was after the last applied command. Returns the duration in seconds."""
+        """Rebuild the state as it was after the last applied command. Returns the duration in seconds.
+
+        Raises ClassEdited if the commands since the last copy of the state now produce something else.
+        """
         started = time.perf_counter()
-        state = self._make() if self._copy is None else load(self._make, self._name, b"".join(self._copy))
-        context = state.context
-        context.follow_log()
-        context.feature_level = self._copy_level
-        context.omitted = self._context.omitted
-        for index, done in chain(self._older, self._since):
-            if isinstance(done, int):
-                context.feature_level = done
-                continue
-            if isinstance(done, LogTime):
+        self._half_changed = True
+        if self._rebuild() and self._is_small and self._copy_small_state():
+            self._rebuild()  # values that were shared are now separate, whenever this node made its last copy
+        return time.perf_counter() - started
+
+    def _rebuild(self) -> bool:
+        """Restore the last copy of the state, and replay the steps since. Returns whether there were any."""
+        index, omitted = self._context.index, self._context.omitted
+        self._use_state(self._make() if self._copy is None else load(self._make, self._name, b"".join(self._copy)))
+        self._context.feature_level, self._context.omitted = self._copy_level, omitted
+        try:
+            for step in chain(self._older, self._since):
+                self._repeat(*step)
+        finally:
+            self._context.index, self._half_changed = index, True
+        self._half_changed = False
+        return bool(self._older or self._since)
+
+    def _repeat(self, index: int, done: bytes | LogTime | int, first: Outcome) -> None:
+        """Apply a step again for an undo, and compare its outcome."""
+        context = self._context
+        if isinstance(done, int):
+            context.feature_level = done
+            return
+        outcome: Outcome = NO_RESULT
+        try:
+            if isinstance(done, bytes):
+                context.begin(index)
+                outcome = self._run_command(done)[1]
+            else:
                 context.time = done
                 if index and self._time_passed is not None:
                     context.begin(index, TIME)
-                    self._time_passed(state)
-                continue
-            context.begin(index)
-            one = read_call(done)
-            calls = self._read_batch(one) if one[0] == BATCH else [(self._find("command", one), one)]
-            for method, call in calls:
-                call[0] = state
-                if method.version > 1:
-                    context.note_version(method.name, method.version)
-                with contextlib.suppress(Refused):
-                    method.run(*call)
-        context.index = self._context.index
-        self._use_state(state)
-        return time.perf_counter() - started
+                    self._time_passed(self._state)
+        except Refused:
+            outcome = REFUSAL
+        except Exception as error:
+            if isinstance(error, LOCAL_ERRORS) or raised_by_signal_handler(error):
+                raise
+            outcome = pack_failure(FAILED, _shorten(repr(error)))
+        if index:
+            self._check.check_repeated(index if isinstance(done, bytes) else -index, done, first, outcome, self._state)
 
-    def _keep_for_replay(self, index: int, done: bytes | LogTime) -> None:
-        """Store the applied command or log time, so that it can be replayed on the last copy of the state. Makes a
-        new copy if one is due."""
-        self._since.append((index, done))
-        self._since_bytes += len(done) + COMMAND_OVERHEAD_BYTES
-        if self._since_bytes > self._copy_at_bytes:
-            self._renew_copy()
+    def _copy_small_state(self) -> bool:
+        """Renew the copy of the state ahead of its schedule, so that an undo replays nothing. Returns whether it
+        did."""
+        if self._renewal is not None or (self._copying is not None and self._copying() is not None):
+            return False
+        try:
+            copy = save(self._state, self._name, self._initial)
+        except Exception as error:  # the scheduled copy reports it
+            if raised_by_signal_handler(error):
+                raise
+            self._geraft_state_bytes = SMALL_STATE_BYTES + 1
+            return False
+        self._copy, self._copy_level, self._geraft_state_bytes = [copy], self._context.feature_level, len(copy)
+        self._older, self._since = [], []
+        return True
 
     def _renew_copy(self) -> None:
         """Make a new in-memory copy of the state, or continue the copy in progress.
@@ -677,7 +767,7 @@ class ObjectApp(SimpleRaftApp):
     def _renewed(self, copy: Sequence[bytes], level: int, since_bytes: int) -> None:
         self._copy, self._copy_level = copy, level
         self._since_bytes -= since_bytes
-        size_bytes = sum(map(len, copy))
+        size_bytes = self._geraft_state_bytes = sum(map(len, copy))
         self._copy_at_bytes = max(min(2 * since_bytes + 1000, REPLAYED_BYTES), 2 * size_bytes)
 
     def _begin_copy(self, *, check_hashes: bool) -> GradualCopy | None:
@@ -721,7 +811,6 @@ class ObjectApp(SimpleRaftApp):
 
     def snapshot(self) -> bytes:
         with self._lock:
-            self._user_code.reset_uses()
             if self._half_changed:
                 self._undo()
             if self._state_hash is not None and self._is_compared:
@@ -744,9 +833,10 @@ class ObjectApp(SimpleRaftApp):
     def begin_snapshot(self) -> Callable[[], bytes | Iterable[bytes]]:
         self._left_out.check_snapshot(knows_any=self._knows_any)
         with self._lock:
-            self._user_code.reset_uses()
             if self._half_changed:
                 self._undo()
+            if self._check.outcomes is not None:
+                self._user_code.check_before_snapshot(self._state)
             copying = self._begin_copy(check_hashes=self._is_compared)
         if copying is None:
             return super().begin_snapshot()
@@ -775,6 +865,11 @@ class ObjectApp(SimpleRaftApp):
         raise NotImplementedError(
             "commands can't be folded without their times and indexes: the state is copied instead"
         )
+
+
+def _lacks_global(error: BaseException) -> bool:
+    """Return whether the error is about a global name, which the program may still define below geraft.open."""
+    return type(error) is NameError or (type(error) is AttributeError and type(error.obj) is ModuleType)
 
 
 def _shorten(message: str) -> str:

@@ -144,6 +144,18 @@ def describe_call(command: bytes) -> str | None:
     return shown if version == 1 else f"{shown}, version {version}"
 
 
+def method_names(command: bytes) -> str:
+    """Return the names of the methods that the command calls, such as "Bank.deposit", without their arguments."""
+    try:
+        sealed, *parts = read_call(command, unpack_bounded)
+        if sealed == BATCH:
+            return " or ".join(sorted(set(map(method_names, parts))))
+        _, owner, name, *_ = unseal(sealed)
+    except (ClassMismatch, Malformed, ValueError):
+        return "the command"
+    return f"{owner}.{name}"
+
+
 # Results -------------------------------------------------------------------------------------------------------------
 
 

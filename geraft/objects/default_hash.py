@@ -35,7 +35,7 @@ def hash_attributes(state: Any, make: Callable[[], Any]) -> bytes | None:
         if has_snapshot_methods(type(state)):  # its bytes may differ for equal states, and its attributes may be caches
             new.restore(state.snapshot())
             state = new
-        for piece in pieces_of(vars(state), _pack_comparably):
+        for piece in pieces_of(vars(state), pack_comparably):
             digest.update(piece)
     except (Unserializable, ValueError, TypeError, OverflowError, RecursionError):
         return None
@@ -46,7 +46,7 @@ def _is_same(value: Any, other: Any) -> bool:
     return type(value) is type(other) and bool(value == other)
 
 
-def _pack_comparably(value: Any) -> bytes:
+def pack_comparably(value: Any) -> bytes:
     packed: bytes = msgpack.Packer(default=_plain_form, strict_types=True, buf_size=1024).pack(value)
     return packed
 
@@ -59,7 +59,7 @@ def _plain_form(value: Any) -> Any:
         fields = {field.name: field for field in dataclasses.fields(value)}
         return {name: part for name in sorted(fields) if not _is_default(part := getattr(value, name), fields[name])}
     if kind in (set, frozenset):
-        return sorted(map(_pack_comparably, value))
+        return sorted(map(pack_comparably, value))
     if isinstance(value, dict):
         return dict(value)
     return list(value) if kind in (tuple, deque) else pack(value)

@@ -80,17 +80,19 @@ class ReplicatedObject:
     hash about as long as for a snapshot. Nodes whose __init__ sets different attributes are not compared.
     state_check_entries=0 turns the checks off.
 
-    Edits: After a crash, a node raises ClassEdited if the code of a command or of time_passed has changed. Docstrings
-    are ignored. The check covers your methods, functions and properties that this code refers to, directly or
-    indirectly. If a source file has changed, it also covers the upper-case constants, enums and defaults that the code
-    refers to. Before the first snapshot, it also covers the initial values of attributes. If a call of the command has
-    raised since the snapshot, any change of these source files counts as an edit.
+    Edits: After a crash, a node raises ClassEdited if the entries since its snapshot produce other outcomes than in
+    their first run; see docs/objects.md. The messages of refusals and failures are not compared. The attributes of a
+    small state are compared after each batch of entries, as far as a hundredth of the time permits. Attributes that
+    were added or removed are ignored, and so are all attributes of a class with its own snapshot().
 
-    Snapshot at shutdown: A node makes a snapshot when it stops. It skips the snapshot, and logs why, in these cases: a
-    value is referenced twice or can't be stored; a command has changed a class-level or module-level list or dict; a
-    type was registered after geraft.open; a feed has not confirmed a refused or failed call. The snapshot has to be
-    complete within stop_timeout_seconds, and within two seconds at the exit of the interpreter. In a process patched by
-    gevent, a signal handler can't wait for the snapshot: let the handler set a flag, and stop the node outside it.
+    Snapshots before an edit: A node makes a snapshot when it stops. It also makes one when no command of the class has
+    run for two seconds, or for a second per 100 KB of state, unless the state exceeds 4 MiB or compaction_log_bytes is
+    0. It skips these snapshots, and logs why, in these cases: a value is referenced twice or can't be stored; a command
+    has changed a class attribute or a global variable; a type was registered after geraft.open; a feed has not
+    confirmed a refused or failed call. Variables are found by their names in the commands and in your functions and
+    classes that these name. The snapshot at a stop has to be complete within stop_timeout_seconds, and within two
+    seconds at the exit of the interpreter. In a process patched by gevent, a signal handler can't wait for the
+    snapshot: let the handler set a flag, and stop the node outside it.
     """
 
     __slots__ = ("__dict__", "__weakref__", "_geraft_context")  # a slot, so that it is not an attribute of the state

@@ -1,101 +1,87 @@
-"""UserCode: the methods of a user's class that change its state, and their first use after each snapshot."""
+"""UserCode: the methods of a user's class that change its state, and whether a snapshot would keep what they did."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 from typing import Any
 
-from geraft.objects.code_record import CodeRecord
-from geraft.objects.fingerprints import (
-    Fingerprint,
-    SourceFiles,
-    digest_outer_containers,
-    fingerprint_attributes,
-    fingerprint_method,
-    is_user_code,
-)
+from geraft.common.logs import Logger
+from geraft.objects.outer_state import OuterState, Variable
 from geraft.objects.registry import by_name
-from geraft.objects.snapshots import CHECKED_PARTS_MAX, check_unshared, has_snapshot_methods
+from geraft.objects.snapshots import check_unshared, has_snapshot_methods
 from geraft.objects.values import Unserializable
+
+log = Logger(__name__)
+
+WARNED_PARTS_MAX = 10_000
+"""Maximum number of values that are checked before a snapshot that is made in any case. Writes wait meanwhile."""
+
+
+def is_user_code(function: Callable[..., Any] | None) -> bool:
+    """Return whether this is a function of the user. geraft's own functions change only with the feature level."""
+    return function is not None and not str(getattr(function, "__module__", "")).startswith("geraft.")
 
 
 class UserCode:
-    """Tracks the user's commands and time_passed(), and records their first use after each snapshot.
+    """The parts of a replicated class that the user has written. The object is falsy if they change no state.
 
-    make: the function that creates the replicated object.
-    state: a newly created object.
-    unrecorded: the methods that have not run since the last snapshot began. This set is changed in place.
-    is_initial: whether the state began as a new object, rather than being restored from a snapshot.
+    commands: the user's commands.
+    has_time_passed, has_snapshot: whether the user has written these methods.
     """
 
-    def __init__(self, make: Callable[[], Any], state: Any) -> None:
-        self._make = make
-        self._kind = kind = type(state)
-        owner = kind._geraft_name
-        found: dict[object, tuple[str, Callable[..., Any]]] = {}
-        for method in kind._geraft_methods.values():
-            if method.noun == "command" and is_user_code(method.function):
-                version = f" version {method.version}" if method.version > 1 else ""
-                found[method] = f"{owner}.{method.name}{version}", method.function
-        time_passed = getattr(kind, "time_passed", None)
-        if time_passed is not None and is_user_code(time_passed):
-            found[time_passed] = f"{owner}.time_passed", time_passed
-        self._names = {method: name for method, (name, _) in found.items()}
-        self._functions = [function for _, function in found.values()]
-        self._init_name = f"{owner}.__init__"
-        self._sources = sources = SourceFiles()
-        self._modules = {kind.__module__, str(getattr(make, "__module__", None) or kind.__module__)}
-        sources.of(self._modules if found else ())
-        methods = {name: partial(fingerprint_method, kind, function, sources) for name, function in found.values()}
-        self.record = CodeRecord({**methods, self._init_name: self._fingerprint_initial_state}, sources)
-        self.unrecorded = set(found)
-        self.is_initial = True
+    def __init__(self, kind: type[Any]) -> None:
+        methods = kind._geraft_methods.values()
+        self.commands = {method for method in methods if method.noun == "command" and is_user_code(method.function)}
+        self.has_time_passed = is_user_code(getattr(kind, "time_passed", None))
+        self.has_snapshot = has_snapshot_methods(kind) and is_user_code(kind.snapshot)
+        functions = [method.function for method in self.commands]
+        self.outer = OuterState(kind, [*functions, kind.time_passed] if self.has_time_passed else functions)
         self._known_types = set(by_name)
-        self._outer_containers: dict[str, str] = {}
+        self._reported: set[str] = set()
 
-    def open(self, directory: str, store_id: str, snapshot_index: int) -> int:
-        """Check the code and begin to record; see CodeRecord.open."""
-        self._outer_containers = digest_outer_containers(self._kind, self._functions)
-        return self.record.open(directory, store_id, snapshot_index)
+    def __bool__(self) -> bool:
+        return bool(self.commands) or self.has_time_passed
 
-    def reset_uses(self) -> None:
-        """Record each method again at its next use. Call this when a snapshot begins, because the snapshot may cover
-        the uses that were recorded so far."""
-        self.unrecorded.update(self._names)
-        self.record.reset_uses()
-        self.is_initial &= not self.record.last_index  # else its first entry is recorded already
+    def end_batch(self) -> None:
+        """Report the variables outside the object that the last entries have changed."""
+        self.outer.end_batch()
+        for variable in self.outer.changed:
+            self._warn_once(_describe_change(variable))
 
-    def note(self, method: object, index: int, *, has_failed: bool = False) -> None:
-        """Record durably that the method has run for the entry at `index`. Methods that are not user code are
-        ignored.
+    def _warn_once(self, message: str) -> None:
+        if message not in self._reported:
+            self._reported.add(message)
+            log.warning("%s", message)
 
-        Raises StorageFailed.
+    def check_before_snapshot(self, state: Any) -> None:
+        """Raise Unserializable if commands have changed a class attribute. Warn about anything else that the snapshot
+        may not reproduce, because a global variable may be a mere cache, and the log must not grow without end."""
+        try:
+            self.check_restorable(state, WARNED_PARTS_MAX)
+        except Unserializable as error:
+            if any(variable.is_of_class for variable in self.outer.changed):
+                raise
+            self._warn_once(f"a snapshot of the {type(state).__name__} may not restore its state exactly: {error}")
+
+    def check_restorable(self, state: Any, parts_max: int | None) -> None:
+        """Raise Unserializable if a snapshot may not reproduce this state, although a replay of the log would.
+
+        parts_max: as for check_unshared.
         """
-        if method in self.unrecorded or (has_failed and method in self._names):
-            names = [self._names[method], self._init_name] if self.is_initial else [self._names[method]]
-            self.record.note(names, index, has_failed=has_failed)
-            self.unrecorded.discard(method)
-
-    def check_restorable(self, state: Any, *, is_first_snapshot: bool) -> None:
-        """Raise Unserializable if restoring a snapshot would not reproduce this state. In such cases a replay of the
-        log may still reproduce it."""
+        self.outer.check_large_values()
+        if self.outer.changed:
+            raise Unserializable(_describe_change(max(self.outer.changed, key=lambda variable: variable.is_of_class)))
         if late := sorted(by_name.keys() - self._known_types):
             raise Unserializable(
                 f"the type {late[0]} was registered after the object was opened: register it before geraft.open()"
             )
-        for name, digest in digest_outer_containers(self._kind, self._functions).items():
-            if self._outer_containers.get(name, digest) != digest:
-                raise Unserializable(
-                    f"{name} has changed, but it belongs to a class or a module, so no snapshot contains it: keep all"
-                    " state"
-                    " in attributes that __init__ sets"
-                )
-        if not has_snapshot_methods(self._kind) or not is_user_code(self._kind.snapshot):
-            check_unshared(state, None if is_first_snapshot else CHECKED_PARTS_MAX)
+        if not self.has_snapshot:
+            check_unshared(state, parts_max)
 
-    def _fingerprint_initial_state(self) -> Fingerprint:
-        values = fingerprint_attributes(vars(self._make()), vars(self._make()))
-        if has_snapshot_methods(self._kind):  # private attributes may be caches, or those of geraft's structures
-            values = {name: digest for name, digest in values.items() if not name.startswith("self._")}
-        return Fingerprint({}, values, self._sources.of(self._modules))
+
+def _describe_change(variable: Variable) -> str:
+    kind = "class attribute" if variable.is_of_class else "global variable"
+    return (
+        f"commands change the {kind} {variable.label}, which no snapshot contains: keep all state in attributes that"
+        " __init__ sets"
+    )

@@ -7,7 +7,7 @@ applied_time.py      log time as apps see it
 state_hash.py        a hash of the state that is updated with each change
 layered_dict.py      a dict that commands change while a snapshot reads its earlier content
 seeded_dict.py       a dict that no choice of keys makes slow
-background_work.py   pauses in long background work, so that writes are not delayed
+background_work.py   pauses and time budgets for side work, so that writes are not delayed
 costly_commands.py   commands that the leader applies first, because they may exhaust the nodes
 unknown_commands.py  handling of commands that the app does not know
 app_files.py         the interface of an app that keeps files across restarts

@@ -8,7 +8,8 @@ from typing import Protocol, runtime_checkable
 
 @runtime_checkable
 class UserClassApp(Protocol):
-    """Implemented by objects.app.ObjectApp. The node calls the methods on the applier's thread."""
+    """Implemented by objects.app.ObjectApp. The node calls the methods on the applier's thread, and only if the app has
+    user code."""
 
     _geraft_has_user_code: bool
     """Whether the user's class defines commands or time_passed."""
@@ -17,19 +18,30 @@ class UserClassApp(Protocol):
     """Function that returns a hash of the whole state, prefixed with the hash's version. It is None if the user's
     class defines its own state_hash."""
 
-    def _geraft_check_code(self, directory: str, store_id: str, snapshot_index: int) -> int:
-        """Raise ClassEdited if entries after the snapshot were applied by an earlier version of the user's code.
+    _geraft_command_index: int
+    """The last entry that has called a command of the user."""
 
-        Called once, at the start. Return the index up to which an earlier version of the code may have applied entries.
+    _geraft_state_bytes: int
+    """The size of the state when it was last encoded."""
 
-        directory: the directory in which the app records which code it runs.
+    def _geraft_expect(self, batches: Iterable[bytes], last_index: int, store_id: str, *, is_alone: bool) -> bool:
+        """Compare the entries up to last_index with their first run. The app raises ClassEdited at one that differs.
+
+        Called once, at the start. Return whether another node could compute a different state from these entries.
+
+        batches: what _geraft_end_batch has returned for these entries.
+        is_alone: whether the cluster has no other member.
         """
 
-    def _geraft_expect_snapshot(self, index: int) -> None:
-        """Note that a snapshot from the leader is being received."""
+    def _geraft_begin_batch(self) -> None:
+        """Note that entries are about to be applied."""
 
-    def _geraft_wants_last_snapshot(self, snapshot_index: int, feed_indexes: Iterable[int]) -> bool:
-        """Return whether the node should make a snapshot as it stops. Raise an error if that snapshot would lose data.
+    def _geraft_end_batch(self, index: int) -> tuple[bytes, bool]:
+        """Note that the entries up to index are applied. Return their outcomes for the record, or b"" if there are
+        none, and whether a call has failed."""
+
+    def _geraft_wants_snapshot(self, snapshot_index: int, feed_indexes: Iterable[int]) -> bool:
+        """Return whether a snapshot would spare the user's code a replay. Raise an error if it would lose data.
 
         snapshot_index: the index of the node's newest snapshot. feed_indexes: the positions of the consumers of feeds.
         """

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
 
@@ -26,6 +26,7 @@ from geraft.runtime.startup.lifecycle import Lifecycle, StartDeadline
 from geraft.runtime.startup.listed_entry import ListedEntry
 from geraft.runtime.startup.member_list import MovedMembers, check_member_list, is_undecided, prepare_store
 from geraft.runtime.startup.node_components import NodeComponents
+from geraft.runtime.startup.replay import replay_recorded_entries
 from geraft.runtime.startup.rivals import (
     RivalWatch,
     check_cluster_at,
@@ -156,6 +157,7 @@ class NodeRuntime:
         hub.call(self._assemble, state, snapshot, timeout_seconds=start.left())
         parts.snapshot_manager.start(self._threads)
         parts.readers.start(self._threads)
+        workers = replay_recorded_entries(life, start)
         self.transport.start()
         # After the start of the transport, so that of two clusters that start together at least one finds the other.
         rivals = RivalWatch(self.spec, parts, lambda addresses: members_at(self._seeds(), addresses))
@@ -165,7 +167,7 @@ class NodeRuntime:
         writer.queue.put(lambda: parts.storage.announce(life.reached_at))
         start.left()
         life.runs()
-        hub.call(self._run, rivals, timeout_seconds=start.left())
+        hub.call(self._run, rivals, workers, timeout_seconds=start.left())
         self.transport.health.set_running(parts.events.is_open)
         if admission.must_request_admission:
             admission.request_membership(start.deadline)
@@ -307,11 +309,11 @@ class NodeRuntime:
         raft, transport = self.parts.raft, self.transport
         self._moved.seek(lambda: raft.addresses, transport.connected_peers, lambda: transport.set_peers(raft.addresses))
 
-    def _run(self, rivals: RivalWatch) -> None:
-        """Start the greenlets. On the hub."""
+    def _run(self, rivals: RivalWatch, workers: list[Callable[[], None]]) -> None:
+        """Start the greenlets, including one for each of the workers. On the hub."""
         parts, life, transport = self.parts, self.life, self.transport
         transport.set_peers(parts.raft.addresses)
-        workers = [parts.loop.run, parts.compactor.run]
+        workers = [parts.loop.run, parts.compactor.run, *workers]
         if self._shared is None:
             workers += [self.ticker.run, transport.watch]
         if self.spec.bootstrap is not None:

@@ -22,7 +22,7 @@ from geraft.errors import StorageFailed
 from geraft.files import create_files_for, give_to_owner, why_denied
 from geraft.storage.node_files import STORE_SUFFIXES
 
-SNAPSHOT_FILE = re.compile(r"snapshot-\d+|applied-code\.json")
+SNAPSHOT_FILE = re.compile(r"(snapshot|outcomes)-\d+")
 
 
 def other_owner(path: str) -> os.stat_result | None:

@@ -1406,7 +1406,7 @@ MUTATIONS = (
     Mutation(
         "followers get entries that earlier code has applied",
         "state.py",
-        "            return self.edited_index",
+        "            return max(self.log.base.index, min(self.edited_index, self.snapshots[-1].index))",
         "            pass",
         ("test_rule_20_follower_gets_a_snapshot_instead_of_entries_that_earlier_code_applied",),
     ),

@@ -2,107 +2,30 @@
 
 from __future__ import annotations
 
-import logging
-import re
 import shutil
 import subprocess
 import sys
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
-from itertools import count
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
 import pytest
+from restarts import EXPIRY, FEE, FIX, LARGE, RESULT, STRUCTURES, Machine, bank_class, source_with, use
 
 import geraft
-from geraft.errors import ClassEdited, CommandFailed, OutcomeUnknown, Refused, StorageCorrupt, StorageFailed
-from geraft.objects import code_record
-from geraft.objects.code_record import FILE_NAME, VARIABLE
+from geraft.errors import ClassEdited, CommandFailed, NodeStopped, OutcomeUnknown, Refused, StorageFailed
+from geraft.objects.replay_check import VARIABLE
+from geraft.runtime.snapshots import idle_snapshots
+from geraft.runtime.startup import replay
+from geraft.storage import outcome_record
 from geraft.testing.cluster import free_addresses, wait_until
 
 pytestmark = pytest.mark.slow
-
-BANK = """
-import geraft
-from geraft.structures import Structures
-
-LIMIT = 1000
-
-class Bank(geraft.ReplicatedObject):
-    def __init__(self):
-        super().__init__()
-        self.balances = {"bob": 0}
-
-    @geraft.command
-    def deposit(self, account, cents):
-        if cents > LIMIT:
-            raise geraft.Refused("too much")
-        self.balances[account] = self.balances[account] + cents
-
-    @geraft.command
-    def close(self, account):
-        del self.balances[account]
-
-    @geraft.query
-    def all(self):
-        return self.balances
-"""
-FIX = "self.balances[account] + cents", "self.balances.get(account, 0) + cents"
-STRUCTURES = "Bank(geraft.ReplicatedObject)", "Bank(Structures)"
-EXPIRY = "    @geraft.query", "    def time_passed(self):\n        self.fee = 1\n\n    @geraft.query"
-
-
-def source_with(*edits: tuple[str, str]) -> str:
-    source = BANK
-    for old, new in edits:
-        assert old in source
-        source = source.replace(old, new)
-    return source
-
-
-def bank_class(*edits: tuple[str, str]) -> Any:
-    names: dict[str, Any] = {"__name__": "edited bank"}  # no module has this name, so it has no source file
-    exec(source_with(*edits), names)
-    return names["Bank"]
-
-
-class Machine:
-    """The directory of a single node."""
-
-    def __init__(self, root: Path) -> None:
-        self._directories = (root / str(number) for number in count())
-        self.directory = next(self._directories)
-        self.members = {"n1": free_addresses(1)[0]}
-
-    def run(self, *edits: tuple[str, str]) -> Any:
-        return geraft.open(self.directory, bank_class(*edits), id="n1", members=self.members)
-
-    @contextmanager
-    def run_and_crash(self, *edits: tuple[str, str]) -> Iterator[Any]:
-        """Go on with the files as they are at the end of the block, before the node stops."""
-        with self.run(*edits) as bank:
-            yield bank
-            crashed = next(self._directories)
-            shutil.copytree(self.directory, crashed, ignore=lambda at, names: _no_files(Path(at), names))
-        self.directory = crashed
-
-
-def _no_files(directory: Path, names: list[str]) -> list[str]:
-    return [name for name in names if (directory / name).is_socket() or name.endswith((".lock", "-shm"))]
 
 
 @pytest.fixture
 def machine(tmp_path: Path) -> Machine:
     return Machine(tmp_path)
-
-
-def use(bank: Any) -> None:
-    bank.deposit("bob", 5)
-    with pytest.raises(CommandFailed):
-        bank.deposit("ann", 500)
-    with pytest.raises(Refused):
-        bank.deposit("bob", 2000)
 
 
 @pytest.mark.essential
@@ -117,77 +40,232 @@ def test_rule_20_failed_calls_stay_failed_after_a_clean_stop_and_an_edit(machine
         assert bank.all() == {"bob": 5, "ann": 7}
 
 
+IN_A_DICT = (
+    "self.balances[account] = self.balances[account] + cents",
+    "self.dict('d')[account] = self.balances[account] + cents",
+)
+DEPOSIT = r"Bank\.deposit in entry \d+ "
+
+
 @pytest.mark.essential
 @pytest.mark.parametrize(
-    ("base", "edit", "named"),
+    ("base", "edit", "message"),
     [
-        ((), FIX, "Bank.deposit has"),
-        ((STRUCTURES,), FIX, "Bank.deposit has"),
-        ((), ("1000", "5000"), "Bank.deposit (in LIMIT)"),
-        ((), ('{"bob": 0}', '{"bob": 0, "ann": 0}'), "Bank.__init__ (in self.balances)"),
-        ((EXPIRY,), ("fee = 1", "fee = 2"), "Bank.time_passed"),
-        ((STRUCTURES, EXPIRY), ("fee = 1", "fee = 2"), "Bank.time_passed"),
+        ((LARGE, RESULT), FEE, DEPOSIT + "returns another result"),
+        ((LARGE,), ("1000", "5000"), DEPOSIT + "succeeds now, but was refused"),
+        ((LARGE, STRUCTURES), ("1000", "1"), DEPOSIT + "is refused now, but succeeded"),
+        ((LARGE,), ("+ cents", "+ cents / 0"), DEPOSIT + r"fails now \(deposit raised ZeroDivisionError.*succeeded"),
+        ((), FEE, DEPOSIT + "leaves another value in the attribute balances"),
+        ((), ('{"bob": 0}', '{"bob": 1}'), DEPOSIT + "leaves another value in the attribute balances"),
+        ((STRUCTURES, IN_A_DICT), FEE, DEPOSIT + "leaves a state with another hash"),
+        ((EXPIRY,), ("fee = 1", "fee = 2"), "another value in the attribute fee"),
+        ((LARGE, EXPIRY), ("fee = 1", "fee = 1 / 0"), r"Bank\.time_passed in entry \d+ fails now"),
     ],
 )
-def test_rule_20_node_does_not_start_with_edited_code_after_a_crash(
-    machine: Machine, base: Any, edit: tuple[str, str], named: str
+def test_rule_20_node_does_not_start_if_its_replay_differs(
+    machine: Machine, base: Any, edit: tuple[str, str], message: str
 ) -> None:
     with machine.run_and_crash(*base) as bank:
         use(bank)
-    with pytest.raises(ClassEdited, match=re.escape(named)):
+        balances = bank.all()
+    stored = machine.stored()
+    with pytest.raises(ClassEdited, match=message):
         machine.run(*base, edit)
-    with machine.run(*base) as bank:  # the way on that the error names
-        assert bank.all() == {"bob": 5}
+    assert machine.stored() == stored
+    with machine.run(*base) as bank:  # the remedy that the error names
+        assert bank.all() == balances
     with machine.run(*base, edit) as bank:
+        assert bank.all() == balances
+
+
+def test_error_names_the_first_entry_that_differs(machine: Machine) -> None:
+    with machine.run_and_crash(LARGE) as bank:
+        indexes = [bank.deposit.commit("bob", cents) for cents in (1, 2, 30, 40)]
+        bank.all()
+    with pytest.raises(ClassEdited, match=f"in entry {indexes[2]} is refused"):
+        machine.run(LARGE, ("1000", "10"))
+
+
+@pytest.mark.parametrize("how", ["many", "later", "exactly once"])
+def test_each_way_to_call_is_compared_after_a_snapshot(machine: Machine, how: str) -> None:
+    with machine.run_and_crash(LARGE, RESULT) as bank:
+        bank.deposit("bob", 5)
+        bank.node.take_snapshot()
+        if how == "many":
+            bank.deposit.many([("bob", 1), ("bob", 2)])
+        elif how == "later":
+            bank.deposit.later("bob", 1).get()
+        else:
+            bank.with_options(exactly_once=True).deposit("bob", 1)
+    with pytest.raises(ClassEdited, match=DEPOSIT):
+        machine.run(LARGE, RESULT, FEE)
+
+
+def test_state_hash_of_the_cluster_is_compared(tmp_path: Path) -> None:
+    hashed = (
+        "    @geraft.query",
+        "    def state_hash(self, anew): return repr(self.balances).encode()\n    @geraft.query",
+    )
+    versioned = "    def __init__", "    state_hash_version = 2\n    def __init__"
+    machine = Machine(tmp_path, config=geraft.Config(compaction_log_bytes=0, state_check_entries=3))
+    with machine.run_and_crash(LARGE, hashed) as bank:
+        applier = bank.node.raft_node._runtime.parts.applier
+        index = bank.deposit.commit("bob", 5)
+        wait_until(
+            "a state check",
+            lambda: bank.deposit("bob", 5) or any(one.index > index for one in applier.cluster_state.state_hashes),
+        )
+        bank.deposit("bob", 5)
+        balances = bank.all()
+    with pytest.raises(ClassEdited, match="another hash"):
+        machine.run(LARGE, hashed, FEE)
+    with machine.run(LARGE, hashed, versioned, ("repr(self.balances)", "str([*self.balances])")) as bank:
+        assert bank.all() == balances
+
+
+@pytest.mark.essential
+@pytest.mark.parametrize("base", [(), (STRUCTURES,), (LARGE,)])
+def test_rule_20_failed_calls_of_a_single_node_stay_failed_after_a_crash_and_a_fix(machine: Machine, base: Any) -> None:
+    with machine.run_and_crash(*base) as bank:
+        use(bank)
+        with pytest.raises(CommandFailed):
+            bank.deposit.many([("bob", 1), ("eve", 1)])
+    with machine.run(*base, FIX) as bank:
+        assert bank.all() == {"bob": 5}
+        wait_until(
+            "a snapshot, which new members get instead of the entries", lambda: bank.node.status().snapshot_index
+        )
+
+
+def test_rule_20_member_of_a_cluster_does_not_start_if_a_failed_call_succeeds(tmp_path: Path) -> None:
+    members = dict(zip(("n1", "n2"), free_addresses(2), strict=True))
+    first, second = (Machine(tmp_path, id, members) for id in members)
+    with first.run() as bank, second.run():
+        use(bank.with_options(timeout_seconds=30))
+        bank.wait_until_applied(bank.deposit.commit("bob", 0))
+        first.crash()
+    with pytest.raises(ClassEdited, match="succeeds now, but failed"):
+        first.run(FIX)
+
+
+def test_rule_20_failure_is_synced_before_its_answer_and_nothing_else_is(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    synced: list[str] = []
+    monkeypatch.setattr(outcome_record, "sync", lambda path: synced.append(Path(path).name))
+    monkeypatch.setattr(idle_snapshots, "LOOK_SECONDS", 3600)
+    with machine.run() as bank:
+        bank.deposit("bob", 5)
+        with pytest.raises(Refused):
+            bank.deposit("bob", 2000)
+        assert synced == []
+        with pytest.raises(CommandFailed):
+            bank.deposit("ann", 500)
+        assert synced == ["outcomes-1", "snapshots"]
+
+
+@pytest.mark.parametrize("base", [(), (STRUCTURES,)])
+def test_edits_that_change_no_outcome_start_after_a_crash(machine: Machine, base: Any) -> None:
+    varying = "super().__init__()", "super().__init__(); self.started = __import__('time').time(); self._cache = []"
+    cached = "return self.balances", "self._cache.append(1); return self.balances"
+    with machine.run_and_crash(*base, varying, cached) as bank:
+        bank.all()
+        use(bank)
+    harmless = (
+        ("        if cents >", "        self.calls += 1\n        if cents < 0 or cents >"),
+        ("too much", "more than the limit"),
+        ("del self.balances[account]", "self.balances[account] = 0"),
+        ("super().__init__()", "super().__init__(); self.calls = 0"),
+    )
+    with machine.run(*base, varying, cached, *harmless) as bank:
         assert bank.all() == {"bob": 5}
 
 
-@pytest.mark.parametrize("call", ["failed", "refused", "many", "failed in many"])
-@pytest.mark.parametrize("base", [(), (STRUCTURES,)])
-def test_each_kind_of_call_after_a_snapshot_is_recorded(machine: Machine, call: str, base: Any) -> None:
-    with machine.run_and_crash(*base) as bank:
+def test_replay_waits_for_a_name_that_is_defined_after_the_start(machine: Machine) -> None:
+    helper = "+ cents", "+ cents - fee()"
+    with machine.run_and_crash(helper, ("LIMIT =", "def fee(): return 1\nLIMIT =")) as bank:
         bank.deposit("bob", 5)
-        bank.node.take_snapshot()
-        if call == "many":
-            bank.deposit.many([("bob", 1)])
-        else:
-            with pytest.raises((CommandFailed, Refused)):
-                arguments = ("bob", 2000) if call == "refused" else ("ann", 1)
-                bank.deposit.many([arguments]) if "many" in call else bank.deposit(*arguments)
-    with pytest.raises(ClassEdited, match="entries after"):
-        machine.run(*base, FIX)
+        bank.close.commit("nobody")
+    kind = bank_class(helper)
+    with machine.open(kind) as bank:
+        assert "NameError" in bank.node.status().apply_error
+        kind.deposit.function.__globals__["fee"] = lambda: 1
+        assert bank.all() == {"bob": 4}
 
 
-@pytest.mark.parametrize(
-    ("mistake", "fix"),
-    [
-        ("FEE", ("LIMIT = ", "FEE = 1\nLIMIT = ")),
-        ("self.fee()", ("    @geraft.query", "    def fee(self): return 1\n    @geraft.query")),
-        ("self.fee", ("super().__init__()", "self.fee = 1")),
-        ("self.fee", EXPIRY),
-    ],
-)
-def test_missing_name_that_is_added_counts_as_an_edit(machine: Machine, mistake: str, fix: tuple[str, str]) -> None:
-    wrong = "+ cents", f"+ cents - {mistake}"
-    with machine.run_and_crash(wrong) as bank, pytest.raises(CommandFailed):
+def test_node_that_stops_within_its_replay_makes_no_snapshot(machine: Machine) -> None:
+    with machine.run_and_crash(LARGE) as bank:
         bank.deposit("bob", 5)
-    with pytest.raises(ClassEdited):
-        machine.run(wrong, fix)
+        bank.deposit("bob", 6)
+    with machine.run(LARGE, ("+ cents", "+ (9 if cents == 5 else missing)")):
+        pass
+    with machine.run(LARGE) as bank:
+        assert bank.all() == {"bob": 11}
 
 
-def test_edits_that_change_no_result_need_no_snapshot(machine: Machine) -> None:
+def test_long_replay_continues_after_the_start_and_stops_the_node(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with machine.run_and_crash() as bank:
-        bank.deposit("bob", 1)
-        bank.node.take_snapshot()
-        bank.close("bob")
-    harmless = (
-        FIX,  # its calls are in the snapshot
-        ("        del self", '        """Close it."""\n\n        # a comment\n        del self'),
-        ("return self.balances", "return dict(self.balances, new=self.new)"),
-        ("super().__init__()", "self.new = 3"),
+        bank.deposit("bob", 5)
+    monkeypatch.setattr(replay, "WAIT_SECONDS_MAX", 0.01)
+    kind = bank_class(
+        FEE, ("LIMIT = ", "go = __import__('threading').Event()\nLIMIT = "), ("if cents", "if go.wait() and cents")
     )
-    with machine.run(*harmless) as bank:
-        assert bank.all() == {"new": 3}
+    with machine.open(kind) as bank:
+        snapshot = bank.node.raft_node._runtime.parts.snapshot_manager.request()
+        kind.deposit.function.__globals__["go"].set()
+        with pytest.raises(NodeStopped, match="another value in the attribute balances"):
+            bank.all()
+    assert snapshot.wait(10)
+    with machine.run() as bank:
+        assert bank.all() == {"bob": 5}
+
+
+def test_outcomes_of_entries_that_the_log_lacks_are_ignored(machine: Machine) -> None:
+    with machine.run(RESULT) as bank:
+        bank.deposit("bob", 5)
+        running = machine.directory
+        machine.crash()
+        bank.deposit("bob", 6)
+        bank.deposit("bob", 7)
+        shutil.copy(running / "snapshots" / "outcomes-1", machine.directory / "snapshots")
+    with machine.run_and_crash(RESULT) as bank:  # other entries get the same indexes
+        assert [bank.deposit("bob", 1), bank.deposit("bob", 1)] == [6, 7]
+        bank.node.take_snapshot()
+    with machine.run(RESULT) as bank:
+        assert bank.all() == {"bob": 7}
+
+
+@pytest.mark.essential
+@pytest.mark.parametrize("base", [(), (STRUCTURES,)])
+def test_rule_20_undo_keeps_a_small_state_after_an_edit_in_the_running_process(machine: Machine, base: Any) -> None:
+    kind = bank_class(*base, ("+ cents", "+ cents - FEE"), ("LIMIT =", "FEE = 1\nLIMIT ="))
+    with machine.open(kind) as bank:
+        for _ in range(5):
+            bank.deposit("bob", 100)
+        kind.deposit.function.__globals__["FEE"] = 50
+        with pytest.raises(CommandFailed):
+            bank.deposit("ann", 1)
+        assert bank.all() == {"bob": 495}
+
+
+@pytest.mark.essential
+@pytest.mark.parametrize("limit", [1, "no number"])
+def test_rule_20_undo_that_would_change_a_result_stops_the_node(machine: Machine, limit: Any) -> None:
+    kind = bank_class(LARGE)
+    with machine.open(kind) as bank:
+        for _ in range(3):
+            bank.deposit("bob", 100)
+        kind.deposit.function.__globals__["LIMIT"] = limit
+        with pytest.raises(OutcomeUnknown):
+            bank.close("ann")
+        wait_until("the node to stop", lambda: not bank.node.running)
+        with pytest.raises(NodeStopped, match="can't be undone, because " + DEPOSIT) as stopped:
+            bank.all()
+        assert isinstance(stopped.value.cause, ClassEdited)
+    with machine.run(LARGE) as bank:
+        assert bank.all() == {"bob": 300}
 
 
 def test_earlier_code_may_stay_as_a_version(machine: Machine) -> None:
@@ -202,16 +280,22 @@ def test_earlier_code_may_stay_as_a_version(machine: Machine) -> None:
         assert bank.all() == {"bob": 5}
 
 
-def test_operator_can_accept_exactly_one_edit(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_operator_accepts_one_replay_in_which_failed_calls_stay_failed(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with machine.run_and_crash() as bank:
         use(bank)
     with pytest.raises(ClassEdited) as raised:
-        machine.run(FIX)
-    monkeypatch.setenv(VARIABLE, str(raised.value).rpartition(f"{VARIABLE}=")[2])
+        machine.run(FIX, FEE)
+    mark = str(raised.value).rpartition(f"{VARIABLE}=")[2]
+    monkeypatch.setenv(VARIABLE, f"0123abcd,-,x-y,{mark.partition('-')[0]}-00000000")  # of other releases and stores
     with pytest.raises(ClassEdited):
-        machine.run(FIX, ("1000", "5000"))
-    with machine.run_and_crash(FIX) as bank:
-        assert bank.all() == {"bob": 5, "ann": 500}
+        machine.run(FIX, FEE)
+    monkeypatch.setenv(VARIABLE, f"0123abcd,{mark}")
+    with machine.run_and_crash(FIX, FEE) as bank:
+        assert bank.all() == {"bob": 4}
+        wait_until("a snapshot", lambda: bank.node.status().snapshot_index)
+        bank.deposit("bob", 2)
     with pytest.raises(ClassEdited):
         machine.run()
 
@@ -222,11 +306,11 @@ def test_edited_code_does_not_start_from_the_spare_snapshot(machine: Machine) ->
         bank.deposit("bob", 1)
         bank.node.take_snapshot()
         use(bank)
-    with machine.run(FIX) as bank:
+    with machine.run(FEE) as bank:
         assert bank.all() == {"bob": 6}
     max((machine.directory / "snapshots").glob("snapshot-*")).write_bytes(b"damaged")
-    with pytest.raises(ClassEdited, match=r"Bank\.deposit"):
-        machine.run(FIX)
+    with pytest.raises(ClassEdited, match=DEPOSIT):
+        machine.run(FEE)
 
 
 def test_node_that_waits_at_an_entry_makes_its_last_snapshot_before_it(machine: Machine) -> None:
@@ -238,37 +322,6 @@ def test_node_that_waits_at_an_entry_makes_its_last_snapshot_before_it(machine: 
         wait_until("the node to retry", lambda: bank.node.status().apply_error)
     with machine.run(FIX, (stuck[0], "self.balances[account] = 0")) as bank:
         assert bank.all() == {"bob": 5, "eve": 0}
-
-
-SHARED = "self.balances['a'] = self.balances['b'] = []"
-LATE_TYPE = "geraft.register_type(name=f'late {id(self)}')(__import__('enum').Enum('Late', 'ONE'))"
-
-
-@pytest.mark.parametrize(
-    ("edits", "statement", "warning"),
-    [
-        ((), SHARED, "referenced twice"),
-        ((STRUCTURES,), SHARED, "referenced twice"),
-        ((("super().__init__()", "self.first = list(range(100_001))"),), SHARED, "referenced twice"),
-        ((("    def __init__", "    items = []\n    def __init__"),), "self.items.append(1)", "self.items has changed"),
-        ((("LIMIT = ", "items = {}\nLIMIT = "),), "items[1] = object()", "items has changed"),
-        (
-            (("LIMIT = ", "from zoneinfo import *\nLIMIT = "),),
-            "self.at = self.context.now().astimezone(ZoneInfo('UTC'))",
-            "zone",
-        ),
-        ((), LATE_TYPE, "registered after"),
-    ],
-)
-def test_state_that_a_snapshot_would_change_is_replayed_instead(
-    machine: Machine, caplog: pytest.LogCaptureFixture, edits: Any, statement: str, warning: str
-) -> None:
-    edits = *edits, ("del self.balances[account]", statement)
-    with machine.run(*edits) as bank:
-        bank.close("bob")
-    assert warning in caplog.text
-    with machine.run(*edits) as bank:
-        assert bank.node.status().snapshot_index == 0
 
 
 def test_feed_gets_the_results_of_failed_calls_after_a_clean_restart(machine: Machine) -> None:
@@ -297,56 +350,106 @@ def test_restarts_keep_few_snapshots_and_make_none_without_commands(machine: Mac
     assert len(list((machine.directory / "snapshots").glob("snapshot-*"))) == 2
 
 
-def test_commands_of_structures_cause_no_snapshot_and_no_record(machine: Machine) -> None:
+def test_commands_of_structures_cause_no_snapshot(machine: Machine) -> None:
     with machine.run(STRUCTURES) as bank:
         bank.counter("visits").add()
-    assert list((machine.directory / "snapshots").iterdir()) == []
+    assert list((machine.directory / "snapshots").glob("snapshot-*")) == []
 
 
-def test_call_is_applied_once_if_the_record_fails(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
-    write, failures = code_record.write_all, [OSError("disk full")]
+def test_idle_node_syncs_its_record_and_makes_one_snapshot(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    synced: list[str] = []
+    monkeypatch.setattr(outcome_record, "sync", synced.append)
+    monkeypatch.setattr(idle_snapshots, "LOOK_SECONDS", 0.01)
+    monkeypatch.setattr(idle_snapshots, "IDLE_SECONDS", 0.05)
+    machine = Machine(tmp_path, config=geraft.Config())
+    with machine.run_and_crash(STRUCTURES) as bank:
+        index = bank.deposit.commit("bob", 5)
+        visit = bank.counter("visits").add  # commands of structures do not delay the snapshot
+        wait_until("a snapshot", lambda: visit() and bank.node.status().snapshot_index >= index)
+        made, count = bank.node.status().snapshot_index, len(synced)
+        wait_until("several further looks", lambda: visit() and len(synced) > count + 20)
+        assert bank.node.status().snapshot_index == made
+    with machine.run(STRUCTURES, FEE) as bank:
+        assert bank.all() == {"bob": 5}
 
-    def fail_once(*arguments: Any) -> None:
+
+@pytest.mark.parametrize("reason", ["large", "busy", "turned off", "shared value"])
+def test_no_snapshot_while_idle(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, reason: str) -> None:
+    looks: list[str] = []
+    monkeypatch.setattr(outcome_record, "sync", looks.append)
+    monkeypatch.setattr(idle_snapshots, "LOOK_SECONDS", 0.001)
+    monkeypatch.setattr(idle_snapshots, "IDLE_SECONDS", 3600 if reason == "busy" else 0)
+    monkeypatch.setattr(idle_snapshots, "BYTES_PER_SECOND", 1e12)
+    monkeypatch.setattr(idle_snapshots, "STATE_BYTES_MAX", 10_000)
+    edits = {"large": [LARGE], "shared value": [("super().__init__()", "self.a = self.b = []")]}.get(reason, [])
+    machine = Machine(tmp_path) if reason == "turned off" else Machine(tmp_path, config=geraft.Config())
+    with machine.run(*edits) as bank:
+        wait_until("several looks", lambda: bank.deposit("bob", 1) or len(looks) > 20)
+        assert bank.node.status().snapshot_index == 0
+
+
+def test_call_is_answered_only_after_its_outcome_is_recorded(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+    write, failures = outcome_record.write_all, [OSError("disk full")]
+
+    def fail_once(descriptor: int, pieces: list[bytes], offset: int) -> None:
+        write(descriptor, pieces[: 1 if failures else None], offset)
         if failures:
             raise failures.pop()
-        write(*arguments)
 
-    monkeypatch.setattr(code_record, "write_all", fail_once)
+    monkeypatch.setattr(outcome_record, "write_all", fail_once)
     with machine.run_and_crash() as bank:
         bank.deposit("bob", 5)
         assert (bank.all(), failures) == ({"bob": 5}, [])
     with pytest.raises(ClassEdited):
-        machine.run(FIX)
+        machine.run(FEE)
 
 
-def test_damaged_record_is_reported_and_that_of_another_store_ignored(machine: Machine) -> None:
+def test_record_is_used_up_to_its_damage(machine: Machine, caplog: pytest.LogCaptureFixture) -> None:
+    with machine.run_and_crash() as bank:
+        bank.deposit("bob", 5)
+        bank.deposit("bob", 50)
+    path = machine.directory / "snapshots" / "outcomes-1"
+    path.write_bytes(path.read_bytes()[:-1] + bytes(100))  # as after a power failure
+    with pytest.raises(ClassEdited):
+        machine.run(FEE)
+    path.with_name("outcomes-2").mkdir()
+    with pytest.raises(StorageFailed, match="outcomes"):
+        machine.run()
+    path.with_name("outcomes-2").rmdir()
+    with machine.run() as bank:
+        assert bank.all() == {"bob": 55}
+    assert "outcomes-1 is unreadable from byte" in caplog.text
+
+
+def test_records_of_another_store_and_of_release_0_3_are_ignored(machine: Machine) -> None:
     with machine.run_and_crash() as bank:
         use(bank)
-    path = machine.directory / "snapshots" / FILE_NAME
+    path = machine.directory / "snapshots" / "outcomes-1"
     record = path.read_bytes()
-    path.write_bytes(record[:-5])
-    with pytest.raises(StorageCorrupt, match=FILE_NAME):
-        machine.run()
-    path.unlink()
-    path.mkdir()
-    with pytest.raises(StorageFailed, match=FILE_NAME):
-        machine.run()
     shutil.rmtree(machine.directory)
-    path.parent.mkdir(parents=True)
-    path.write_bytes(record)
-    with machine.run(FIX) as bank:
-        assert bank.all() == {"bob": 0}
-
-
-def test_other_version_of_python_starts_with_a_warning(
-    machine: Machine, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    with machine.run_and_crash() as bank:
+    with machine.run_and_crash(FEE) as bank:
         use(bank)
-    monkeypatch.setattr(code_record, "BYTECODE", "cpython-399")
-    with caplog.at_level(logging.WARNING), machine.run(("too much", "other bytecode")) as bank:
-        assert bank.all() == {"bob": 5}
-    assert "edits of Bank.deposit can't be detected" in caplog.text
+    path = machine.directory / "snapshots" / "outcomes-1"
+    path.write_bytes(record)
+    path.with_name("applied-code.json").write_text('{"store": "", "bytecode": "", "used": {}, "edited": {}}')
+    with machine.run(FEE) as bank:
+        assert bank.all() == {"bob": 4}
+    assert not path.with_name("applied-code.json").exists()
+
+
+def test_record_is_cut_with_the_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(outcome_record, "FILE_BYTES", 0)  # a file for each batch
+    machine = Machine(tmp_path, config=geraft.Config(compaction_log_bytes=0, trailing_entries=0))
+    with machine.run_and_crash() as bank:
+        for _ in range(10):
+            bank.deposit("bob", 1)
+            bank.node.take_snapshot()
+        wait_until("the log to be cut", lambda: bank.node.status().log_base_index > 7)
+        bank.deposit("bob", 5)
+        bank.deposit("bob", 50)
+    assert 2 <= len(list(machine.directory.glob("snapshots/outcomes-*"))) < 7
+    with pytest.raises(ClassEdited):
+        machine.run(("+ cents", "+ cents - (cents == 5)"))
 
 
 @pytest.mark.essential
@@ -355,8 +458,6 @@ def test_rule_20_new_member_gets_a_snapshot_instead_of_entries_of_earlier_code(
 ) -> None:
     with machine.run() as bank:
         use(bank)
-    with machine.run(FIX):
-        pass  # the next start still knows of the edit
     (address,) = free_addresses(1)
     with ExitStack() as stack:
         first = stack.enter_context(machine.run(FIX))
@@ -377,17 +478,7 @@ def run_script(machine: Machine, source: str, calls: str) -> str:
 
 
 @pytest.mark.interpreter
-@pytest.mark.parametrize(("ending", "last_line"), [("pass", "{'bob': 0}"), ("os._exit(0)", "ClassEdited")])
+@pytest.mark.parametrize(("ending", "last_line"), [("pass", "{'bob': 5}"), ("os.kill(os.getpid(), 9)", "ClassEdited")])
 def test_script_that_never_stops_its_node(machine: Machine, ending: str, last_line: str) -> None:
-    wrong = "+ cents", "+ cents - fee"
-    # The caller prints the error, as os._exit does not wait for the node's queued log records.
-    calls = f"try: bank.deposit('bob', 5)\nexcept geraft.errors.CommandFailed as error: print(error)\n{ending}"
-    assert "NameError" in run_script(machine, source_with(wrong), calls)
-    assert last_line in run_script(machine, source_with(wrong, ("LIMIT =", "fee = 1\nLIMIT =")), "print(bank.all())")
-
-
-def test_unedited_script_starts_after_a_crash_though_its_constants_differ(machine: Machine) -> None:
-    varying = "LIMIT = 1000", "LIMIT = 1000 + os.getpid()"
-    assert run_script(machine, source_with(varying), "print(bank.deposit('bob', 5)); os._exit(0)") == "None"
-    assert run_script(machine, source_with(varying), "print(bank.all()); os._exit(0)") == "{'bob': 5}"
-    assert "Bank.deposit (in LIMIT)" in run_script(machine, BANK, "print(bank.all())")
+    assert run_script(machine, source_with(), f"print(bank.deposit('bob', 5))\n{ending}") == "None"
+    assert last_line in run_script(machine, source_with(FEE), "print(bank.all())")

@@ -7,6 +7,7 @@ import logging
 from _queue import Empty, SimpleQueue
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from operator import length_hint
 from typing import Any, NamedTuple
 
@@ -17,11 +18,12 @@ from geraft.app import DiskRaftApp, MakeSnapshot, RaftApp, overrides_time_passed
 from geraft.common.logs import Logger
 from geraft.core.entries import COMMAND_KINDS, EntryBatch, EntryId, EntryKind, EntryTime, StateCheck, StateHash
 from geraft.core.snapshots import Snapshot
-from geraft.errors import AnswerLost, GeraftError, OutcomeUnknown, Refused, StorageCorrupt
+from geraft.errors import AnswerLost, ClassEdited, GeraftError, OutcomeUnknown, Refused, StorageCorrupt
 from geraft.replicated.app_files import AppWithFiles
 from geraft.replicated.applied_time import due_in_us
 from geraft.replicated.cluster_state import ClusterState
 from geraft.replicated.costly_commands import CostlyCommand
+from geraft.replicated.user_class import user_class_app
 from geraft.runtime.applying.app_disk import AppDisk
 from geraft.runtime.applying.costly_entries import ClusterView, CostlyEntries
 from geraft.runtime.applying.state_hash_checker import StateHashChecker
@@ -30,6 +32,7 @@ from geraft.runtime.loop.callers import Proposal, answer_calls
 from geraft.runtime.reads.recent_entries import RecentEntries
 from geraft.runtime.snapshots.snapshot_fetch import FetchCancelled, SnapshotFetch
 from geraft.storage.base import RaftStorage, StoredState
+from geraft.storage.outcome_record import OutcomeRecord
 from geraft.threads.backends import NATIVE_THREADS, ThreadBackend
 from geraft.threads.pool import ThreadPool
 from geraft.threads.queues import CooperativeQueue
@@ -273,6 +276,12 @@ class Applier(WorkerThread):
         self._batches: tuple[EntryBatch | None, EntryBatch | None] = None, None
         """The current batch and the one before it; only for an app with its own disk."""
         self._restore_cluster_state(b"")
+        user_class = user_class_app(app)
+        self._user_class = user_class if user_class is not None and user_class._geraft_has_user_code else None
+        self.outcome_record: OutcomeRecord | None = None
+        """The record for the outcomes of a user's class; None if there is no such class, or no directory."""
+        self.on_outcomes: Callable[[], None] = lambda: None
+        """A callback that is called after the user's class has applied entries."""
         self._copy_requested = False  # to be made after the next commit to the app's own disk
         self.recent = RecentEntries()
         self._interrupt = CooperativeQueue()
@@ -397,6 +406,8 @@ class Applier(WorkerThread):
         self.recent.wake()
         if self._disk is not None:
             self._disk.close()
+        if self.outcome_record is not None:
+            self.outcome_record.close()
         if isinstance(self._app, AppWithFiles):
             self._app._geraft_close_files()
 
@@ -471,6 +482,8 @@ class Applier(WorkerThread):
         notified = NotifiedBatch(work.last_index) if self._events.wants_topics() else None
         current_batch.set(notified)
         try:
+            if self._user_class is not None:
+                self._user_class._geraft_begin_batch()
             index = work.first_index
             in_memory_from = work.batches[0].first_index if work.batches else work.last_index + 1
             while index < in_memory_from:
@@ -478,13 +491,13 @@ class Applier(WorkerThread):
                     apply(batch, replies)
                     index = batch.last_index + 1
                 if index < in_memory_from:
-                    if self._disk is not None:
-                        self._commit(batch.last_entry)
+                    self._complete(batch)
                     self._events.applied(index - 1)
+                    if self._user_class is not None:
+                        self._user_class._geraft_begin_batch()
             for batch in work.batches:
                 apply(batch, replies)
-            if self._disk is not None:
-                self._commit(batch.last_entry)
+            self._complete(batch)
         except _Stopped:
             self._dropping = True  # entries are applied in order, so none may follow
             self.drop(work)
@@ -516,6 +529,17 @@ class Applier(WorkerThread):
         if self.recent.has_waiters:
             self.recent.wake()
         return False
+
+    def _complete(self, batch: EntryBatch) -> None:
+        """Store what the entries up to the end of the batch have produced, before anyone is answered."""
+        if self._disk is not None:
+            self._commit(batch.last_entry)
+        if self._user_class is not None:
+            outcomes, has_failure = self._user_class._geraft_end_batch(batch.last_index)
+            if outcomes and self.outcome_record is not None:
+                append = partial(self.outcome_record.append, batch.last_entry, outcomes, is_durable=has_failure)
+                self._retry_until_done("recording the outcome", append, batch.last_index)
+            self.on_outcomes()
 
     def _do_snapshot_work(self, item: Any) -> None:
         match item:
@@ -706,8 +730,8 @@ class Applier(WorkerThread):
         except Refused as refused:
             answer = _refusal(refused)
         except APP_ERRORS as error:
-            if raised_by_signal_handler(error):
-                raise  # the app may have changed its state already, so a retry might apply the entry twice
+            if not _may_retry(error):
+                raise
             answer = self._process_again(command, index, error)
         if type(answer) is tuple and len(answer) == 2 and isinstance(answer[1], MakeSnapshot):
             reply = answer[0]
@@ -814,7 +838,7 @@ class Applier(WorkerThread):
         except Refused:
             raise
         except APP_ERRORS as error:
-            if raised_by_signal_handler(error):
+            if not _may_retry(error):
                 raise
             self._retry(called, call, index, error)
 
@@ -913,5 +937,9 @@ class Applier(WorkerThread):
 
 
 def _may_retry(error: BaseException) -> bool:
-    """Whether the exception means that the app has changed nothing and may be called again."""
-    return isinstance(error, APP_ERRORS) and not isinstance(error, _Stopped) and not raised_by_signal_handler(error)
+    """Whether the exception means that the app has changed nothing and may be called again.
+
+    After an exception from a signal handler, the app may have changed its state, so a retry might apply an entry twice.
+    """
+    is_final = isinstance(error, _Stopped | ClassEdited)
+    return isinstance(error, APP_ERRORS) and not is_final and not raised_by_signal_handler(error)

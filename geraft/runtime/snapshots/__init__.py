@@ -2,6 +2,7 @@
 
 snapshot_manager    makes snapshots by copy or fold
 last_snapshot       the snapshot that a node with a user's class makes as it stops
+idle_snapshots      the snapshots that it makes when its commands pause
 snapshot_catalogue  which snapshots exist, are readable, and may be deleted
 snapshot_fetch      a snapshot that streams from the leader into the app
 

@@ -19,7 +19,6 @@ from geraft.core.events import ReplaceDivergedState, SnapshotCreated, SnapshotDa
 from geraft.core.snapshots import Snapshot
 from geraft.errors import SnapshotFailed, StorageError, StorageFailed
 from geraft.replicated.cluster_state import ClusterState, commands_for_app
-from geraft.replicated.user_class import user_class_app
 from geraft.runtime.applying.applier import AppliedStateRequest, Applier, SnapshotMaker
 from geraft.runtime.log_io import ForgetSnapshot, LogWriter, read_log
 from geraft.runtime.loop.loop_events import LoopEvents
@@ -192,6 +191,11 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
         return self.catalogue.lacks_newest
 
     @property
+    def is_automatic(self) -> bool:
+        """Whether the node makes snapshots that were not requested."""
+        return self._log_bytes_min > 0
+
+    @property
     def failures(self) -> int:
         """Number of failed attempts since the last success; FAILURES_MAX at most."""
         return self._failures
@@ -267,8 +271,6 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
     def on_fetch_started(self, index: int) -> None:
         """A fetched snapshot is about to be stored. Blocks while a snapshot is being deleted."""
         self.catalogue.on_fetch_started(index)
-        if (user_class := user_class_app(self._app)) is not None:
-            user_class._geraft_expect_snapshot(index)
 
     def discard(self, index: int, *, fetched: bool) -> None:
         """Delete a snapshot that will not be recorded. fetched: whether it was fetched from the leader, completely or

@@ -2,6 +2,7 @@
 
 lifecycle        the order in which a node starts, stops and fails
 node_components  creates a node's components in the order of their dependencies, for nodes and for the simulator
+replay           applies the entries after the snapshot again, and compares their outcomes, before the node runs
 member_list      prepares an empty store, or checks the list of members against existing state
 joining          joins a cluster by addresses of seeds, and promotes a new member
 listed_entry     asks the listed members on behalf of a node with an empty log, which then founds, joins or replaces

@@ -114,7 +114,6 @@ class NodeComponents:
         self.clock = clock
         self._wall_clock = wall_clock
         self.is_store_open = False
-        self._edited_index = 0
         self._log_time = NO_TIME
         self.stalls = StallHistory()
         self.began_at = 0  # commit index at the start
@@ -169,7 +168,7 @@ class NodeComponents:
     def recover_app(self, state: StoredState) -> Snapshot | None:
         """Restore the app from its own disk, or else from the newest readable snapshot.
 
-        Returns the newest snapshot that is not newer than the restored state. Raises ClassEdited.
+        Returns the newest snapshot that is not newer than the restored state.
         """
         if isinstance(self.app, AppWithFiles):
             self.app._geraft_open_files(partial(self._read_command, state))
@@ -178,10 +177,6 @@ class NodeComponents:
         else:
             snapshot = self.snapshot_manager.recover(state)
             self.applier.resume_from_snapshot(snapshot)
-        index = self.applier.done_index
-        if self.user_class is not None and (directory := self.storage.snapshots_path):
-            assert state.identity is not None
-            self._edited_index = self.user_class._geraft_check_code(directory, state.identity.store_id, index)
         return snapshot
 
     def _read_command(self, state: StoredState, index: int) -> bytes:
@@ -218,7 +213,7 @@ class NodeComponents:
         checker.is_newest_check = lambda index: index == self.raft.last_check_index
         self.raft.checks_are_advisory = checker.is_advisory
         self.raft.hashes_state = overrides_state_hash(self.app) or checker.is_advisory
-        self.raft.edited_index = self._edited_index
+        self.raft.edited_index = self.raft.last_applied if self.has_user_code else 0
         self.began_at = self.raft.commit_index
         needed = self.feed_retention.begin(identity.store_id, state.last_entry.index)
         if needed is not None:
