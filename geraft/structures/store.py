@@ -77,9 +77,9 @@ class Structures(
 
     Subclasses: A command, __init__, restore and time_passed share the values that they read or store with the
     structures until they return, and may change these values in place. Queries get copies. items(), values(), copy()
-    and loops over a list always return copies. Each value that a command uses is copied up to twice, and is afterwards
-    no longer shared with an attribute or another key. A command that stores a value of an unsupported type fails and is
-    undone.
+    and loops over a list always return copies. When a command ends, each stored value that it has read or written is
+    copied, so that it is not shared with an attribute or another key. That takes time in proportion to the size of the
+    value. A command that stores a value of an unsupported type fails and is undone.
     """
 
     @staticmethod

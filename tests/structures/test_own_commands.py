@@ -13,8 +13,9 @@ from test_restored_state import LEVELS, restart
 
 import geraft
 from geraft.errors import ArgumentRefused, CommandFailed, Refused
-from geraft.objects.values import pack
+from geraft.objects.values import pack, unpack
 from geraft.structures import Structures
+from geraft.structures.base import copies
 from geraft.structures.base.pages import PAGE_BYTES
 from geraft.testing.memory import MemoryCluster
 
@@ -316,6 +317,64 @@ def test_short_change_of_a_long_list_visits_few_items() -> None:
     run(cluster, lambda shop: (shop.list("l").append(shop.kept), shop.list("l").pop(0), shop.list("l").insert(0, [])))
     assert items.reads < 20
     assert items[-1] is not cluster.app._state.kept
+
+
+@pytest.fixture
+def copied(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
+    """The encoded form of each value that is copied."""
+    found: list[bytes] = []
+    monkeypatch.setattr(copies, "unpack", lambda packed: (found.append(packed), unpack(packed))[1])
+    return found
+
+
+def with_large_values(level: int) -> MemoryCluster[Shop]:
+    cluster, large = filled(level), [{"large": 0}]
+    shop = cluster.object()
+    shop.dict("d")["b"] = shop.list("l")[0] = large
+    shop.cache("c").set("b", large)
+    cluster.app.snapshot()  # so that no copy for an undo is due
+    return cluster
+
+
+COPIES: dict[str, tuple[Step, int]] = {
+    "dict item": (lambda shop: shop.dict("d").set("b", shop.dict("d")["b"]), 1),
+    "dict setdefault": (lambda shop: shop.dict("d").setdefault("b", []).append(1), 1),
+    "cache get": (lambda shop: shop.cache("c").get("b").append(1), 1),
+    "list item": (lambda shop: shop.list("l")[0].append(1), 1),
+    "move": (lambda shop: shop.queue("q").put(shop.dict("d").pop("b")), 1),
+    "dict in": (lambda shop: "b" in shop.dict("d"), 0),
+    "dict overwrite": (lambda shop: shop.dict("d").update(b=0), 0),
+    "dict pop": (lambda shop: shop.dict("d").pop("b"), 0),
+    "dict popitem": (lambda shop: shop.dict("d").popitem(), 0),
+    "cache in": (lambda shop: "b" in shop.cache("c"), 0),
+    "cache overwrite": (lambda shop: shop.cache("c").set("b", 0), 0),
+    "cache add": (lambda shop: shop.cache("c").add("b", 0), 0),
+    "list append": (lambda shop: shop.list("l").append([]), 0),
+    "list pop": (lambda shop: shop.list("l").pop(0), 0),
+}
+
+
+@pytest.mark.parametrize("use", COPIES)
+def test_command_copies_only_the_shared_values_that_stay_stored_and_each_once(use: str, copied: list[bytes]) -> None:
+    step, count = COPIES[use]
+    run(with_large_values(3), step)
+    assert sum(b"large" in one for one in copied) == count
+
+
+def test_query_copies_no_value_to_find_a_key(copied: list[bytes]) -> None:
+    step = number_of(lambda shop: [key in one for one in (shop.dict("d"), shop.cache("c")) for key in ("b", "z")])
+    assert with_large_values(3).object().ask(step) == [True, False, True, False]
+    assert copied == []
+
+
+@pytest.mark.parametrize("read", ["dict item", "dict popitem", "list item", "list pop"])
+def test_change_in_place_does_not_reach_a_snapshot_that_a_later_one_has_overtaken(read: str) -> None:
+    cluster = filled(3)
+    expected = cluster.app.snapshot()
+    make = cluster.app.begin_snapshot()
+    cluster.app.begin_snapshot()()
+    run(cluster, lambda shop: READS[read](shop).append(1))
+    assert b"".join(make()) == expected
 
 
 def test_plain_object_copies_values_as_a_cluster_does() -> None:

@@ -35,6 +35,12 @@ class StructureHandle(Generic[Store]):
     def __repr__(self) -> str:
         return f"<geraft {self.kind} {self.name!r}>"
 
+    def _finds(self, query: str, wanted: object) -> bool:
+        """Return whether the named query finds anything. On a node, the values that it finds are not copied."""
+        if self.store._geraft_link_or_none() is None:
+            return bool(call_store(getattr(type(self.store), query).run, self.store, self.name, wanted))
+        return bool(call_store(getattr(self.store, query), self.name, wanted))
+
 
 def call_store(call: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
     """Call a command or query of the store. Raises WrongKind, and the other errors of the call."""

@@ -3,9 +3,12 @@
 The command shares the values that it reads or stores, so a change in place takes effect without an assignment, as in
 `self.dict("d").setdefault(key, []).append(1)`. Programs and logs of earlier releases depend on that.
 
-The sharing ends with the command, so each stored value that the command uses is replaced by a copy at two points. The
-first copy is made before the command gets the value, because a snapshot may be reading the original. The second is made
-at the end, because the command may have kept a reference.
+The sharing ends with the command: each shared value that is still stored is then replaced by a copy. The command may
+have kept a reference to any part of the value, or put an unsupported object into any part, and Python's containers do
+not report either. So this copy can't be limited to the parts that have changed.
+
+Between commands, a stored value therefore equals its copy, and only snapshots share it. A command gets the stored value
+itself, unless a snapshot is being encoded.
 """
 
 from __future__ import annotations
@@ -67,8 +70,9 @@ class Loans:
             copy = copy_argument if is_checked else copy_value
             given = {parameter: copy(value) for parameter, value in given.items()}
         result = method.run(state, **given)
-        if name == "dict_pop_last" and result and (given["name"], result[0]) in self._keys:
-            return [copy_value(result[0]), result[1]]
+        if name == "dict_pop_last" and result:
+            key, value = result
+            return [copy_value(key), value if (given["name"], key) in self._keys else self._changeable(value)]
         return copy_value(result)
 
     def end(self) -> None:
@@ -91,6 +95,10 @@ class Loans:
                 if 0 <= position < len(items) and id(items[position]) in self._items:
                     items[position] = copy(items[position])
 
+    def _changeable(self, value: Any) -> Any:
+        """Return a stored value that the command may change: a copy if a snapshot may be reading the original."""
+        return copy_value(value) if self._state._geraft_open_snapshots else value
+
     def _held(self, name: str, *kinds: str) -> Any:
         """Return the named structure, prepared for a change; None if it is missing or of none of the given kinds."""
         held = self._state._held.get(name)
@@ -100,6 +108,8 @@ class Loans:
     # Dicts, caches and queues
 
     def _call_with_values(self, method: Method[..., Any], given: Mapping[str, Any]) -> Any:
+        if method.name == "cache_add" and given["key"] in (self._held(given["name"], "cache") or ()):
+            return method.run(self._state, **given)  # it neither returns nor stores a value
         if method.name in BY_KEY:
             keys = [given["key"]] if "key" in given else given.get("keys", given.get("items", ()))
             self._lend_values((given["name"], key) for key in keys)
@@ -119,7 +129,7 @@ class Loans:
                 self._keys[name, key] = None
                 if (held := self._held(name, "dict", "cache")) and needs_copy(value := held.items.get(key)):
                     held.item_changes(key)
-                    held.items[key] = copy_value(value)
+                    held.items[key] = self._changeable(value)
 
     # Lists
 
@@ -134,8 +144,9 @@ class Loans:
         result = method.run(self._state, **given)
         if method.noun == "command":
             self._follow_items(method.name, given, length)
-        is_shared = method.name == "list_pop" and result and id(result[0]) in self._items
-        return result if is_shared else copy_value(result)
+        if method.name == "list_pop":
+            return [item if id(item) in self._items else self._changeable(item) for item in result]
+        return copy_value(result)
 
     def _lend_items(self, name: str, place: Any) -> None:
         if not (held := self._held(name, "list")):
@@ -145,7 +156,7 @@ class Loans:
             value = held.items[position]
             if needs_copy(value) and id(value) not in self._items:
                 held.thaw()
-                value = held.items[position] = copy_value(value)
+                value = held.items[position] = self._changeable(value)
                 self._items[id(value)] = value
                 if (known := self._positions.setdefault(name, set())) is not None:
                     known.add(position)

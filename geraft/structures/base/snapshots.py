@@ -4,7 +4,8 @@ The snapshot copies no large container. Before a command first uses a structure,
 it copies the small ones, and freezes a large dict or list. Commands then write to a layer above the frozen dict
 (geraft.replicated.layered_dict). The encoding thread captures the remaining structures, a few at a time.
 
-The values in a dict or list must never be changed in place, only replaced. User code gets copies of the values.
+Until the snapshot ends, the values in a dict or list must not be changed in place, only replaced. User code gets copies
+of the values in that time.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@ from heapq import heapify, heappop, heappush
 from io import BytesIO
 from operator import itemgetter
 from typing import Any, ClassVar, TypeVar
-from weakref import ref
+from weakref import WeakSet, ref
 
 from geraft.errors import Refused
 from geraft.objects.methods import LINK, Method, command, query
@@ -172,7 +172,7 @@ S = TypeVar("S", bound=Structure)
 UNSAVED_ATTRIBUTES = frozenset(
     {
         *("_held", "_due", "_due_max", "_last_number", "_watched", "_geraft_beside", "_counted", "_touched", "_sum"),
-        *("_pack", "_snapshot", "_frozen", "_geraft_loans", "_geraft_windows"),
+        *("_pack", "_snapshot", "_frozen", "_geraft_open_snapshots", "_geraft_loans", "_geraft_windows"),
         *("_geraft_initial_attributes", "_geraft_initial_names"),
     }
 )
@@ -229,6 +229,8 @@ class StructureState(ReplicatedObject):
         """Names of the structures that may have changed since the last hash; None until a hash is requested."""
         self._snapshot: ref[StructuresSnapshot] | None = None
         """A weak reference to the snapshot that is being encoded. The snapshot ends when it is garbage collected."""
+        self._geraft_open_snapshots: WeakSet[StructuresSnapshot] = WeakSet()
+        """All snapshots that may still read stored values: the one in _snapshot, and earlier ones that are detached."""
         self._frozen: FrozenAttributes | None = None
         """The attributes that the last snapshot has frozen; None once all changes are merged into them."""
         self._geraft_initial_names: set[str] = set()
@@ -495,10 +497,12 @@ class StructureState(ReplicatedObject):
             attributes[DELETED] = deleted
         snapshot = StructuresSnapshot(self, attributes, check_hashes=check_hashes)
         self._snapshot, self._frozen = ref(snapshot), snapshot.frozen
+        self._geraft_open_snapshots.add(snapshot)
         return snapshot
 
     def _end_snapshot(self, snapshot: StructuresSnapshot) -> None:
         """Mark the snapshot as completely read, so that changes can be merged into the frozen attributes."""
+        self._geraft_open_snapshots.discard(snapshot)
         if self._snapshot is not None and self._snapshot() is snapshot:
             self._snapshot = None
 

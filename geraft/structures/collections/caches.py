@@ -200,7 +200,7 @@ class Cache(StructureHandle[CacheCommands], Generic[V]):
         return call_store(self.store.cache_get, self.name, [checked_key(key) for key in keys])
 
     def __contains__(self, key: object) -> bool:
-        return bool(self.get_many([key]))
+        return self._finds("cache_get", [checked_key(key)])
 
     def __len__(self) -> int:
         return call_store(self.store.cache_length, self.name)

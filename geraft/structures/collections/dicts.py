@@ -58,7 +58,7 @@ class Dict(StructureHandle[DictCommands], MutableMapping[K, V]):
             raise KeyError(key)
 
     def __contains__(self, key: object) -> bool:
-        return bool(call_store(self.store.dict_get, self.name, checked_key(key)))
+        return self._finds("dict_get", checked_key(key))
 
     def __len__(self) -> int:
         return call_store(self.store.dict_length, self.name)
