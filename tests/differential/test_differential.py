@@ -53,11 +53,13 @@ def test_replicas_do_not_differ(other_process: OtherProcess, machine: str, level
     assert findings == [], f"repeat it: python tests/differential {machine} --length {length}"
 
 
-@pytest.mark.parametrize("calls", [LedgerCalls, StructureCalls, ShopCalls])
-def test_each_command_and_parameter_of_an_object_has_a_generator(calls: type[ObjectCalls]) -> None:
+@pytest.mark.parametrize(
+    ("machine", "calls"), [("objects", LedgerCalls), ("structures", StructureCalls), ("subclass", ShopCalls)]
+)
+def test_each_command_and_parameter_of_an_object_has_a_generator(machine: str, calls: type[ObjectCalls]) -> None:
     commands = commands_of(calls.kind)
     assert [name for name in commands if not hasattr(calls, name)] == []
-    with Reference(MACHINES["structures"], 1, FEATURE_LEVEL, 0) as reference:
+    with Reference(MACHINES[machine], 1, FEATURE_LEVEL, 0) as reference:
         generators = calls(reference)
         counts = {name: len(getattr(generators, name)()) for name in commands}
     assert counts == {name: len(method.parameters) for name, method in commands.items()}
