@@ -71,6 +71,13 @@ FEATURE_LEVELS = (
         3,
         3,
     ),
+    FeatureLevel(
+        4,
+        "0.4.0",
+        ("a scheduled job that ran overdue times by a fast clock continues once the clock is corrected",),
+        4,
+        4,
+    ),
 )
 """All feature levels. Any change in how entries are applied needs a new row. Released rows never change."""
 FEATURE_LEVEL = FEATURE_LEVELS[-1].number

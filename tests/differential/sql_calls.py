@@ -21,13 +21,14 @@ from differential.plain_sqlite import (
 )
 from differential.reference import Reference
 from differential.sql_expressions import WORDS, Expressions
-from geraft.common.versions import FEATURE_LEVEL
 from geraft.errors import Refused, Rejected
 from geraft.sql import Database, read_results
 from geraft.sql.app import DatabaseApp
 
 Statement = tuple[str, Any]
 
+LIKE_SQLITE_LEVEL = 3
+"""The feature level from which statements compute what SQLite computes."""
 ROWS = 40
 """Most ids are below this number, so that statements meet stored rows, and the tables stay small."""
 READ_COLUMNS = ("id", "name", "body", "n")
@@ -141,7 +142,7 @@ class SqlCalls:
             outcome = error
         if isinstance(outcome, Exception):
             is_exhausted = len(log) > entries and log[-1].verdict is False
-            if is_exhausted or self._reference.level < FEATURE_LEVEL or is_listed_error(call, outcome):
+            if is_exhausted or self._reference.level < LIKE_SQLITE_LEVEL or is_listed_error(call, outcome):
                 return outcome
             if isinstance(outcome, Refused):
                 if not is_listed(call):
@@ -193,7 +194,7 @@ class SqlCalls:
         return self._shape.choice((f"id = {id}", near, near, f"n = {id} % 8", f"id > {ROWS} OR id = {id}"))
 
     def _at(self) -> str | None:
-        may_be_now = self._reference.level == FEATURE_LEVEL and self._random.random() < 0.02  # see docs/sql.md
+        may_be_now = self._reference.level >= LIKE_SQLITE_LEVEL and self._random.random() < 0.02  # see docs/sql.md
         return "Now" if may_be_now else self._random.choice((None, "2027-01-15", "2026-12-31 23:59:59", "never"))
 
     def _returning(self) -> str:

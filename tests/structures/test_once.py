@@ -12,9 +12,10 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from geraft.errors import ConfigError, Refused
-from geraft.structures import Slot
+from geraft.structures import Slot, Structures
 from geraft.structures.coordination.schedules import parse_schedule
 from geraft.testing.cluster import wait_until
+from geraft.testing.memory import BEGAN_AT, MemoryCluster
 
 
 @pytest.mark.slow
@@ -183,7 +184,8 @@ def test_no_slot_is_repeated_when_the_date_goes_back(cluster: Any, seed: int) ->
     rng = random.Random(seed)
     ahead_seconds = [0.0]
     cluster.wall_clock = lambda: 1_800_000_000.0 + cluster.seconds + ahead_seconds[0]
-    cluster.app.feature_level_raised(2 if seed % 4 else 1)
+    level = 2 if seed < 10 else 4
+    cluster.app.feature_level_raised(level if seed % 4 else 1)
     store, every = cluster.store(), parse_schedule(100, "UTC")
     store.once_begin("job")
     taken: list[float] = []
@@ -202,18 +204,89 @@ def test_no_slot_is_repeated_when_the_date_goes_back(cluster: Any, seed: int) ->
         return len(taken) - before
 
     assert work(1000) >= 9
-    cluster.app.feature_level_raised(2)
+    cluster.app.feature_level_raised(level)
     for _ in range(5):
         ahead_seconds[0] = rng.choice((-1e8, -5000.0, -70.0, 20.0, 3600.0, 3700.0, 1e8))
         cluster.pass_time(rng.choice((0.0, 1000.0)))  # no process runs the job for a while
         work(rng.choice((50, 500, 5000)))
         if rng.random() < 0.5:
             cluster.app.restore(cluster.app.snapshot())
-            cluster.app.feature_level_raised(2)
+            cluster.app.feature_level_raised(level)
         ahead_seconds[0] = 0.0
         work(9000)
         assert work(1000) >= 9, "time is right again"
     assert len(set(taken)) == len(taken)
+
+
+DAY_SECONDS = 86400
+
+
+class WrongClock:
+    """A cluster whose clock is ahead by ahead_seconds, with a job that has run once. Times count from BEGAN_AT."""
+
+    def __init__(self, level: int) -> None:
+        self.cluster = cluster = MemoryCluster(Structures, feature_level=level)
+        self.ahead_seconds = 0
+        cluster.wall_clock = lambda: BEGAN_AT + cluster.seconds + self.ahead_seconds
+        self.store = cluster.object()
+        assert self.runs(0)
+
+    def runs(self, seconds: int) -> bool:
+        with self.store.once("job").at(datetime.fromtimestamp(BEGAN_AT + seconds, UTC)) as slot:
+            return slot is not None
+
+    def runs_on_time(self, seconds: int) -> bool:
+        """Correct the clock, and offer the job a time as soon as it has come."""
+        self.ahead_seconds = 0
+        self.cluster.pass_time(seconds - self.cluster.seconds)
+        return self.runs(seconds)
+
+
+@pytest.fixture
+def without_jitter(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("geraft.structures.coordination.once.JITTER_SECONDS", 0.0)
+
+
+@pytest.mark.usefixtures("without_jitter")
+@pytest.mark.parametrize(
+    "offered",
+    [
+        [100, DAY_SECONDS],
+        [DAY_SECONDS, 100],
+        [100, 7200],
+        [100, 7200, 40_000, DAY_SECONDS],
+        [7200, 100, DAY_SECONDS, 40_000],
+        [*range(100, 3000, 100), DAY_SECONDS],  # more than SPANS_MAX
+    ],
+)
+def test_each_time_runs_once_after_a_job_has_caught_up_with_a_fast_clock(offered: list[int]) -> None:
+    clock = WrongClock(4)
+    clock.ahead_seconds = DAY_SECONDS
+    ran = [seconds for seconds in offered if clock.runs(seconds)]
+    times = sorted({*offered, 3600, 20_000, DAY_SECONDS - 100, DAY_SECONDS + 100})
+    ran += [seconds for seconds in times if clock.runs_on_time(seconds)]
+    assert sorted(ran) == times
+
+
+@pytest.mark.usefixtures("without_jitter")
+@pytest.mark.parametrize("level", [3, 4])
+def test_scheduled_job_continues_from_level_4_if_its_clock_jumped_after_the_clusters(
+    level: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock = WrongClock(level)
+
+    def runs(seconds: int) -> bool:
+        """Return whether the job runs in a process whose clock shows this time."""
+        monkeypatch.setattr(time, "time", lambda: BEGAN_AT + seconds)
+        job = clock.store.once("job", 100)
+        job._sleep = lambda seconds: job.stop()
+        return bool(list(job))
+
+    clock.ahead_seconds = DAY_SECONDS
+    assert runs(100) and runs(DAY_SECONDS)
+    clock.ahead_seconds = 0
+    clock.cluster.pass_time(200)
+    assert runs(200) == (level == 4)
 
 
 def test_job_registered_with_a_fast_clock_runs_after_its_correction(cluster: Any) -> None:

@@ -36,9 +36,16 @@ CLOCK_CHECK_SECONDS = 10.0
 """Longest sleep of a process that waits for the next run of a job. After each sleep the process reads the clock
 again, because the clock may have been adjusted."""
 CLOCK_STEP_SECONDS = 60.0
-"""The wall clock counts as adjusted if its offset from log time changes by more than this.
+"""A slot begins a new range of OnceState.spans if its offset from log time differs from that of the previous slot by
+more than this.
 
-A long time without a leader has the same effect, as log time then stands still.
+That happens when the clock is adjusted, when a slot is taken late, and after a long time without a leader.
+"""
+SLOT_OFFSET_LEVEL = 4
+"""The feature level from which the offset of a slot is measured from the slot itself, and not from the wall clock.
+
+Below it, an overdue slot that is taken by a fast clock shares a range with the slots of that clock. All times between
+them then count as taken.
 """
 SPANS_MAX = 20
 """Maximum length of OnceState.spans. Beyond it, the two earliest spans are merged."""
@@ -59,13 +66,13 @@ class OnceState(Leased):
 
     kind = "once"
     spans: list[list[float]] | None = None
-    """The ranges of taken slots (scheduled times), as [first slot, last slot] in ascending order. A new range begins
-    whenever the wall clock is adjusted.
+    """The ranges of taken slots (scheduled times), as [first slot, last slot] in ascending order. All times within a
+    range count as taken. CLOCK_STEP_SECONDS describes when a new range begins.
 
     None until a log entry of feature level 2 changes the job, because members of older releases lack this attribute.
     """
     ahead_seconds = -math.inf
-    """The offset of the wall clock from log time when the last slot was taken. Set from feature level 2 on."""
+    """The offset of the last slot from the log time at which it was taken. Set from feature level 2 on."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -102,7 +109,8 @@ class OnceState(Leased):
             return
         if self.spans is None:
             self.spans = [[0.0, self.last]] if self.last else []
-        ahead_seconds = context.time.wall_seconds - context.elapsed_seconds
+        moment = slot if context.feature_level >= SLOT_OFFSET_LEVEL else context.time.wall_seconds
+        ahead_seconds = moment - context.elapsed_seconds
         span = next((span for span in self.spans if span[1] == self.last), None)
         if span is None or slot < self.last or abs(ahead_seconds - self.ahead_seconds) > CLOCK_STEP_SECONDS:
             span = [slot, slot]
