@@ -212,6 +212,8 @@ class _SimpleAppAdapter(RaftApp):
         """
         try:
             copy = _begin_snapshot(self.app)
+        except (SystemExit, KeyboardInterrupt):
+            raise  # a newer copy may replace this one, and its error would be lost
         except BaseException as error:
             copy = partial(_raise, error)
         self._copies[index] = copy

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -15,7 +15,7 @@ from geraft.client.gateway import Gateway
 from geraft.errors import GeraftError, NodeForked, NodeStopped
 from geraft.threads.native import monotonic
 from geraft.threads.user_hub import user_hub_callbacks
-from geraft.threads.waiters import HubCallbacks, Waiter, fail, finish, sleep
+from geraft.threads.waiters import HubCallbacks, Waiter, finish, run_and_answer, sleep
 from geraft.transport.protocol import failures
 from geraft.transport.protocol.grpc_mode import GeventMode, GrpcMode
 
@@ -328,7 +328,7 @@ class _CallOnGrpcHub:
         waiter = self._next
         if waiter is None:
             waiter = self._next = Waiter()
-            self._mode.spawn(_complete_with_next, waiter, self._call, name="geraft answer")
+            self._mode.spawn(run_and_answer, waiter, next, self._call, name="geraft answer")
         waiter.wait(None)  # if this is interrupted, the next call waits for the same answer
         self._next = None
         if waiter.error is not None:
@@ -349,18 +349,8 @@ class _RequestsFromUserHub:
 
     def __next__(self) -> Any:
         waiter = Waiter()
-        self._host.post(gevent.spawn, _complete_with_next, waiter, self._requests)
+        self._host.post(gevent.spawn, run_and_answer, waiter, next, self._requests)
         waiter.wait(None)
         if waiter.error is not None:
             raise waiter.error
         return waiter.value
-
-
-def _complete_with_next(waiter: Waiter, items: Iterator[Any]) -> None:
-    """Complete the waiter with the next item, or with the error, StopIteration included."""
-    try:
-        item = next(items)
-    except BaseException as error:
-        fail([waiter], error)
-    else:
-        finish([waiter], [item])

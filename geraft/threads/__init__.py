@@ -18,7 +18,7 @@ pool.py             a thread pool that many nodes share
 yield_timer.py      yielding to other greenlets during long work
 stalls.py           detects hubs and processes that make no progress
 stacks.py           reads the stack of another thread
-signal_handlers.py  recognises exceptions raised by signal handlers
+signal_handlers.py  recognises exceptions of signal handlers, and lets their exits end the program
 per_process.py      an object that each process creates for itself
 uwsgi.py            checks and workarounds for uWSGI
 """

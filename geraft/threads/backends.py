@@ -18,6 +18,7 @@ from geraft.common.logs import Logger
 from geraft.errors import ConfigError
 from geraft.threads.native import existing_hub, fork_generation, start_native_thread
 from geraft.threads.queues import CooperativeQueue
+from geraft.threads.signal_handlers import forward_exit
 from geraft.threads.user_hub import name_own_greenlet, user_hub_callbacks
 from geraft.threads.waiters import HubCallbacks
 
@@ -101,8 +102,9 @@ class UserHubGreenlets:
                 run()
             except gevent.GreenletExit:
                 pass
-            except BaseException:
-                log.exception("%s died", name)
+            except BaseException as error:
+                if not forward_exit(error):
+                    log.exception("%s died", name)
 
         self._mailbox.post(lambda: gevent.spawn_raw(guarded))
 
@@ -154,11 +156,3 @@ def user_code_backend() -> ThreadBackend:
             " start the node in a greenlet"
         )
     return threads
-
-
-def forward_interrupt(error: BaseException) -> None:
-    """Pass a Ctrl-C on to the main greenlet. Python raises KeyboardInterrupt in whichever greenlet is running, which
-    may be one of geraft's."""
-    hub: Any = existing_hub()
-    if isinstance(error, KeyboardInterrupt) and hub is not None and hub is not gevent.getcurrent():
-        hub.handle_system_error(type(error), error)

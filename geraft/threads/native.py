@@ -106,6 +106,11 @@ def fork_lock() -> Any:
     return _fork_lock
 
 
+def on_main_thread() -> bool:
+    """Whether the caller runs on the main thread, where signal handlers run. It may be any greenlet of that thread."""
+    return threading.get_ident() == threading.main_thread().ident or getattr(existing_hub(), "main_hub", False)
+
+
 def on_own_thread() -> bool:
     """Whether the caller runs on a native thread started by start_native_thread."""
     return native_ident() in _own_threads

@@ -11,6 +11,7 @@ from geraft.errors import NodeStopped
 from geraft.threads.backends import NATIVE_THREADS, ThreadBackend
 from geraft.threads.native import native_lock
 from geraft.threads.queues import CooperativeQueue
+from geraft.threads.signal_handlers import forward_exit
 from geraft.threads.yield_timer import YieldTimer
 
 log = Logger(__name__)
@@ -97,8 +98,9 @@ class ThreadPool:
                 return
             try:
                 run()
-            except BaseException:  # the thread also serves others
-                log.exception("work of %s failed", self._name)
+            except BaseException as error:  # the thread also serves others
+                if not forward_exit(error):
+                    log.exception("work of %s failed", self._name)
             del run
             with self._lock:
                 self._idle += 1
@@ -142,8 +144,9 @@ class SerialQueue:
         while True:
             try:
                 self._work_off()
-            except BaseException:  # an error of one item must not stop the others
-                log.exception("an item of a queue failed")
+            except BaseException as error:  # an error of one item must not stop the others
+                if not forward_exit(error):
+                    log.exception("an item of a queue failed")
             with self._lock:
                 if self._queue.empty():
                     self._busy = False

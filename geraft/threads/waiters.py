@@ -15,8 +15,9 @@ from typing import Any
 
 import gevent
 
-from geraft.errors import ConfigError
+from geraft.errors import ConfigError, NodeStopped
 from geraft.threads.native import existing_hub, monotonic, native_lock
+from geraft.threads.signal_handlers import forward_exit
 
 DEADLINE_STEP_SECONDS = 0.05
 """Timer resolution for long waits: a timeout of PRECISE_SECONDS or more is rounded up to a multiple of this time."""
@@ -291,7 +292,7 @@ def run_and_answer(waiter: Waiter, run: Callable[..., Any], *args: Any) -> None:
     try:
         value = run(*args)
     except BaseException as error:
-        fail([waiter], error)
+        fail([waiter], NodeStopped("a signal handler ends the program") if forward_exit(error) else error)
     else:
         finish([waiter], [value])
 

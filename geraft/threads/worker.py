@@ -13,11 +13,12 @@ from typing import Any
 import gevent
 
 from geraft.common.logs import Logger
-from geraft.threads.backends import NATIVE_THREADS, ThreadBackend, forward_interrupt
+from geraft.threads.backends import NATIVE_THREADS, ThreadBackend
 from geraft.threads.native import native_lock
 from geraft.threads.pool import SerialQueue, ThreadPool
 from geraft.threads.queues import CooperativeQueue
-from geraft.threads.waiters import Waiter, fail, finish
+from geraft.threads.signal_handlers import forward_exit
+from geraft.threads.waiters import Waiter, finish, run_and_answer
 from geraft.threads.yield_timer import YieldTimer
 
 log = Logger(__name__)
@@ -96,16 +97,7 @@ class WorkerThread:
         Call this from any thread or greenlet except the worker's own.
         """
         waiter = Waiter()
-
-        def answer() -> None:
-            try:
-                value = run()
-            except BaseException as error:
-                fail([waiter], error)
-            else:
-                finish([waiter], [value])
-
-        self.queue.put(answer)
+        self.queue.put(lambda: run_and_answer(waiter, run))
         return waiter.result(timeout_seconds, on_timeout)
 
     def end_soon(self, last: Callable[[], object] | None = None) -> None:
@@ -178,6 +170,8 @@ class WorkerThread:
                 if queue.should_yield:
                     break
                 yield_timer.yield_if_due()
+        except BaseException as error:  # raised by a signal handler, as in _main
+            self._crash(error)
         finally:
             self._thread = None  # the thread also runs other workers
 
@@ -199,7 +193,7 @@ class WorkerThread:
             self._on_crash(error)
         except Exception:
             log.exception("%s could not report its crash", self.name)
-        forward_interrupt(error)
+        forward_exit(error)
 
     def _finish(self) -> None:
         try:

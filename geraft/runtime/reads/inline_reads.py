@@ -15,7 +15,7 @@ from geraft.runtime.startup.lifecycle import Lifecycle
 from geraft.runtime.startup.node_components import NodeComponents
 from geraft.threads.backends import NATIVE_THREADS, ThreadBackend
 from geraft.threads.native import monotonic, on_own_thread
-from geraft.threads.signal_handlers import passed_signal_handler
+from geraft.threads.signal_handlers import is_exit
 from geraft.threads.waiters import finish
 
 SOON_SECONDS = 0.1
@@ -141,7 +141,7 @@ class InlineReader:
         except GeraftError:
             raise
         except (Exception, SystemExit) as error:
-            if isinstance(error, SystemExit) and passed_signal_handler(error):
+            if is_exit(error):
                 raise
             raise ReadFailed(f"process_read raised {error!r}") from error
         finally:

@@ -11,9 +11,10 @@ from geraft.calls.requests import Call
 from geraft.errors import GeraftError, ProposalDropped, ReadFailed, ReadTimeout
 from geraft.rights import AccessRules
 from geraft.runtime.key_authorizer import KeyAuthorizer
-from geraft.threads.backends import NATIVE_THREADS, ThreadBackend, forward_interrupt
+from geraft.threads.backends import NATIVE_THREADS, ThreadBackend
 from geraft.threads.native import monotonic
 from geraft.threads.pool import ThreadPool
+from geraft.threads.signal_handlers import forward_exit
 from geraft.threads.waiters import fail, finish
 from geraft.threads.worker import END, WorkerThread
 
@@ -143,10 +144,12 @@ class _ReadWorker(WorkerThread):
             except GeraftError as error:
                 fail([call], error)
             except BaseException as error:  # sys.exit() in process_read must end neither the thread nor the node
-                failure = ReadFailed(f"process_read raised {error!r}")
-                failure.__cause__ = error
-                fail([call], failure)
-                forward_interrupt(error)
+                if forward_exit(error):
+                    fail([call], ReadTimeout("a signal handler ends the program: ask another node"))
+                else:
+                    failure = ReadFailed(f"process_read raised {error!r}")
+                    failure.__cause__ = error
+                    fail([call], failure)
             if account is not None:
                 account.took(monotonic() - began)
             if size_bytes > AT_A_TIME_BYTES:

@@ -23,9 +23,10 @@ from geraft.common.logs import Logger
 from geraft.errors import NodeStopped
 from geraft.pb import geraft_pb2 as pb
 from geraft.runtime.reports.status import ReceiverStatus
-from geraft.threads.backends import NATIVE_THREADS, ThreadBackend, forward_interrupt
+from geraft.threads.backends import NATIVE_THREADS, ThreadBackend
 from geraft.threads.native import monotonic, native_lock
 from geraft.threads.pool import ThreadPool
+from geraft.threads.signal_handlers import forward_exit
 from geraft.threads.waiters import Waiter, finish
 from geraft.threads.worker import WorkerThread
 
@@ -337,6 +338,8 @@ class SignalDispatcher:
         try:
             receiver(self._sender, **sending.fields)
         except BaseException as error:  # sys.exit() in a receiver must end neither the thread nor the node
+            if forward_exit(error):
+                return
             signal = getattr(sending.signal, "name", sending.signal)
             if isinstance(error, NodeStopped) and error.cause is None:
                 log.info("a receiver of the signal %s called a stopped node", signal)
@@ -344,7 +347,6 @@ class SignalDispatcher:
             log.exception("a receiver of the signal %s raised", signal)
             with self._lock:
                 self._errors_of(receiver).failed += 1
-            forward_interrupt(error)
 
     def _errors_of(self, receiver: Callable[..., object]) -> _ReceiverErrors:
         """Return the error counts of this receiver. Call this with the lock held."""

@@ -22,6 +22,7 @@ from geraft.structures.queueing.queue_state import Sizes
 from geraft.structures.queueing.settling import Carrier, acknowledge_all, release_all, return_all, through_outage
 from geraft.structures.queueing.takes import Take
 from geraft.threads.native import monotonic
+from geraft.threads.signal_handlers import ends_process
 from geraft.watches.notifications import wait_for
 
 T = TypeVar("T")
@@ -415,7 +416,9 @@ def describe_error(error: BaseException) -> str:
     """Return the repr of an error, at most 1,000 characters; only its type if its repr raises."""
     try:
         return repr(error)[:1000].encode(errors="backslashreplace").decode()
-    except BaseException:  # from the user's __repr__; the original error matters more
+    except BaseException as other:  # from the user's __repr__; the original error matters more
+        if ends_process(other):
+            raise
         return f"<{type(error).__name__}, which can't be shown>"
 
 

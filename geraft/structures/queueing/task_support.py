@@ -11,6 +11,7 @@ from geraft.structures.coordination.locks import Lock
 from geraft.structures.queueing.postponing import Postponer
 from geraft.structures.queueing.queues import Message
 from geraft.structures.store import Structures
+from geraft.threads.signal_handlers import ends_process
 
 log = Logger(__name__)
 
@@ -72,6 +73,8 @@ def traceback_of(error: BaseException) -> str:
     """Return the end of the traceback, as text that can be stored."""
     try:
         text = "".join(format_exception(error))
-    except BaseException:  # the user's code may raise anything while its error is described
+    except BaseException as other:  # the user's code may raise anything while its error is described
+        if ends_process(other):
+            raise
         text = f"{type(error).__name__}, which can't be shown\n"
     return text[-TRACEBACK_CHARACTERS:].encode(errors="backslashreplace").decode()

@@ -10,8 +10,6 @@ from math import inf
 from queue import Empty
 from typing import Any, Generic, TypeVar
 
-from gevent import GreenletExit
-
 from geraft.common.logs import Logger
 from geraft.errors import AnswerLost, LeaseLost, NothingHappened, OutcomeUnknown
 from geraft.structures.queueing.postponing import Postponer
@@ -19,7 +17,7 @@ from geraft.structures.queueing.queue_groups import QueueGroup
 from geraft.structures.queueing.queues import Message, Queue, describe_error
 from geraft.structures.queueing.takes import Take
 from geraft.threads.native import monotonic
-from geraft.threads.signal_handlers import passed_signal_handler
+from geraft.threads.signal_handlers import ends_process, forward_exit
 
 __all__ = ["QueueGroup", "Worker", "ends_process", "retry_delay_seconds"]
 
@@ -98,8 +96,9 @@ class Worker(Generic[T]):
                 try:
                     self._run(until_empty)
                 except BaseException as error:
-                    errors.append(error)
                     self.stop()
+                    if not forward_exit(error):
+                        errors.append(error)
 
             threads = [
                 threading.Thread(target=run, name=f"geraft worker {number}", daemon=True)
@@ -231,19 +230,3 @@ def retry_delay_seconds(attempt: int) -> float:
     at 1.
     """
     return float(min(2 ** min(attempt - 1, 20), RETRY_SECONDS_MAX))
-
-
-def ends_process(error: BaseException) -> bool:
-    """Return whether an exception from a user's function is meant to end the process, and is not an error of that
-    function.
-
-    That is true for exceptions of signal handlers, for Ctrl-C and for the end of a greenlet. It is false for every
-    exception that the function raises itself, SystemExit and KeyboardInterrupt included.
-    """
-    if isinstance(error, Exception):
-        return False
-    if isinstance(error, GreenletExit):
-        return True
-    if isinstance(error, KeyboardInterrupt) and signal.getsignal(signal.SIGINT) is signal.default_int_handler:
-        return threading.current_thread() is threading.main_thread()
-    return passed_signal_handler(error)

@@ -16,7 +16,6 @@ from geraft.calls.requests import Consistency
 from geraft.config import ENVELOPE_BYTES
 from geraft.errors import GeraftError, NodeFull, NothingHappened
 from geraft.pb import geraft_pb2 as pb
-from geraft.threads.backends import forward_interrupt
 from geraft.threads.native import monotonic
 from geraft.threads.waiters import Waiter, finish
 from geraft.transport.clients.direct_reads import IDLE_SECONDS, REQUEST, REQUEST_BYTES_MAX
@@ -74,8 +73,6 @@ class DirectReadService:
                 frames.send(self._answer(message, message_bytes_max), monotonic() + SEND_SECONDS)
         except (OSError, BadMessage):
             pass  # the caller has disconnected, or was idle
-        except KeyboardInterrupt as error:
-            forward_interrupt(error)
         finally:
             frames.close()
             finish([ended], [None])
