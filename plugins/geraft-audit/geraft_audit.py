@@ -29,6 +29,7 @@ from geraft.config import from_environment, typed_path
 from geraft.feeds import AdminAct, Compacted, FeedItem
 from geraft.names import printable
 from geraft.pages.commands import MARK, Kind, is_database_request
+from geraft.threads.signal_handlers import forwards_exit
 from geraft.words import in_words
 
 if TYPE_CHECKING:  # importing this takes a quarter of a second, which nodes without an audit trail need not spend
@@ -173,6 +174,7 @@ class Trail:
         """Record every command that the node applies, until it stops. Returns at once."""
         threading.Thread(target=self._follow, args=(node,), name="geraft audit", daemon=True).start()
 
+    @forwards_exit
     def _follow(self, node: RaftNode) -> None:
         while node.running:
             try:

@@ -21,6 +21,7 @@ from geraft import Measurements, NodeStatus, OpenedNode, RaftNode, signals
 from geraft.common.logs import Logger
 from geraft.config import from_environment, whole_number
 from geraft.errors import GeraftError
+from geraft.threads.signal_handlers import forwards_exit
 
 log = Logger(__name__)
 
@@ -352,6 +353,7 @@ class MetricsPort:
         if first:
             threading.Thread(target=self._serve, name="geraft metrics", daemon=True).start()
 
+    @forwards_exit
     def _serve(self) -> None:
         has_reported = False
         while True:

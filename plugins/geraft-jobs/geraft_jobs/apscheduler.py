@@ -24,6 +24,7 @@ from apscheduler.triggers.interval import IntervalTrigger
 from apscheduler.util import iscoroutinefunction_partial
 
 from geraft.errors import ConfigError, GeraftError
+from geraft.threads.signal_handlers import forward_exit
 from geraft_jobs.stores import Given, store_of
 
 PATIENCE_SECONDS = 30.0
@@ -95,8 +96,11 @@ class GeraftExecutor(ThreadPoolExecutor):  # type: ignore[misc]
         try:
             events = [event for run_time in run_times for event in self._run(job, name, run_time)]
         except BaseException as error:
+            forward_exit(error)
             self._run_job_error(job.id, error, error.__traceback__)
         else:
+            for event in events:
+                forward_exit(event.exception)  # run_job catches everything
             self._run_job_success(job.id, events)
 
     def _run(self, job: Any, name: str, run_time: datetime) -> Any:

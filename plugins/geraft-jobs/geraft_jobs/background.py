@@ -9,6 +9,7 @@ from collections.abc import Callable
 from kombu.log import get_logger
 
 from geraft.errors import GeraftError
+from geraft.threads.signal_handlers import forwards_exit
 
 log = get_logger(__name__)
 
@@ -44,6 +45,7 @@ class Background:
         with self._changed:
             return self._changed.wait_for(lambda: not self._calls, timeout_seconds)
 
+    @forwards_exit
     def _run(self) -> None:
         while True:
             with self._changed:

@@ -20,6 +20,7 @@ from kombu.transport import TRANSPORT_ALIASES
 
 from geraft.errors import ConfigError, Conflict, NothingHappened, OutcomeUnknown
 from geraft.structures import Dict, Election
+from geraft.threads.signal_handlers import forwards_exit
 from geraft_jobs import sending
 from geraft_jobs.stores import store_of
 
@@ -110,7 +111,7 @@ class GeraftScheduler(Scheduler):  # type: ignore[misc]
         super().close()
         if self._held is not None:
             # A signal handler may have interrupted a call of this thread, so another thread hands over.
-            resigning = Thread(target=self._stand_down, daemon=True)
+            resigning = Thread(target=forwards_exit(self._stand_down), daemon=True)
             resigning.start()
             resigning.join(RESIGN_SECONDS)
 

@@ -20,6 +20,7 @@ from kombu.utils.json import loads
 
 from geraft.errors import GeraftError
 from geraft.structures import Structures
+from geraft.threads.signal_handlers import forwards_exit
 
 log = get_logger(__name__)
 
@@ -144,6 +145,7 @@ class Mailboxes:
                 self._write(exchange, [routing_key, pattern, queue, now + BINDING_SECONDS, by_mail])
                 bound[2] = now
 
+    @forwards_exit
     def _keep_bound(self) -> None:
         pause_seconds = RENEWAL_LOOK_SECONDS
         while not self._ended.wait(pause_seconds):
@@ -206,6 +208,7 @@ class Mailboxes:
             self._reader = threading.Thread(target=self._read, args=[watch], name="geraft mail", daemon=True)
             self._reader.start()
 
+    @forwards_exit
     def _read(self, watch: Any) -> None:
         while not self._ended.is_set():
             try:

@@ -36,6 +36,7 @@ from celery.worker import state as worker_state
 from kombu.exceptions import OperationalError
 
 from geraft.errors import NodeStopped, NothingHappened, OutcomeUnknown, Rejected
+from geraft.threads.signal_handlers import forwards_exit, is_exit
 from geraft_jobs import late_acks
 from geraft_jobs.attempts import Attempt, Limits
 
@@ -169,6 +170,8 @@ class _Write:
                 if attempt is None or not attempt.has_failed:
                     _repeat(self._step, lambda: False)
             except BaseException as error:
+                if is_exit(error):
+                    raise
                 self.error = error
             with self._lock:
                 if self._is_awaited:
@@ -218,6 +221,7 @@ class _Backlog:
                 self._worker.backlogs.add(self)
             self.writes.append(write)
 
+    @forwards_exit
     def _run(self) -> None:
         self._worker.local.is_background = True
         with self._lock:

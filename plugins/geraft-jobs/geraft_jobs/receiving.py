@@ -15,6 +15,7 @@ from kombu.log import get_logger
 from geraft.common.platform import WakeUp
 from geraft.errors import GeraftError
 from geraft.structures import Message, QueueGroup
+from geraft.threads.signal_handlers import forwards_exit
 from geraft_jobs.background import Background
 from geraft_jobs.celery_hooks import count_waiting_tasks
 from geraft_jobs.settling import acknowledge, release
@@ -193,6 +194,7 @@ class Receiver:
 
     # In the taking thread
 
+    @forwards_exit
     def _run(self) -> None:
         while not self._closed:
             self._asleep.acquire(blocking=False)

@@ -24,6 +24,7 @@ from kombu.utils.functional import retry_over_time
 
 from geraft.errors import CommandTooLarge, NothingHappened, OutcomeUnknown
 from geraft.structures import Structures
+from geraft.threads.signal_handlers import forwards_exit
 from geraft_jobs.outages import UNLIMITED_SECONDS, as_caller, complete, is_behind, is_outage, is_worker, may_block
 from geraft_jobs.outbox import Outbox, Put, collecting, outbox, put_all
 from geraft_jobs.places import SCHEME
@@ -95,6 +96,7 @@ class GroupOutbox(Outbox):
         if self._error is not None:
             raise self._error
 
+    @forwards_exit
     def _send_when_idle(self) -> None:
         seen = 1
         while not self._closed.wait(IDLE_SECONDS):
