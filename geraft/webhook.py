@@ -27,6 +27,7 @@ from geraft.names import check_id, printable
 from geraft.node.opened_node import OpenedNode
 from geraft.node.raft_node import RaftNode
 from geraft.pages.commands import is_database_request
+from geraft.threads.signal_handlers import forwards_exit
 from geraft.words import in_words
 
 log = Logger(__name__)
@@ -119,6 +120,7 @@ class Webhook:
 
     # Methods that run in the thread of the webhook
 
+    @forwards_exit
     def _run(self) -> None:
         while not self._closed.wait(LOOK_SECONDS):
             try:

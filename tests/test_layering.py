@@ -244,7 +244,16 @@ MAY_IMPORT: dict[str, set[str]] = {
         *("transport.serving.listening_sockets", *PLAIN),
     },
     "sites": {"client", "config", "errors", "names", "node", "opening", "security", "storage.store_lock"},
-    "webhook": {"common.logs", "errors", "feeds", "names", "node", "pages.commands", "words"},
+    "webhook": {
+        "common.logs",
+        "errors",
+        "feeds",
+        "names",
+        "node",
+        "pages.commands",
+        "threads.signal_handlers",
+        "words",
+    },
     "web": {"calls.requests", "common.logs", "errors", "pages.requests", "plugins", "runtime.reports.status"},
     "service": {"app", "common.forks", "node", "security", "storage.base", "threads", "transport", *PLAIN},
     "kv": {
@@ -266,7 +275,8 @@ MAY_IMPORT: dict[str, set[str]] = {
     "doctor": {"common.platform", "common.versions", "config", "doctor", "names", "security"},
     "admin": {
         *("admin", "client", "doctor.disk", "kv", "objects.factory", "plugins", "runtime.reports.measurements"),
-        *("security", "sites", "testing.cluster", "testing.ports", "transport.protocol.groups", *PLAIN),
+        *("security", "sites", "testing.cluster", "testing.ports", "threads.signal_handlers"),
+        *("transport.protocol.groups", *PLAIN),
     },
     "cli": {"*"},
     "__main__": {"cli"},

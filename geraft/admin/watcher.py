@@ -13,6 +13,7 @@ from geraft.admin.picture import ClusterSample, Figures, events_between, leader_
 from geraft.admin.survey import query_status, survey_members
 from geraft.common.logs import Logger
 from geraft.errors import GeraftError, ReadTimeout
+from geraft.threads.signal_handlers import forwards_exit
 
 if TYPE_CHECKING:
     from geraft.client import Client
@@ -202,6 +203,7 @@ class Watcher:
             self._closed = True
             self._changed.notify_all()
 
+    @forwards_exit
     def _run(self) -> None:
         patience_seconds = max(self._interval_seconds, ANSWER_SECONDS) + GRACE_SECONDS
         answers = StatusPoller(self._ask, patience_seconds)
