@@ -74,7 +74,10 @@ FEATURE_LEVELS = (
     FeatureLevel(
         4,
         "0.4.0",
-        ("a scheduled job that ran overdue times by a fast clock continues once the clock is corrected",),
+        (
+            "a scheduled job that ran overdue times by a fast clock continues once the clock is corrected",
+            "a command of a subclass of Structures copies only the items that it uses of a large list or dict",
+        ),
         4,
         4,
     ),

@@ -62,7 +62,7 @@ def _plain_form(value: Any) -> Any:
         return sorted(map(pack_comparably, value))
     if isinstance(value, dict):
         return dict(value)
-    return list(value) if kind in (tuple, deque) else pack(value)
+    return list(value) if kind in (tuple, deque) or isinstance(value, list) else pack(value)
 
 
 def _is_default(value: Any, field: dataclasses.Field[Any]) -> bool:

@@ -321,7 +321,7 @@ class _Level:
     def unpack(self, packed: bytes) -> Any:
         return msgpack.unpackb(packed, strict_map_key=False, timestamp=3, ext_hook=self.read_extension)
 
-    def _extend(self, value: Any) -> msgpack.ExtType:
+    def _extend(self, value: Any) -> Any:
         """Encode a type that msgpack lacks as an extension."""
         kind = type(value)
         flat = _FLAT.get(kind)
@@ -333,6 +333,8 @@ class _Level:
         inner = self._inner
         container = _CONTAINERS.get(kind)
         if container is None and registered is None:
+            if hasattr(kind, "_geraft_plain_type"):  # see structures/base/large_values.py
+                return value.copy()
             raise Unserializable(_why_not(value))
         if inner is None:
             raise Unserializable(f"more than {LEVELS_MAX} tuples, sets and dataclasses stand within one another")

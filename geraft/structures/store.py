@@ -78,8 +78,9 @@ class Structures(
     Subclasses: A command, __init__, restore and time_passed share the values that they read or store with the
     structures until they return, and may change these values in place. Queries get copies. items(), values(), copy()
     and loops over a list always return copies. When a command ends, each stored value that it has read or written is
-    copied, so that it is not shared with an attribute or another key. That takes time in proportion to the size of the
-    value. A command that stores a value of an unsupported type fails and is undone.
+    copied, so that it is not shared with an attribute or another key. Of a list or dict with 256 or more items, which
+    may lie within two smaller dicts, only the used items are copied, unless the command iterates over it, removes or
+    moves items, keeps it, or is refused. A command that stores a value of an unsupported type fails and is undone.
     """
 
     @staticmethod

@@ -83,6 +83,12 @@ def without_copies_for_undo(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("geraft.objects.app.STEP_SECONDS", 60.0)
 
 
+@pytest.fixture(autouse=True)
+def with_large_values_only(monkeypatch: pytest.MonkeyPatch) -> None:
+    """From level 4 on, the tests cover the containers of large_values.py; below it, plain ones."""
+    monkeypatch.setattr("geraft.structures.base.large_values.LARGE_ITEMS", 1)
+
+
 READS: dict[str, Step] = {
     "dict item": lambda shop: shop.dict("d")["a"],
     "dict get_many": lambda shop: shop.dict("d").get_many(["a"])["a"],

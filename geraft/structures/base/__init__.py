@@ -8,6 +8,7 @@ hashes           the share of a structure in the hash of the state
 own_code         the boundary between the structures and the commands of a subclass
 copies           copies of values that share nothing mutable with the original
 loans            the values that a command of a subclass shares with the structures until it ends
+large_values     large lists and dicts among these values, of which only the used items are copied
 handle           StructureHandle, the base class of all handles
 wrong_kind       how a WrongKind travels from the nodes to the caller
 pages            reading of large structures page by page

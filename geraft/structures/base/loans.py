@@ -5,7 +5,7 @@ The command shares the values that it reads or stores, so a change in place take
 
 The sharing ends with the command: each shared value that is still stored is then replaced by a copy. The command may
 have kept a reference to any part of the value, or put an unsupported object into any part, and Python's containers do
-not report either. So this copy can't be limited to the parts that have changed.
+not report either. So the whole value is copied, except for the unused items of large containers (large_values.py).
 
 Between commands, a stored value therefore equals its copy, and only snapshots share it. A command gets the stored value
 itself, unless a snapshot is being encoded.
@@ -13,11 +13,13 @@ itself, unless a snapshot is being encoded.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
+from weakref import ref
 
 from geraft.objects.methods import Method
 from geraft.structures.base.copies import STRICT_LEVEL, copy_argument, copy_value, needs_copy
+from geraft.structures.base.large_values import LARGE_VALUES_LEVEL, copy_used_parts, lend
 
 BY_KEY = frozenset(
     {
@@ -47,6 +49,7 @@ class Loans:
     def __init__(self, state: Any, feature_level: int) -> None:
         self._state = state
         self._is_strict = feature_level >= STRICT_LEVEL
+        self._lends_large = feature_level >= LARGE_VALUES_LEVEL
         self._keys: dict[tuple[str, Any], None] = {}
         """The (structure name, key) pair of each shared value in a dict or cache."""
         self._messages: list[tuple[str, range]] = []
@@ -78,9 +81,12 @@ class Loans:
     def end(self) -> None:
         """Replace the shared values by copies."""
         copy = copy_argument if self._is_strict else copy_value
-        for name, key in self._keys:
-            if (held := self._held(name, "dict", "cache")) and needs_copy(value := held.items.get(key)):
-                held.items[key] = copy(value)
+        partly_copied = []
+        for items, place in self._shared_places():
+            lent: list[ref[Any]] = []
+            items[place] = copy_used_parts(items[place], copy, lent)
+            if lent:
+                partly_copied.append((items, place, lent))
         for name, numbers in self._messages:
             if held := self._held(name, "queue"):
                 for number in filter(held.messages.__contains__, numbers):
@@ -89,11 +95,25 @@ class Loans:
                 for number in filter(held.dead.__contains__, numbers):
                     value, *rest = held.dead[number]
                     held.dead[number] = [copy(value), *rest]
+        self._items.clear()
+        for items, place, lent in partly_copied:
+            if any(container() is not None for container in lent):  # the command has kept or returned it
+                items[place] = copy(items[place])
+
+    def _shared_places(self) -> Iterator[tuple[Any, Any]]:
+        """Yield each shared value in a dict, cache or list, as the structure's items and a key or position."""
+        for name, key in self._keys:
+            if (held := self._held(name, "dict", "cache")) and needs_copy(held.items.get(key)):
+                yield held.items, key
         for name, positions in self._positions.items():
             items = self._items_of(name)
             for position in range(len(items)) if positions is None else sorted(positions):
                 if 0 <= position < len(items) and id(items[position]) in self._items:
-                    items[position] = copy(items[position])
+                    yield items, position
+
+    def _lent(self, value: Any) -> Any:
+        """Return what the command gets for a value that stays stored."""
+        return lend(self._changeable(value)) if self._lends_large else self._changeable(value)
 
     def _changeable(self, value: Any) -> Any:
         """Return a stored value that the command may change: a copy if a snapshot may be reading the original."""
@@ -129,7 +149,7 @@ class Loans:
                 self._keys[name, key] = None
                 if (held := self._held(name, "dict", "cache")) and needs_copy(value := held.items.get(key)):
                     held.item_changes(key)
-                    held.items[key] = self._changeable(value)
+                    held.items[key] = self._lent(value)
 
     # Lists
 
@@ -156,7 +176,7 @@ class Loans:
             value = held.items[position]
             if needs_copy(value) and id(value) not in self._items:
                 held.thaw()
-                value = held.items[position] = self._changeable(value)
+                value = held.items[position] = self._lent(value)
                 self._items[id(value)] = value
                 if (known := self._positions.setdefault(name, set())) is not None:
                     known.add(position)
