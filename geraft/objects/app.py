@@ -83,7 +83,7 @@ undo a failed command, the node restores the copy and replays the commands since
 SMALL_STATE_BYTES = 16 * 1024
 """Maximum size of a state that is also copied and digested after each batch of entries, as far as SMALL_STATE_SHARE
 permits. An undo then replays no acknowledged command, and a replay after a crash can compare the state."""
-SMALL_STATE_SHARE = 0.01
+SMALL_STATE_SHARE = 0.005
 """Maximum share of the time for that work."""
 COMMAND_OVERHEAD_BYTES = 64
 """Memory that a stored command needs in addition to its own bytes."""
@@ -173,7 +173,7 @@ class ObjectApp(SimpleRaftApp):
         self._geraft_default_hash = self._hash_attributes if self._state_hash is None else None
         self._geraft_make_adapter = kind._geraft_make_adapter
         self._user_code = UserCode(kind)
-        self._user_commands = self._user_code.commands
+        self._user_commands, self._outer = self._user_code.commands, self._user_code.outer
         self._geraft_has_user_code = bool(self._user_code)
         self._geraft_command_index = 0
         self._time_index = 0  # the last entry for which the user's time_passed has run
@@ -593,11 +593,12 @@ class ObjectApp(SimpleRaftApp):
 
     def _geraft_begin_batch(self) -> None:
         self._check.outcomes = {}
-        self._user_code.outer.begin_batch()
+        self._outer.begin_batch()
 
     def _geraft_end_batch(self, index: int) -> tuple[bytes, bool]:
         outcomes = self._check.outcomes or {}
-        self._user_code.end_batch()
+        if self._outer.end_batch():
+            self._user_code.report_variables()
         if outcomes and self._is_small and self._budget.has_time():
             with self._lock, self._budget:
                 if self._copy_small_state():

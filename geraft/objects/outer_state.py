@@ -54,12 +54,16 @@ class OuterState:
         self.changed: list[Variable] = []
 
     def begin_batch(self) -> None:
-        self._look()
         self._is_in_batch = True
+        if self._variables or self._names_count != sum(map(len, self._namespaces)):
+            self._look()
 
-    def end_batch(self) -> None:
-        self.changed += self._look()
+    def end_batch(self) -> bool:
+        """Return whether commands have changed any variable so far."""
         self._is_in_batch = False
+        if self._variables or self._names_count != sum(map(len, self._namespaces)):
+            self.changed += self._look()
+        return bool(self.changed)
 
     def check_large_values(self) -> None:
         """Compare the contents of the large values, too."""

@@ -12,7 +12,7 @@ The messages of refusals and failures are not compared, because their wording is
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any
 from zlib import crc32
 
@@ -55,6 +55,7 @@ class ReplayCheck:
         self._new_digests: dict[int, Digests] = {}
         self._last_digests: tuple[int, Digests] = 0, {}
         self._budget = TimeBudget(0.01)
+        self._pack: Callable[[Any], bytes] = msgpack.Packer(buf_size=1024).pack
         self.expect((), 0, "", is_alone=False)
 
     def expect(self, batches: Iterable[bytes], last_index: int, store_id: str, *, is_alone: bool) -> bool:
@@ -102,8 +103,7 @@ class ReplayCheck:
         if not self.outcomes and not self._new_digests:
             return b""
         digests, self._new_digests = self._new_digests, {}
-        packed: bytes = msgpack.packb((self.outcomes, digests), buf_size=1024)
-        return packed
+        return self._pack((self.outcomes, digests))
 
     # Replayed steps
 

@@ -82,7 +82,7 @@ class ReplicatedObject:
 
     Edits: After a crash, a node raises ClassEdited if the entries since its snapshot produce other outcomes than in
     their first run; see docs/objects.md. The messages of refusals and failures are not compared. The attributes of a
-    small state are compared after each batch of entries, as far as a hundredth of the time permits. Attributes that
+    small state are compared after each batch of entries, within half a percent of the time. Attributes that
     were added or removed are ignored, and so are all attributes of a class with its own snapshot().
 
     Snapshots before an edit: A node makes a snapshot when it stops. It also makes one when no command of the class has

@@ -42,9 +42,8 @@ class UserCode:
     def __bool__(self) -> bool:
         return bool(self.commands) or self.has_time_passed
 
-    def end_batch(self) -> None:
-        """Report the variables outside the object that the last entries have changed."""
-        self.outer.end_batch()
+    def report_variables(self) -> None:
+        """Warn about the variables outside the object that commands have changed."""
         for variable in self.outer.changed:
             self._warn_once(_describe_change(variable))
 

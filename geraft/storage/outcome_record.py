@@ -88,10 +88,12 @@ class OutcomeRecord:
     def append(self, last_entry: EntryId, body: bytes, *, is_durable: bool) -> None:
         """Write the block of a batch. After an error, call it again with the same block."""
         content = _HEAD.pack(len(body), last_entry.index, last_entry.term) + body
+        block = self._checksum(content) + content
         try:
             if self._descriptor is None or self._size_bytes > FILE_BYTES:
                 self._descriptor = self._begin_file()
-            write_all(self._descriptor, [self._checksum(content), content], self._size_bytes)
+            if os.pwrite(self._descriptor, block, self._size_bytes) < len(block):
+                write_all(self._descriptor, [block], self._size_bytes)
         except OSError as error:
             path = self._path(self._number)
             raise StorageFailed(f"{path} could not be written: {error}", path=path) from error
@@ -100,7 +102,7 @@ class OutcomeRecord:
             self._sync(self._number)
         else:
             self._unsynced.add(self._number)
-        self._size_bytes += _CHECKSUM_BYTES + len(content)
+        self._size_bytes += len(block)
 
     def _begin_file(self) -> int:
         """Delete the files that no replay needs, and return the descriptor of a new file."""

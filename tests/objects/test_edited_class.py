@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import subprocess
 import sys
@@ -389,14 +390,15 @@ def test_no_snapshot_while_idle(tmp_path: Path, monkeypatch: pytest.MonkeyPatch,
 
 
 def test_call_is_answered_only_after_its_outcome_is_recorded(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
-    write, failures = outcome_record.write_all, [OSError("disk full")]
+    write, failures = os.pwrite, [OSError("disk full")]
 
-    def fail_once(descriptor: int, pieces: list[bytes], offset: int) -> None:
-        write(descriptor, pieces[: 1 if failures else None], offset)
-        if failures:
+    def fail_once(descriptor: int, block: bytes, offset: int) -> int:
+        if failures and sys._getframe(1).f_globals is vars(outcome_record):
+            write(descriptor, block[:5], offset)
             raise failures.pop()
+        return write(descriptor, block, offset)
 
-    monkeypatch.setattr(outcome_record, "write_all", fail_once)
+    monkeypatch.setattr(os, "pwrite", fail_once)
     with machine.run_and_crash() as bank:
         bank.deposit("bob", 5)
         assert (bank.all(), failures) == ({"bob": 5}, [])

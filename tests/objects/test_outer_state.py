@@ -47,7 +47,7 @@ def test_variable_that_a_command_changes_is_named(definition: tuple[str, str], s
     code = UserCode(type(bank))
     code.outer.begin_batch()
     bank.close("bob")
-    code.end_batch()
+    code.outer.end_batch()
     with pytest.raises(Unserializable, match=f"the {named},"):
         code.check_restorable(bank, None)
 
@@ -64,7 +64,7 @@ def test_variables_that_the_rest_of_the_program_changes_are_no_state() -> None:
         names.setdefault("late", 0)  # the main thread goes on below geraft.open
         kind.hits += 1  # no command names it
         bank.close("bob")
-        code.end_batch()
+        code.outer.end_batch()
         kind.fee = kind.prices[-value] = names["rate"] = value
     code.check_restorable(bank, None)
     assert code.outer.changed == []
