@@ -521,6 +521,8 @@ class Applier(WorkerThread):
         if replies is not None:
             for proposal in work.proposals:
                 answer_calls(proposal, replies, work.first_index, some_failed=self._some_failed)
+        if self._user_class is not None:
+            self.on_outcomes()
         if self._wants_time:
             self._update_deadline()
         self._events.applied(work.last_index)
@@ -539,7 +541,6 @@ class Applier(WorkerThread):
             if outcomes and self.outcome_record is not None:
                 append = partial(self.outcome_record.append, batch.last_entry, outcomes, is_durable=has_failure)
                 self._retry_until_done("recording the outcome", append, batch.last_index)
-            self.on_outcomes()
 
     def _do_snapshot_work(self, item: Any) -> None:
         match item:
