@@ -24,6 +24,7 @@ user_code       UserCode: the user's methods, and whether a snapshot would keep 
 outer_state     OuterState: finds class attributes and global variables that commands change
 replay_check    ReplayCheck: compares a replay with the outcomes of the first run
 state_digests   the digests of the state that are part of this comparison
+exact_copy      ExactCopy: the copy in memory from which a failed call is undone
 default_hash    the state hash of a class that defines none
 omitted         log entries that an operator excludes on all nodes, as no node can apply them
 factory         creates the app for a node, and the object for a caller

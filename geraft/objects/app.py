@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from itertools import chain
+from pickle import PickleError
 from types import ModuleType
 from typing import Any
 from weakref import ref
@@ -45,21 +46,24 @@ from geraft.objects.calls import (
 )
 from geraft.objects.context import QUERY, TIME, Context
 from geraft.objects.default_hash import hash_attributes
+from geraft.objects.exact_copy import ExactCopy
 from geraft.objects.methods import Method
 from geraft.objects.omitted import OmittedEntries, add_omit_hint, omit_instructions
-from geraft.objects.replay_check import NO_RESULT, REFUSAL, Outcome, ReplayCheck
+from geraft.objects.replay_check import NO_RESULT, REFUSAL, Outcome, ReplayCheck, outcome_of
 from geraft.objects.replicated import RESERVED_NAMES, ReplicatedObject
 from geraft.objects.snapshots import (
     CHECKED_PARTS_MAX,
     GradualSnapshot,
     GradualStateHash,
     check_round_trip,
+    check_unshared,
     encode_context,
+    has_snapshot_methods,
     load,
     own_record_head,
     save,
 )
-from geraft.objects.state_digests import HASH, Digests, StateDigests, hash_digest
+from geraft.objects.state_digests import Digests, StateDigests
 from geraft.objects.user_code import UserCode
 from geraft.objects.values import DECODE_ERRORS, ClassMismatch, Malformed, Unserializable, has_part, unseal
 from geraft.objects.versions import why_level_too_low
@@ -80,6 +84,9 @@ REPLAYED_BYTES = 64 * 1024
 The next copy is made after this many bytes of commands, or after twice the size of the last copy if that is more. To
 undo a failed command, the node restores the copy and replays the commands since.
 """
+EXACT_COPY_BYTES_MAX = 4 * 1024 * 1024
+"""Maximum size of a state whose copy in memory is an ExactCopy. A larger state is encoded only once for both the copy
+and a snapshot."""
 SMALL_STATE_BYTES = 16 * 1024
 """Maximum size of a state that is also copied and digested after each batch of entries, as far as SMALL_STATE_SHARE
 permits. An undo then replays no acknowledged command, and a replay after a crash can compare the state."""
@@ -177,7 +184,8 @@ class ObjectApp(SimpleRaftApp):
         self._geraft_has_user_code = bool(self._user_code)
         self._geraft_command_index = 0
         self._time_index = 0  # the last entry for which the user's time_passed has run
-        self._digests = StateDigests(self._digest_hash)
+        self._is_plain = not has_snapshot_methods(kind)
+        self._digests = StateDigests(self._digest_hash, self.state_hash_version)
         self._check = ReplayCheck(self._name, self._digests)
         self._geraft_expect = self._check.expect
         self._budget = TimeBudget(SMALL_STATE_SHARE)
@@ -205,7 +213,7 @@ class ObjectApp(SimpleRaftApp):
         self._check.last_step = 0
         self._knows_any = copy is not None
         """Whether the state contains anything from the log."""
-        self._copy: Sequence[bytes] | None = None if copy is None else [copy]
+        self._copy: Sequence[bytes] | ExactCopy | None = None if copy is None else [copy]
         """The serialised state before the commands in `_older` and `_since`; None: the initial state."""
         self._since: list[Step] = []
         """The commands and log times that were applied since the last copy of the state.
@@ -249,6 +257,8 @@ class ObjectApp(SimpleRaftApp):
         with self._lock:
             if self._half_changed:
                 self._undo()
+            if self._check.last_index and self._is_small and self._check.has_failed(entry_index):
+                self._copy_small_state()  # as in the first run, so that the undo replays nothing
             self._context.begin(entry_index)
             self._newest = entry_index, request
             try:
@@ -317,7 +327,7 @@ class ObjectApp(SimpleRaftApp):
         if result is None:
             return NONE_RESULT, NO_RESULT
         answer = pack_result(method, result)
-        return answer, crc32(answer)
+        return answer, outcome_of(answer, result)
 
     def _geraft_way_out(self) -> str:
         return omit_instructions(*self._newest)
@@ -365,7 +375,7 @@ class ObjectApp(SimpleRaftApp):
                     room -= len(answers[-1])
                 else:
                     answers.append(pack_failure(LOST, f"{method.attribute} was applied, {MANY_LOST}"))
-                outcome = crc32(answers[-1], outcome)
+                outcome = outcome_of(answers[-1], result, outcome)
             except Refused as refused:
                 self._rejected_index = max(self._rejected_index, self._context.index)
                 answers.append(pack_failure(REFUSED, _shorten(str(refused))))
@@ -537,7 +547,7 @@ class ObjectApp(SimpleRaftApp):
             if gradual is None:
                 hash = self._state_hash(self._state, anew)
                 if not anew:  # after a difference, the nodes decide which state is right
-                    self._check.note_digests(hash_digest(self.state_hash_version, hash))
+                    self._check.note_digests(self._digests.of_hash(hash))
                 return hash
         self._is_hashing = True
 
@@ -553,16 +563,16 @@ class ObjectApp(SimpleRaftApp):
         with self._lock:
             if self._half_changed:
                 self._undo()
-            hash = hash_attributes(self._state, self._make)
-            self._check.note_digests({HASH: hash} if hash else {})
+            checksums: dict[str, int] = {}
+            hash = hash_attributes(self._state, self._make, checksums)
+            if hash is not None and self._is_plain:
+                self._check.note_digests(self._digests.of_checksums(checksums))
             return hash
 
     def _digest_hash(self, state: Any) -> Digests:
-        with contextlib.suppress(Exception):  # the next state check reports it
-            if self._state_hash is None:
-                return {HASH: hash_attributes(state, self._make)}
-            if not self._is_hashing:
-                return hash_digest(self.state_hash_version, self._state_hash(state, False))
+        if self._state_hash is not None and not self._is_hashing:
+            with contextlib.suppress(Exception):  # the next state check reports it
+                return self._digests.of_hash(self._state_hash(state, False))
         return {}
 
     # Outcomes; see UserClassApp and ReplayCheck
@@ -575,7 +585,7 @@ class ObjectApp(SimpleRaftApp):
         check, failure = self._check, b""
         if step in check.recorded:
             if (failure := check.kept_failure(step)) and not isinstance(outcome, bytes):
-                log.warning("%s failed in the first run, so it is undone", check.describe(step, done))
+                check.note_undone(step, done)
                 self._rejected_index = max(self._rejected_index, step)
                 self._undo()
             check.check_replayed(step, done, failure or outcome, self._state)
@@ -603,9 +613,18 @@ class ObjectApp(SimpleRaftApp):
             with self._lock, self._budget:
                 if self._copy_small_state():
                     digests = {} if self._user_code.has_snapshot else self._digests.of_attributes(self._state)
-                    self._check.note_digests(digests | self._digest_hash(self._state) if self._state_hash else digests)
+                    self._check.note_digests(digests | self._digest_hash(self._state))
         has_failure = self._rejected_index in outcomes and bytes in map(type, outcomes.values())
         return self._check.end_batch(index), has_failure
+
+    def _geraft_end_replay(self, snapshot_index: int, feed_indexes: Iterable[int]) -> bool:
+        if not self._check.is_overridden:
+            return False
+        try:
+            return self._geraft_wants_snapshot(snapshot_index, feed_indexes)
+        except (SnapshotFailed, Unserializable) as error:
+            self._check.check_without_snapshot(str(error))
+            return False
 
     def _geraft_wants_snapshot(self, snapshot_index: int, feed_indexes: Iterable[int]) -> bool:
         if max(self._geraft_command_index, self._time_index) <= snapshot_index:
@@ -665,14 +684,11 @@ class ObjectApp(SimpleRaftApp):
         """
         started = time.perf_counter()
         self._half_changed = True
-        if self._rebuild() and self._is_small and self._copy_small_state():
-            self._rebuild()  # values that were shared are now separate, whenever this node made its last copy
-        return time.perf_counter() - started
-
-    def _rebuild(self) -> bool:
-        """Restore the last copy of the state, and replay the steps since. Returns whether there were any."""
         index, omitted = self._context.index, self._context.omitted
-        self._use_state(self._make() if self._copy is None else load(self._make, self._name, b"".join(self._copy)))
+        if isinstance(self._copy, ExactCopy):
+            self._use_state(self._copy.load(self._make))
+        else:
+            self._use_state(load(self._make, self._name, b"".join(self._copy)) if self._copy else self._make())
         self._context.feature_level, self._context.omitted = self._copy_level, omitted
         try:
             for step in chain(self._older, self._since):
@@ -680,7 +696,7 @@ class ObjectApp(SimpleRaftApp):
         finally:
             self._context.index, self._half_changed = index, True
         self._half_changed = False
-        return bool(self._older or self._since)
+        return time.perf_counter() - started
 
     def _repeat(self, index: int, done: bytes | LogTime | int, first: Outcome) -> None:
         """Apply a step again for an undo, and compare its outcome."""
@@ -713,13 +729,15 @@ class ObjectApp(SimpleRaftApp):
         if self._renewal is not None or (self._copying is not None and self._copying() is not None):
             return False
         try:
-            copy = save(self._state, self._name, self._initial)
-        except Exception as error:  # the scheduled copy reports it
+            copy = self._whole_copy()
+            if not isinstance(copy, ExactCopy):
+                check_unshared(self._state, None)  # else the state after an undo would depend on this node's timing
+        except Exception as error:  # scheduled copies and snapshots report it
             if raised_by_signal_handler(error):
                 raise
             self._geraft_state_bytes = SMALL_STATE_BYTES + 1
             return False
-        self._copy, self._copy_level, self._geraft_state_bytes = [copy], self._context.feature_level, len(copy)
+        self._copy, self._copy_level, self._geraft_state_bytes = copy, self._context.feature_level, _size_of(copy)
         self._older, self._since = [], []
         return True
 
@@ -735,8 +753,10 @@ class ObjectApp(SimpleRaftApp):
                     return  # a snapshot is being made, which renews the copy
                 copying = self._begin_copy(check_hashes=False)
                 if copying is None:
-                    self._save()
+                    self._copy_at_once()
                 if self._copy_at_bytes < REPLAYED_BYTES:  # only while the state is small
+                    if isinstance(self._copy, ExactCopy):
+                        save(self._state, self._name, self._initial)
                     check_round_trip(self._state)
                 if copying is None:
                     return
@@ -756,19 +776,24 @@ class ObjectApp(SimpleRaftApp):
 
     # Snapshots
 
-    def _save(self) -> bytes:
-        """Copy the state at once."""
+    def _whole_copy(self, snapshot: bytes = b"") -> Sequence[bytes] | ExactCopy:
+        """Return a copy of the state for an undo. snapshot: the encoded state, if that is at hand."""
+        if self._is_plain and (len(snapshot) or self._geraft_state_bytes) <= EXACT_COPY_BYTES_MAX:
+            with contextlib.suppress(TypeError, PickleError):  # save() names the attribute
+                return ExactCopy(self._state)
+        return [snapshot or save(self._state, self._name, self._initial)]
+
+    def _copy_at_once(self, snapshot: bytes = b"") -> None:
         self._renewal = self._copying = None
-        copy = save(self._state, self._name, self._initial)
+        copy = self._whole_copy(snapshot)
         self._older = []
         self._since, since_bytes = [], self._since_bytes
-        self._renewed([copy], self._context.feature_level, since_bytes)
-        return copy
+        self._renewed(copy, self._context.feature_level, since_bytes)
 
-    def _renewed(self, copy: Sequence[bytes], level: int, since_bytes: int) -> None:
+    def _renewed(self, copy: Sequence[bytes] | ExactCopy, level: int, since_bytes: int) -> None:
         self._copy, self._copy_level = copy, level
         self._since_bytes -= since_bytes
-        size_bytes = self._geraft_state_bytes = sum(map(len, copy))
+        size_bytes = self._geraft_state_bytes = _size_of(copy)
         self._copy_at_bytes = max(min(2 * since_bytes + 1000, REPLAYED_BYTES), 2 * size_bytes)
 
     def _begin_copy(self, *, check_hashes: bool) -> GradualCopy | None:
@@ -816,7 +841,9 @@ class ObjectApp(SimpleRaftApp):
                 self._undo()
             if self._state_hash is not None and self._is_compared:
                 self._state_hash(self._state, True)  # a full hash detects changes outside of commands
-            return self._save()
+            snapshot = save(self._state, self._name, self._initial)
+            self._copy_at_once(snapshot)
+            return snapshot
 
     def _geraft_prepare_snapshot(self) -> bool:
         """Return whether a snapshot can begin without delaying commands.
@@ -866,6 +893,10 @@ class ObjectApp(SimpleRaftApp):
         raise NotImplementedError(
             "commands can't be folded without their times and indexes: the state is copied instead"
         )
+
+
+def _size_of(copy: Sequence[bytes] | ExactCopy) -> int:
+    return copy.size_bytes if isinstance(copy, ExactCopy) else sum(map(len, copy))
 
 
 def _lacks_global(error: BaseException) -> bool:

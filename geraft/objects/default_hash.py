@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import Callable
 from hashlib import blake2b
 from typing import Any
+from zlib import crc32
 
 import msgpack
 
@@ -20,10 +21,11 @@ from geraft.objects.snapshots import has_snapshot_methods, pieces_of
 from geraft.objects.values import Unserializable, pack
 
 
-def hash_attributes(state: Any, make: Callable[[], Any]) -> bytes | None:
+def hash_attributes(state: Any, make: Callable[[], Any], checksums: dict[str, int] | None = None) -> bytes | None:
     """Return a four-byte version followed by the hash of the object's attributes; None if they are not serialisable.
 
     make: a function that creates a new object of the same class.
+    checksums: a dict that gets checksum_of() for each attribute.
 
     The version begins with 0xFF, so that it differs from the version of any state_hash() that the class may define
     later.
@@ -35,11 +37,22 @@ def hash_attributes(state: Any, make: Callable[[], Any]) -> bytes | None:
         if has_snapshot_methods(type(state)):  # its bytes may differ for equal states, and its attributes may be caches
             new.restore(state.snapshot())
             state = new
-        for piece in pieces_of(vars(state), pack_comparably):
-            digest.update(piece)
+        for name, value in sorted(vars(state).items()):
+            checksum = checksum_of(name, value, digest.update)
+            if checksums is not None:
+                checksums[name] = checksum
     except (Unserializable, ValueError, TypeError, OverflowError, RecursionError):
         return None
     return version + digest.digest()
+
+
+def checksum_of(name: str, value: Any, on_piece: Callable[[bytes], object] = len) -> int:
+    """Return the CRC-32 of an attribute in its comparable encoding, and pass each piece of that to on_piece."""
+    checksum = 0
+    for piece in pieces_of({name: value}, pack_comparably):
+        on_piece(piece)
+        checksum = crc32(piece, checksum)
+    return checksum
 
 
 def _is_same(value: Any, other: Any) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dis
 import sys
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -10,11 +11,11 @@ from types import CodeType, FunctionType, ModuleType
 from typing import Any, NamedTuple
 from zlib import crc32
 
-from geraft.objects.registry import by_kind
-from geraft.objects.values import PLAIN, pack
+import msgpack
 
 CONTAINERS = (list, dict, set, deque, tuple, frozenset, bytearray)
-VALUE_MODULES = ("datetime", "decimal", "uuid")
+VALUE_MODULES = ("datetime", "decimal", "uuid", "fractions")
+NO_DATA = msgpack.packb(None)
 SMALL_BYTES = 1024
 """Maximum size of a value whose content is compared around each batch. A larger value is compared by its identity and
 length, and by its content only before a snapshot."""
@@ -32,13 +33,15 @@ class _Seen(NamedTuple):
     shape: tuple[int, int]
     size_bytes: int
     checksum: int
+    value: Any
 
 
 class OuterState:
     """Watches the data in those class attributes and global variables whose names occur in the commands, or in the
     application's functions and classes that the commands name.
 
-    Only a change between begin_batch() and end_batch() counts, so the rest of the program may set these variables.
+    Only a change between begin_batch() and end_batch() counts, and an assignment only if that code has one to this
+    name. So the rest of the program may set these variables.
 
     changed: the variables that commands have changed, in the order in which they were found.
     """
@@ -49,6 +52,8 @@ class OuterState:
         self._namespaces: list[Mapping[str, Any]] = []
         self._variables: dict[Variable, Mapping[str, Any]] = {}
         self._names_count = -1
+        self._assigned: set[Variable] = set()
+        self._classes: set[str] = set()  # the prefixes of their labels
         self._seen: dict[Variable, _Seen] = {}
         self._is_in_batch = False
         self.changed: list[Variable] = []
@@ -73,6 +78,7 @@ class OuterState:
 
     def _look(self, *, is_thorough: bool = False) -> list[Variable]:
         """Return the variables that have changed since the last call, unless they are in `changed` already."""
+        known_classes = self._classes
         if self._names_count != sum(map(len, self._namespaces)):  # a name was defined
             self._find_variables()
         changed = []
@@ -81,16 +87,22 @@ class OuterState:
             before = self._seen.get(variable)
             shape = id(value), len(value) if issubclass(type(value), CONTAINERS) else 0
             is_skipped = before and before.size_bytes > SMALL_BYTES and before.shape == shape and not is_thorough
-            if is_skipped or variable in self.changed or (content := _content_of(value)) is None:
+            if is_skipped or variable in self.changed:
                 continue
-            now = self._seen[variable] = _Seen(shape, len(content), crc32(content))
-            # A new global variable may be one that the module defines below geraft.open.
-            if before.checksum != now.checksum if before else variable.is_of_class:
+            content = self._content_of(value)
+            now = self._seen[variable] = _Seen(shape, len(content), crc32(content), value)
+            if before is None:  # a new global variable or class may be defined below geraft.open
+                is_changed = content != NO_DATA and variable.label.removesuffix(variable.name) in known_classes
+            else:
+                is_changed = before.checksum != now.checksum
+            if is_changed and (variable in self._assigned or (before is not None and before.value is value)):
                 changed.append(variable)
         return changed
 
     def _find_variables(self) -> None:
-        names = {"__init__", "__post_init__"}  # a call of a class does not name them
+        # The names of attributes, and of global variables. A call of a class does not name its __init__.
+        names: dict[bool, set[str]] = {True: {"__init__", "__post_init__"}, False: set()}
+        assigned: set[tuple[bool, str]] = set()
         owners: dict[int, tuple[str, Mapping[str, Any], bool]] = {}
         visited: dict[int, Any] = {}
         own_inits = [vars(base).get("__init__") for base in self._kind.__mro__]
@@ -99,16 +111,20 @@ class OuterState:
             for value in waiting:
                 visited[id(value)] = value
                 if type(value) is FunctionType and self._is_application(value.__globals__.get("__name__")):
-                    names.update(_names_in(value.__code__))
+                    for step in _steps_of(value.__code__):
+                        is_attribute = "GLOBAL" not in step.opname
+                        names[is_attribute].add(step.argval)
+                        if step.opname.startswith("STORE_"):
+                            assigned.add((is_attribute, step.argval))
                     owners[id(value.__globals__)] = "", value.__globals__, False
                 elif issubclass(type(value), type) and self._is_application(value.__module__):
                     owners[id(value)] = f"{value.__name__}.", vars(value), True
                 elif type(value) is ModuleType and self._is_application(value.__name__):
-                    owners[id(vars(value))] = f"{value.__name__}.", vars(value), False
+                    owners[id(value)] = f"{value.__name__}.", vars(value), False
             found = {
                 Variable(prefix + name, name, is_of_class): namespace
                 for prefix, namespace, is_of_class in owners.values()
-                for name in sorted(names)
+                for name in sorted(names[bool(prefix)])
                 if name in namespace
             }
             reached = [*waiting, *(namespace.get(variable.name) for variable, namespace in found.items())]
@@ -119,8 +135,26 @@ class OuterState:
                 if id(code) not in visited and not any(code is init for init in own_inits)
             ]
         self._variables = {one: namespace for one, namespace in found.items() if not _code_in(namespace.get(one.name))}
+        self._assigned = {one for one in self._variables if (one.label != one.name, one.name) in assigned}
         self._namespaces = [namespace for _, namespace, _ in owners.values()]
         self._names_count = sum(map(len, self._namespaces))
+        self._classes = {prefix for prefix, _, is_of_class in owners.values() if is_of_class}
+
+    def _content_of(self, value: Any) -> bytes:
+        """Return bytes that change with the value's data. The objects of libraries, such as loggers, have none."""
+        try:
+            content: bytes = msgpack.packb(value, default=self._data_of, buf_size=1024)
+        except Exception:  # it may contain itself, and another thread may change it
+            return b"%d items" % len(value) if issubclass(type(value), CONTAINERS) else NO_DATA
+        return content
+
+    def _data_of(self, value: Any) -> Any:
+        kind = type(value)
+        if issubclass(kind, CONTAINERS):
+            return list(value)
+        if kind in (int, count) or kind.__module__ in VALUE_MODULES:
+            return repr(value)
+        return getattr(value, "__dict__", None) if self._is_application(kind.__module__) else None
 
     def _is_application(self, module: object) -> bool:
         """Return whether the module belongs to the application, and not to geraft or a library."""
@@ -146,22 +180,9 @@ def _code_in(value: Any) -> list[Any]:
     return [value] if kind is ModuleType else []
 
 
-def _names_in(code: CodeType) -> Iterator[str]:
-    yield from code.co_names
+def _steps_of(code: CodeType) -> Iterator[dis.Instruction]:
+    """Yield the instructions that name an attribute or a global variable, also those of inner functions."""
+    yield from (step for step in dis.get_instructions(code) if step.opcode in dis.hasname)
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
-            yield from _names_in(constant)
-
-
-def _content_of(value: Any) -> bytes | None:
-    """Return bytes that change with the value; None if the value is no data, such as a connection or a logger."""
-    kind = type(value)
-    if kind is count:
-        return repr(value).encode()
-    is_container = issubclass(kind, CONTAINERS)
-    if not (is_container or kind in PLAIN or kind in by_kind or kind.__module__ in VALUE_MODULES):
-        return None
-    try:
-        return pack(dict(value) if issubclass(kind, dict) else value)
-    except Exception:  # it may hold any object, and another thread may change it
-        return b"%d items" % len(value) if is_container else None
+            yield from _steps_of(constant)

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from typing import Any
 from zlib import crc32
 
@@ -21,8 +22,10 @@ import msgpack
 from geraft.app import LogTime
 from geraft.common.logs import Logger
 from geraft.errors import ClassEdited
-from geraft.objects.calls import method_names
+from geraft.objects.calls import RESULT, method_names
+from geraft.objects.default_hash import pack_comparably
 from geraft.objects.state_digests import Digests, StateDigests
+from geraft.objects.values import DATACLASS
 from geraft.replicated.background_work import TimeBudget
 
 log = Logger(__name__)
@@ -37,6 +40,17 @@ DIGEST_SECONDS = 1.0
 Outcome = int | bytes
 
 
+def outcome_of(answer: bytes, result: Any, before: int = 0) -> int:
+    """Return the outcome of a call that has returned. before: the outcome of the earlier calls of its batch.
+
+    Fields of dataclasses count only if they differ from their defaults, so that a field may be added.
+    """
+    if DATACLASS in answer and answer[0] == RESULT:
+        with suppress(Exception):
+            answer = pack_comparably(result)
+    return crc32(answer, before)
+
+
 class ReplayCheck:
     """Collects the outcomes of new steps, and compares replayed steps with their first run. For one thread at a time.
 
@@ -44,6 +58,7 @@ class ReplayCheck:
     last_index: the last entry of the replay after a restart; 0 once that entry is applied.
     recorded: the outcomes of the first run, by step.
     outcomes: the outcomes of the new steps in this batch of entries; None if no node applies entries.
+    is_overridden: whether the replay has kept a failure or accepted outcomes against what the code does now.
     last_step: the step that has produced the present state; 0 if that is unknown, or if the step was replayed.
     """
 
@@ -56,15 +71,17 @@ class ReplayCheck:
         self._last_digests: tuple[int, Digests] = 0, {}
         self._budget = TimeBudget(0.01)
         self._pack: Callable[[Any], bytes] = msgpack.Packer(buf_size=1024).pack
+        self._undone = ""
+        self.is_overridden = False
         self.expect((), 0, "", is_alone=False)
 
-    def expect(self, batches: Iterable[bytes], last_index: int, store_id: str, *, is_alone: bool) -> bool:
+    def expect(self, batches: Iterable[bytes], last_index: int, store_id: str, *, is_alone: bool) -> None:
         """Load the record of the entries that will be replayed; see UserClassApp._geraft_expect.
 
         If the node is alone, a call that had failed is undone if it succeeds now. With other members that would be
         unsafe, because a member that has not applied the entry yet would keep its effect.
         """
-        self.last_index = last_index
+        self.last_index = self._recorded_index = last_index
         self.recorded: dict[int, Outcome] = {}
         self._recorded_digests: dict[int, Digests] = {}
         for batch in batches:
@@ -76,11 +93,11 @@ class ReplayCheck:
         self._last_digested = max(self._recorded_digests, key=lambda step: (abs(step), step), default=0)
         self._budget.grant(DIGEST_SECONDS if last_index else 0.0)
         self._store_mark = f"{crc32(store_id.encode()):08x}"
-        self._accepted_index = min(self._read_accepted_index(), last_index)
+        self._accepted_index = self._read_accepted_index()
         self._failures_kept_until = last_index if is_alone else self._accepted_index
-        if is_accepted := any(abs(step) <= self._accepted_index for step in self.recorded):
+        if any(abs(step) <= self._accepted_index for step in self.recorded):
+            self.is_overridden = True
             log.warning("the entries up to %d are applied again unchecked, as %s says", self._accepted_index, VARIABLE)
-        return is_accepted or any(map(self.kept_failure, self.recorded))
 
     def _read_accepted_index(self) -> int:
         """Return the entry up to which the operator has accepted other outcomes for this store; 0 for none."""
@@ -99,7 +116,7 @@ class ReplayCheck:
     def end_batch(self, index: int) -> bytes:
         """Return the record of the batch of entries that ends at index; b"" if there is nothing to record."""
         if 0 < self.last_index <= index:
-            self.expect((), 0, "", is_alone=False)
+            self.last_index, self.recorded, self._recorded_digests = 0, {}, {}
         if not self.outcomes and not self._new_digests:
             return b""
         digests, self._new_digests = self._new_digests, {}
@@ -107,10 +124,29 @@ class ReplayCheck:
 
     # Replayed steps
 
+    def has_failed(self, step: int) -> bool:
+        return isinstance(self.recorded.get(step), bytes)
+
     def kept_failure(self, step: int) -> bytes:
         """Return the answer of the step if it has failed, and must stay failed whatever it does now; otherwise b""."""
         first = self.recorded[step]
         return first if isinstance(first, bytes) and abs(step) <= self._failures_kept_until else b""
+
+    def note_undone(self, step: int, done: bytes | LogTime) -> None:
+        """Note that a step with a kept failure does not fail now."""
+        log.warning("%s failed in the first run, so it is undone", self._describe(step, done))
+        self.is_overridden = True
+        if abs(step) > self._accepted_index:
+            self._undone = self._undone or self._describe(step, done)
+
+    def check_without_snapshot(self, reason: str) -> None:
+        """Raise ClassEdited if the node has undone a step by itself, as a new member would apply that step from the
+        log. reason: why no snapshot can replace the log."""
+        if self._undone:
+            raise self._error(
+                f"{self._undone} succeeds now, but failed in the first run, and no snapshot can be made ({reason})"
+            )
+        log.warning("a new member may get another state than this node, as no snapshot can be made: %s", reason)
 
     def check_replayed(self, step: int, done: bytes | LogTime, outcome: Outcome, state: Any) -> None:
         """Raise ClassEdited if a step has produced something else than before the restart."""
@@ -123,27 +159,27 @@ class ReplayCheck:
             with self._budget:
                 difference = self._digests.find_difference(digests, state)
         if difference:
-            raise ClassEdited(
-                f"{self.describe(step, done)} {difference}, so applying the log again would change what callers were"
-                " told. The code was edited, or depends on more than the object and its arguments, such as a clock, the"
-                " order of a set, or set-up that follows geraft.open. Nothing is lost: start the node once with the"
-                " earlier code, and stop it cleanly. To apply the log with the present code instead, except for the"
-                f" calls that failed, set {VARIABLE}={self.last_index}-{self._store_mark}"
-            )
+            raise self._error(f"{self._describe(step, done)} {difference}")
 
     def check_repeated(self, step: int, done: bytes | LogTime, first: Outcome, again: Outcome, state: Any) -> None:
         """Raise ClassEdited if a step has produced something else in the undo of a later step."""
         difference = _compare(first, again)
         if step == self._last_digests[0]:
             difference = difference or self._digests.find_difference(self._last_digests[1], state)
-        if difference:
-            raise ClassEdited(
-                f"a failed call can't be undone, because {self.describe(step, done)} {difference}. The code was edited"
-                " while the node ran, or depends on more than the object and its arguments. Nothing is lost: start the"
-                " node again with the earlier code"
-            )
+        if difference and abs(step) > self._accepted_index:
+            index = max(self._recorded_index, abs(self.last_step))
+            raise self._error(f"a failed call can't be undone: {self._describe(step, done)} {difference}", index)
 
-    def describe(self, step: int, done: bytes | LogTime) -> str:
+    def _error(self, difference: str, accepted_index: int = 0) -> ClassEdited:
+        return ClassEdited(
+            f"{difference}. The code was edited, or depends on more than the object and its arguments, such as a clock,"
+            " the order of a set, a query that changes the object, or set-up that follows geraft.open. Nothing is lost:"
+            " after an edit, start the node once with the earlier code, and stop it cleanly. To apply the log with the"
+            " present code instead, which may change what callers were told,"
+            f" set {VARIABLE}={accepted_index or self._recorded_index}-{self._store_mark}"
+        )
+
+    def _describe(self, step: int, done: bytes | LogTime) -> str:
         """Name the step's methods and entry. The arguments are left out, as they may be secret."""
         return f"{method_names(done) if isinstance(done, bytes) else self._name + '.time_passed'} in entry {abs(step)}"
 

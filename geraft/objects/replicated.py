@@ -72,7 +72,8 @@ class ReplicatedObject:
     an unsupported type. Attributes that a command sets are checked only from time to time: the node then logs an error,
     and `geraft status` shows the problem once a snapshot has failed.
 
-    Failures: To undo a call that raised, a node restores its last copy in memory and repeats the commands since. If
+    Failures: To undo a call that raised, a node restores its last copy in memory and repeats the commands since. For a
+    state above 4 MiB or a class with its own snapshot(), that copy is a snapshot, which separates shared values. If
     time_passed raises, the error is logged and its changes are undone.
 
     State checks: Without state_hash, nodes compare hashes of the attributes, but only after new entries or a restart,

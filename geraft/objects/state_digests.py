@@ -7,20 +7,13 @@ from contextlib import suppress
 from typing import Any
 from zlib import crc32
 
-from geraft.core.entries import HASH_VERSION_BYTES
-from geraft.objects.default_hash import pack_comparably
+from geraft.objects.default_hash import checksum_of
+from geraft.objects.registry import by_name
 
 HASH = ""
-"""The name of the digest that is a state hash with its version. All other names are those of attributes."""
+"""The name of the digest that is the class's own state hash. All other names are those of attributes."""
 
 Digests = dict[str, Any]
-
-
-def hash_digest(version: int, hash: object) -> Digests:
-    """Return the digest for a result of the class's own state_hash."""
-    if not isinstance(hash, bytes):
-        return {}
-    return {HASH: version.to_bytes(HASH_VERSION_BYTES, "big") + crc32(hash).to_bytes(4, "big")}
 
 
 class StateDigests:
@@ -30,24 +23,34 @@ class StateDigests:
     have no digest, as they may be caches.
 
     digest_hash: a function that returns the digest HASH of a state; an empty dict if there is none.
+    hash_version: the class's state_hash_version.
     """
 
-    def __init__(self, digest_hash: Callable[[Any], Digests]) -> None:
+    def __init__(self, digest_hash: Callable[[Any], Digests], hash_version: int) -> None:
         self._digest_hash = digest_hash
+        fields = sorted((name, registered.fields) for name, registered in by_name.copy().items() if registered.fields)
+        self._hash_format = crc32(repr((hash_version, fields)).encode())  # a new field may change the hash
         self._first: dict[str, int] = {}
 
     def begin(self, state: Any) -> None:
         """Take the attributes of a new or restored state as unchanged."""
         self._first = _checksums_of(state)
 
+    def of_hash(self, hash: object) -> Digests:
+        """Return the digest for a result of the class's own state_hash: a number for its format, and its checksum."""
+        return {HASH: (self._hash_format, crc32(hash))} if isinstance(hash, bytes) else {}
+
     def of_attributes(self, state: Any) -> Digests:
-        return {name: (now, now != self._first.get(name)) for name, now in _checksums_of(state).items()}
+        return self.of_checksums(_checksums_of(state))
+
+    def of_checksums(self, checksums: dict[str, int]) -> Digests:
+        return {name: (now, now != self._first.get(name)) for name, now in checksums.items() if name[:1] != "_"}
 
     def find_difference(self, recorded: Digests, state: Any) -> str:
         """Describe how the state differs from the recorded one; "" if it does not.
 
         Added and removed attributes are no difference. Neither is another initial value that no command has changed,
-        or a hash of another version.
+        or a hash of another format.
         """
         present = self.of_attributes(state) if recorded.keys() - {HASH} else {}
         for name in sorted(recorded.keys() & present.keys()):
@@ -55,7 +58,7 @@ class StateDigests:
             if checksum != now and (was_changed or is_changed):
                 return f"leaves another value in the attribute {name} than in the first run"
         hash = self._digest_hash(state).get(HASH) if HASH in recorded else None
-        if hash and hash != recorded[HASH] and hash.startswith(recorded[HASH][:HASH_VERSION_BYTES]):
+        if hash and hash[0] == recorded[HASH][0] and hash[1] != recorded[HASH][1]:
             return "leaves a state with another hash than in the first run"
         return ""
 
@@ -65,5 +68,5 @@ def _checksums_of(state: Any) -> dict[str, int]:
     for name, value in vars(state).items():
         if not name.startswith("_"):
             with suppress(Exception):  # snapshots report a value that can't be stored
-                checksums[name] = crc32(pack_comparably(value))
+                checksums[name] = checksum_of(name, value)
     return checksums

@@ -166,7 +166,7 @@ _CONTAINERS: dict[type, tuple[int, Callable[[Any, Callable[[Any], bytes]], list[
 constructor.
 """
 
-INTEGER, ENUM, _DATACLASS = 1, 32, 33
+INTEGER, ENUM, DATACLASS = 1, 32, 33
 SETS = frozenset(_CONTAINERS[kind][0] for kind in (set, frozenset))
 """The MessagePack extension codes of the containers whose items become hash keys. In an OrderedDict, the key is the
 first item of each pair."""
@@ -287,7 +287,7 @@ def _add_defaults(made: Any, fields: Iterable[str]) -> None:
 def make_container(code: int, parts: Any) -> Any:
     """Build the container that has this MessagePack extension code from its decoded items. Raises Malformed for an
     unknown code."""
-    container = _make if code == _DATACLASS else _container_by_code.get(code)
+    container = _make if code == DATACLASS else _container_by_code.get(code)
     if container is None or type(parts) is not list:
         raise Malformed("an extension that geraft does not write")
     return container(parts)
@@ -341,7 +341,7 @@ class _Level:
         if container is not None:
             return msgpack.ExtType(container[0], inner.pack(container[1](value, inner.pack)))
         assert registered is not None
-        return msgpack.ExtType(_DATACLASS, inner.pack(_fields_of(value, registered)))
+        return msgpack.ExtType(DATACLASS, inner.pack(_fields_of(value, registered)))
 
     def read_extension(self, code: int, packed: bytes) -> Any:
         flat = flat_by_code.get(code)

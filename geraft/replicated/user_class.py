@@ -24,10 +24,10 @@ class UserClassApp(Protocol):
     _geraft_state_bytes: int
     """The size of the state when it was last encoded."""
 
-    def _geraft_expect(self, batches: Iterable[bytes], last_index: int, store_id: str, *, is_alone: bool) -> bool:
+    def _geraft_expect(self, batches: Iterable[bytes], last_index: int, store_id: str, *, is_alone: bool) -> None:
         """Compare the entries up to last_index with their first run. The app raises ClassEdited at one that differs.
 
-        Called once, at the start. Return whether another node could compute a different state from these entries.
+        Called once, at the start.
 
         batches: what _geraft_end_batch has returned for these entries.
         is_alone: whether the cluster has no other member.
@@ -39,6 +39,10 @@ class UserClassApp(Protocol):
     def _geraft_end_batch(self, index: int) -> tuple[bytes, bool]:
         """Note that the entries up to index are applied. Return their outcomes for the record, or b"" if there are
         none, and whether a call has failed."""
+
+    def _geraft_end_replay(self, snapshot_index: int, feed_indexes: Iterable[int]) -> bool:
+        """Return whether the node must make a snapshot, as another node could compute a different state from the
+        replayed entries. Raises ClassEdited. The arguments are those of _geraft_wants_snapshot."""
 
     def _geraft_wants_snapshot(self, snapshot_index: int, feed_indexes: Iterable[int]) -> bool:
         """Return whether a snapshot would spare the user's code a replay. Raise an error if it would lose data.

@@ -1,7 +1,7 @@
 """OutcomeRecord: the files in which a node keeps the outcomes of the entries that it has applied.
 
 A restarted node compares its replay with them (objects/replay_check.py, which also defines the bodies). The files are
-named outcomes-1, outcomes-2 and so on, and lie beside the snapshots. Each start and each FILE_BYTES begin a new file.
+named outcomes-1, outcomes-2 and so on, and lie beside the snapshots. A file ends after FILE_BYTES, or at damage.
 A file is a sequence of blocks, one for each batch of applied entries, with big-endian numbers:
 
 checksum  4 bytes: the CRC-32 of the store id and the rest of the block, so the blocks of another store are ignored
@@ -30,7 +30,7 @@ log = Logger(__name__)
 FILE_NAME = re.compile(r"outcomes-(\d+)")
 FILE_BYTES = 256 * 1024
 FINGERPRINTS_FILE = "applied-code.json"
-"""The file that release 0.3.0 kept for the same purpose. It is deleted with the first write."""
+"""The file that release 0.3.0 kept for the same purpose. It is deleted whenever a file is begun."""
 _HEAD = struct.Struct(">IQQ")
 _CHECKSUM_BYTES = 4
 
@@ -63,7 +63,7 @@ class OutcomeRecord:
             for number in sorted(int(found[1]) for found in map(FILE_NAME.fullmatch, names) if found):
                 self._number, self._last_indexes[number] = number, 0
                 for entry, body in self._blocks_in(self._path(number)):
-                    self._last_indexes[number] = entry.index
+                    self._last_indexes[number] = max(self._last_indexes[number], entry.index)
                     yield entry, body
         except OSError as error:
             raise StorageFailed(f"the outcomes of applied entries can't be read: {error}") from error
@@ -79,6 +79,7 @@ class OutcomeRecord:
                 break
             yield EntryId(term, index), content[body_at:end]
             at = end
+        self._size_bytes = at if at == len(content) else FILE_BYTES + 1
         if at < len(content):
             log.warning("%s is unreadable from byte %d on, so some entries may be replayed unchecked", path, at)
 
@@ -90,14 +91,17 @@ class OutcomeRecord:
         content = _HEAD.pack(len(body), last_entry.index, last_entry.term) + body
         block = self._checksum(content) + content
         try:
-            if self._descriptor is None or self._size_bytes > FILE_BYTES:
+            if not self._number or self._size_bytes > FILE_BYTES:
                 self._descriptor = self._begin_file()
+            elif self._descriptor is None:
+                self._descriptor = open_file(self._path(self._number), os.O_WRONLY)
             if os.pwrite(self._descriptor, block, self._size_bytes) < len(block):
                 write_all(self._descriptor, [block], self._size_bytes)
         except OSError as error:
             path = self._path(self._number)
             raise StorageFailed(f"{path} could not be written: {error}", path=path) from error
-        self._last_indexes[self._number] = last_entry.index
+        if self._last_indexes[self._number] < last_entry.index:
+            self._last_indexes[self._number] = last_entry.index
         if is_durable:
             self._sync(self._number)
         else:
@@ -117,6 +121,7 @@ class OutcomeRecord:
             os.unlink(os.path.join(self._directory, FINGERPRINTS_FILE))
         descriptor = open_file(self._path(self._number + 1), os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
         self._number, self._size_bytes = self._number + 1, 0
+        self._last_indexes[self._number] = 0
         return descriptor
 
     def sync(self) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shutil
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from itertools import count
 from pathlib import Path
@@ -13,7 +13,7 @@ import pytest
 
 import geraft
 from geraft.errors import CommandFailed, Refused
-from geraft.testing.cluster import free_addresses
+from geraft.testing.cluster import free_addresses, wait_until
 
 BANK = """
 import geraft
@@ -61,7 +61,7 @@ def source_with(*edits: tuple[str, str]) -> str:
 
 def bank_class(*edits: tuple[str, str]) -> Any:
     names: dict[str, Any] = {"__name__": "edited bank"}
-    exec(source_with(*edits), names)
+    exec(compile(source_with(*edits), "<bank>", "exec", dont_inherit=True), names)
     return names["Bank"]
 
 
@@ -92,9 +92,13 @@ class Machine:
 
     def crash(self) -> None:
         """Go on with a copy of the files as they are now. The node must be idle, and still has to be stopped."""
-        crashed = next(self._directories)
-        shutil.copytree(self.directory, crashed, ignore=lambda at, names: _no_files(Path(at), names))
-        self.directory = crashed
+
+        def copy() -> Path | None:  # a snapshot may be recorded or deleted meanwhile
+            crashed, before = next(self._directories), _listing(self.directory)
+            shutil.copytree(self.directory, crashed, ignore=lambda at, names: _no_files(Path(at), names))
+            return crashed if _listing(self.directory) == before else None
+
+        self.directory = wait_until("a copy of unchanging files", lambda: _unless_deleted(copy))
 
     @contextmanager
     def run_and_crash(self, *edits: tuple[str, str]) -> Iterator[Any]:
@@ -112,6 +116,17 @@ class Machine:
             storage.close()
         files = {path.name: path.read_bytes() for path in self.directory.glob("snapshots/[!.]*")}
         return state, entries, files
+
+
+def _listing(directory: Path) -> list[tuple[Path, int, int]]:
+    return [(path, path.stat().st_size, path.stat().st_mtime_ns) for path in sorted(directory.rglob("*"))]
+
+
+def _unless_deleted(copy: Callable[[], Path | None]) -> Path | None:
+    try:
+        return copy()
+    except (FileNotFoundError, shutil.Error):
+        return None
 
 
 def _no_files(directory: Path, names: list[str]) -> list[str]:

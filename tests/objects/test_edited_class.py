@@ -262,11 +262,100 @@ def test_rule_20_undo_that_would_change_a_result_stops_the_node(machine: Machine
         with pytest.raises(OutcomeUnknown):
             bank.close("ann")
         wait_until("the node to stop", lambda: not bank.node.running)
-        with pytest.raises(NodeStopped, match="can't be undone, because " + DEPOSIT) as stopped:
+        with pytest.raises(NodeStopped, match="can't be undone: " + DEPOSIT) as stopped:
             bank.all()
         assert isinstance(stopped.value.cause, ClassEdited)
     with machine.run(LARGE) as bank:
         assert bank.all() == {"bob": 300}
+
+
+CLOSE = "del self.balances[account]"
+
+
+@pytest.mark.parametrize("base", [(), (LARGE,)])
+def test_undo_keeps_shared_values_and_time_zones(machine: Machine, base: Any) -> None:
+    first = (
+        "super().__init__()",
+        "super().__init__(); self.a = self.b = []; self.at = datetime(2026, 3, 1, tzinfo=ZONE)",
+    )
+    imports = "LIMIT =", "from datetime import *; import zoneinfo; ZONE = zoneinfo.ZoneInfo('Europe/Berlin')\nLIMIT ="
+    change = CLOSE, "self.a.append(1); self.at += timedelta(20); return len(self.b), self.at.isoformat()"
+    with machine.run_and_crash(*base, first, imports, change) as bank:
+        for _ in range(3):
+            bank.close("bob")
+        use(bank)
+    with machine.run(*base, first, imports, change) as bank:
+        assert bank.close("bob") == (4, "2026-05-20T00:00:00+02:00")
+
+
+def test_operator_can_accept_an_undo_that_differs(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+    edits = LARGE, (CLOSE, "return __import__('uuid').uuid4()")
+    with machine.run(*edits) as bank:
+        bank.deposit("bob", 5)
+        bank.close("bob")
+        bank.close("bob")
+        with pytest.raises(OutcomeUnknown):
+            bank.deposit("ann", 1)
+        wait_until("the node to stop", lambda: not bank.node.running)
+        with pytest.raises(NodeStopped) as stopped:
+            bank.all()
+    monkeypatch.setenv(VARIABLE, str(stopped.value).rpartition(f"{VARIABLE}=")[2])
+    with machine.run(*edits) as bank:
+        assert bank.all() == {"bob": 5}
+
+
+@pytest.mark.parametrize("base", [(), (STRUCTURES,)])
+def test_dataclass_may_gain_a_field_after_a_crash(machine: Machine, base: Any, tmp_path: Path) -> None:
+    def with_fields(fields: str) -> tuple[tuple[str, str], ...]:
+        declared = f"@geraft.register_type(name={tmp_path.name!r})\n@dataclasses.dataclass\nclass Note:\n    {fields}"
+        stored = "self.dict('d')[account]" if base else "self.note"
+        return (
+            *base,
+            ("LIMIT =", f"import dataclasses\n{declared}\nLIMIT ="),
+            (CLOSE, f"{stored} = Note(account); return [Note(account)]"),
+        )
+
+    with machine.run_and_crash(*with_fields("text: object")) as bank:
+        bank.close("bob")
+        bank.close.many([("ann",)])
+    with machine.run(*with_fields("text: object; page: object = 0")) as bank:
+        assert bank.close("eve")[0].page == 0
+
+
+def test_attributes_are_compared_at_the_state_checks_of_a_cluster(tmp_path: Path) -> None:
+    members = dict(zip(("n1", "n2"), free_addresses(2), strict=True))
+    first, second = (Machine(tmp_path, id, members) for id in members)
+    base = LARGE, ("self.padding", "self._started = id(self); self.padding")
+    with first.run(*base) as bank, second.run(*base):
+        index = bank.with_options(timeout_seconds=30).deposit.commit("bob", 5)
+        parts = bank.node.raft_node._runtime.parts
+        bank.wait_until_applied(index)
+        parts.applier.run(lambda: parts.app.app._geraft_default_hash(), 10, TimeoutError)  # as a state check does
+        bank.wait_until_applied(bank.close.commit("bob"))
+        first.crash()
+    with pytest.raises(ClassEdited, match="another value in the attribute balances"):
+        first.run(*base, FEE)
+    first.run(*base).node.stop()
+
+
+def test_rule_20_single_node_keeps_a_failure_only_if_a_snapshot_can_replace_it(machine: Machine) -> None:
+    with machine.run() as bank:
+        bank.deposit("bob", 1)
+        list(bank.node.feed("mail", timeout_seconds=0.1))  # this consumer has not seen the failure
+        use(bank)
+    with pytest.raises(ClassEdited, match=r"succeeds now, but failed .* \(a feed has not confirmed"):
+        machine.run(FIX)
+
+
+def test_member_with_a_feed_gets_entries_instead_of_a_snapshot_after_a_restart(machine: Machine) -> None:
+    with machine.run() as bank:
+        index = bank.deposit.commit("bob", 1)
+        list(bank.node.feed("mail", timeout_seconds=0.1))
+        later = bank.deposit.commit("bob", 2)
+        bank.all()
+    with machine.run() as bank:
+        raft = bank.node.raft_node._runtime.parts.raft
+        assert index <= raft.sendable_after < later <= raft.snapshot.index
 
 
 def test_earlier_code_may_stay_as_a_version(machine: Machine) -> None:
@@ -349,6 +438,7 @@ def test_restarts_keep_few_snapshots_and_make_none_without_commands(machine: Mac
     assert balances == {"bob": 4}
     assert indexes[0] == 0 < indexes[1] < indexes[2] < indexes[3] < indexes[4] == indexes[5]
     assert len(list((machine.directory / "snapshots").glob("snapshot-*"))) == 2
+    assert len(list((machine.directory / "snapshots").glob("outcomes-*"))) == 1
 
 
 def test_commands_of_structures_cause_no_snapshot(machine: Machine) -> None:

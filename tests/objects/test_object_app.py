@@ -261,7 +261,7 @@ def test_failed_undo_is_repeated_before_the_next_operation(
         raise MemoryError
 
     with monkeypatch.context() as patched:
-        patched.setattr(app_module, "load", no_memory)
+        patched.setattr(app_module.ExactCopy, "load", no_memory)
         for _ in range(2):
             with pytest.raises(MemoryError):
                 bank.transfer("ann", "nobody", 5)

@@ -37,6 +37,7 @@ ORDER = "class Order:\n    last = 0\n    def __init__(self): Order.last += 1"
         (in_class("seats = [0] * 5000"), "self.seats[7] += 1", "class attribute Bank.seats"),
         (in_class("ids = __import__('itertools').count()"), "next(self.ids)", "class attribute Bank.ids"),
         (in_class("n = 0\n    @classmethod\n    def next(cls): cls.n += 1"), "self.next()", "class attribute Bank.n"),
+        (in_class("class Ledger: pass\n    ledger = Ledger()"), "self.ledger.last = 1", "class attribute Bank.ledger"),
         (in_module(ORDER), "Order()", "class attribute Order.last"),
         (in_module("items = collections.defaultdict(int, a=0)"), "items['a'] += 1", "global variable items"),
         (in_module("n = 0\ndef count():\n    global n\n    n += 1"), "count()", "global variable n"),
@@ -57,11 +58,17 @@ def test_variables_that_the_rest_of_the_program_changes_are_no_state() -> None:
         in_class("fee = 1; prices = dict.fromkeys(range(1000)); hits = 0; client = None"),
         in_module("rate = 1"),
     )
-    kind = bank_class(*definitions, (CLOSE, "Bank.client = object(); return self.fee, self.prices, rate, late"))
+    kind = bank_class(
+        *definitions,
+        (CLOSE, "Bank.client = object(); return self.fee, self.prices, rate, self.balances, late, Tax.PERCENT"),
+    )
     bank, code, names = kind(), UserCode(kind), kind.close.function.__globals__
     for value in (2, 3):
         code.outer.begin_batch()
         names.setdefault("late", 0)  # the main thread goes on below geraft.open
+        names.setdefault("Tax", type("Tax", (), {"__module__": kind.__module__, "PERCENT": 19}))
+        kind.fee += 1  # no command assigns it
+        names["balances"] = [value]  # only an attribute of this name is used
         kind.hits += 1  # no command names it
         bank.close("bob")
         code.outer.end_batch()

@@ -121,7 +121,7 @@ def check_history(program: Program, base: Any, attribute: str, runs: list[Any]) 
             assert numbers is not None
             with machine.open(class_of(program, base, attribute)) as opened:
                 assert opened.read() == numbers
-                if any(call.outcome == "failed" for call in calls):  # the node makes this snapshot itself
+                if any(call.outcome == "failed" for call in calls):  # the node may make this snapshot itself
                     actions = ["snapshot", *actions]
                 for action in actions:
                     if action == "snapshot":

@@ -353,6 +353,11 @@ class Applier(WorkerThread):
         """The ClusterState after the last applied entry. Other threads may use only its members marked "any thread"."""
         return self._cluster_state
 
+    @property
+    def feed_indexes(self) -> list[int]:
+        """The saved positions of the consumers of feeds. On the applier's thread."""
+        return [mark.index for mark in self._cluster_state.feeds.records]
+
     def start(
         self, threads: ThreadBackend = NATIVE_THREADS, queue: SimpleQueue[Any] | CooperativeQueue | None = None
     ) -> None:

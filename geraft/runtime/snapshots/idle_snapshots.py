@@ -43,6 +43,7 @@ class IdleSnapshots:
         self._is_look_pending = False
         self._command_index = 0
         self._commanded_at = 0.0
+        self._covered_index = 0  # the last command that a requested snapshot includes
         self._error = ""
 
     def run(self) -> None:
@@ -66,19 +67,24 @@ class IdleSnapshots:
         manager.run_in_background(self._sync)
         newest = manager.newest
         size_bytes = max(self._app._geraft_state_bytes, newest.size_bytes if newest is not None else 0)
-        if self._command_index <= manager.catalogue.newest_index or size_bytes > STATE_BYTES_MAX:
+        if (
+            self._command_index <= max(manager.catalogue.newest_index, self._covered_index)
+            or size_bytes > STATE_BYTES_MAX
+        ):
             return
         if monotonic() - self._commanded_at < max(IDLE_SECONDS, size_bytes / BYTES_PER_SECOND):
             self.look_soon()
         elif manager.is_automatic and not manager.failures:
-            self.make_snapshot()
+            self._make_snapshot()
 
-    def make_snapshot(self) -> None:
+    def _make_snapshot(self) -> None:
         """Start a snapshot, unless it would lose something that a replay keeps."""
         parts = self._parts
-        feed_indexes = [mark.index for mark in parts.applier.cluster_state.feeds.records]
         try:
-            if self._app._geraft_wants_snapshot(parts.snapshot_manager.catalogue.newest_index, feed_indexes):
+            if self._app._geraft_wants_snapshot(
+                parts.snapshot_manager.catalogue.newest_index, parts.applier.feed_indexes
+            ):
+                self._covered_index = self._command_index
                 parts.snapshot_manager.make()
         except Exception as error:
             if self._error != str(error):

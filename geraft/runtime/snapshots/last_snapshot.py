@@ -28,9 +28,8 @@ def make_last_snapshot(parts: NodeComponents) -> None:
     index, newest_index = applier.last_whole_index, catalogue.newest_index
     if parts.user_class is None or index <= newest_index or not parts.snapshot_manager.ended:
         return
-    feed_indexes = [mark.index for mark in applier.cluster_state.feeds.records]
     try:
-        if not parts.is_store_open or not parts.user_class._geraft_wants_snapshot(newest_index, feed_indexes):
+        if not parts.is_store_open or not parts.user_class._geraft_wants_snapshot(newest_index, applier.feed_indexes):
             return
         store = parts.app.copy_snapshot(index)
         if store is None or not parts.is_store_open:  # after the time limit another process may have the directory

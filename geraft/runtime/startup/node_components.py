@@ -213,7 +213,8 @@ class NodeComponents:
         checker.is_newest_check = lambda index: index == self.raft.last_check_index
         self.raft.checks_are_advisory = checker.is_advisory
         self.raft.hashes_state = overrides_state_hash(self.app) or checker.is_advisory
-        self.raft.edited_index = self.raft.last_applied if self.has_user_code else 0
+        if self.has_user_code:  # a feed must not lose entries at each restart, but a new member has no feed yet
+            self.raft.edited_index = min([self.raft.last_applied, *(max(at, 1) for at in self.applier.feed_indexes)])
         self.began_at = self.raft.commit_index
         needed = self.feed_retention.begin(identity.store_id, state.last_entry.index)
         if needed is not None:
