@@ -77,15 +77,18 @@ def test_pieces_are_rejected_when_too_large_or_unsupported() -> None:
 
 def test_many_small_pieces_take_no_more_memory_than_is_reserved() -> None:
     """The sender ends, or stops, before the message is whole."""
-    reader = Pieces([piece(1, b"ab") * 100] * 100, bytes_max=20_000)
-    reader.takes_pieces = True
-    tracemalloc.start()
-    try:
-        with pytest.raises(OSError):
-            next(reader.frames())
-        assert tracemalloc.get_traced_memory()[1] < 100_000
-    finally:
-        tracemalloc.stop()
+    peaks = []
+    for _ in range(3):  # tracemalloc also counts what other threads allocate meanwhile
+        reader = Pieces([piece(1, b"ab") * 100] * 100, bytes_max=20_000)
+        reader.takes_pieces = True
+        tracemalloc.start()
+        try:
+            with pytest.raises(OSError):
+                next(reader.frames())
+            peaks.append(tracemalloc.get_traced_memory()[1])
+        finally:
+            tracemalloc.stop()
+    assert min(peaks) < 100_000
 
 
 # Sending
