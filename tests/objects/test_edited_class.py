@@ -128,14 +128,14 @@ def test_state_hash_of_the_cluster_is_compared(tmp_path: Path) -> None:
 @pytest.mark.parametrize("base", [(), (STRUCTURES,), (LARGE,)])
 def test_rule_20_failed_calls_of_a_single_node_stay_failed_after_a_crash_and_a_fix(machine: Machine, base: Any) -> None:
     with machine.run_and_crash(*base) as bank:
+        index = bank.deposit.commit("ann", 1)
         use(bank)
         with pytest.raises(CommandFailed):
             bank.deposit.many([("bob", 1), ("eve", 1)])
     with machine.run(*base, FIX) as bank:
         assert bank.all() == {"bob": 5}
-        wait_until(
-            "a snapshot, which new members get instead of the entries", lambda: bank.node.status().snapshot_index
-        )
+        raft = bank.node.raft_node._runtime.parts.raft
+        wait_until("a snapshot, which new members get instead of the entries", lambda: raft.sendable_after >= index)
 
 
 def test_rule_20_member_of_a_cluster_does_not_start_if_a_failed_call_succeeds(tmp_path: Path) -> None:
