@@ -304,6 +304,19 @@ class StorageForeign(StorageError):
     """The store belongs to another node, cluster or object class, or was not made by geraft."""
 
 
+class StoreOutdated(StorageForeign):
+    """The cluster never counts this store again: it was replaced, or it is an older image or a copy.
+
+    reason: the first part of the message, without the advice.
+    can_rejoin: whether the node joins by itself once its files are set aside, as it has the list and a secret.
+    """
+
+    def __init__(self, reason: str, advice: str = "", *, path: str = "", can_rejoin: bool = False) -> None:
+        super().__init__(f"{reason}: {advice}" if advice else reason, path=path)
+        self.reason = reason
+        self.can_rejoin = can_rejoin
+
+
 class StorageFormatTooNew(StorageError):
     """A newer release of geraft wrote the store."""
 

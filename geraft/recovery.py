@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
 from geraft.core.entries import INDEX_MAX, TERM_LEAP_MAX, Ballot, EntryBatch, EntryId, EntryKind, EntryTime
-from geraft.core.membership import Configuration, Member
+from geraft.core.membership import Birth, Configuration, Member
 from geraft.errors import ConfigError, RecoveryRefused
 from geraft.names import checked_members
 from geraft.replicated import sessions
@@ -132,13 +132,15 @@ def _new_beginning(
     members = tuple(
         Member(voter, voters[voter], before.identity.store_id if voter == id else "") for voter in sorted(voters)
     )
-    now = time.time()
+    now, cluster_id = time.time(), uuid.uuid4().hex[:16]
+    birth = before.configuration.birth  # with the generation that the entry for the expiry will begin
+    birth = birth and Birth(cluster_id, birth.identity, max(birth.generation + 1, int(now)))
     entry = EntryBatch(
         term=term,
         first_index=before.last_entry.index + 1,
         kind=EntryKind.CONFIGURATION,
         commands=(b"",),
-        configuration=Configuration(voters=members),
+        configuration=Configuration(voters=members, birth=birth),
         time=EntryTime(0, int(now * 1_000_000)),
     )
     # Answered writes may be lost, so the old sessions are wrong about which writes were applied.
@@ -149,4 +151,4 @@ def _new_beginning(
         commands=(sessions.expire_sessions_command(int(now)),),
         time=entry.time,
     )
-    return before.identity._replace(cluster_id=uuid.uuid4().hex[:16]), Ballot(term), [entry, expiry]
+    return before.identity._replace(cluster_id=cluster_id), Ballot(term), [entry, expiry]

@@ -36,7 +36,7 @@ from geraft.admin.command import (
     one_line,
     tls_option,
 )
-from geraft.errors import BootstrapRefused, ConfigError
+from geraft.errors import BootstrapRefused, ConfigError, NodeStopped, StoreOutdated
 from geraft.storage import LOG_NAMES
 
 if TYPE_CHECKING:
@@ -322,6 +322,7 @@ def serve(
     from geraft.config import Config
     from geraft.kv import KeyValueApp
     from geraft.node.raft_node import RaftNode
+    from geraft.storage.set_aside import mark_as_outdated, set_aside_if_marked
     from geraft.transport.protocol.groups import check_group
 
     for group in groups:
@@ -367,32 +368,41 @@ def serve(
             )
             wait_for_stop(list(host.nodes.values()), stopping, line)
         return
-    app, store = make_app_and_storage(storage, data_dir, sync, factory, snapshots)
-    node = RaftNode(
-        app,
-        store,
-        id=node_id,
-        listen=listen or "",
-        bootstrap=bootstrap,
-        join=join,
-        learner=learner,
-        advertise=advertise or "",
-        cluster_name=cluster_name,
-        dial=dial,
-        config=config,
-        tls=tls,
-        insecure=insecure,
-    )
-    with explain_first_start(bootstrap, join), explain_state_errors(data_dir):
-        node.start()
-    try:
-        starting = False
-        if callers is not None:
-            _start_callers(node, callers)
-        line = f"{node_id} {describe_readiness([node], node.address)}, {place}; Ctrl-C stops it"
-        wait_for_stop([node], stopping, line)
-    finally:
-        node.stop()
+    while True:
+        app, store = make_app_and_storage(storage, data_dir, sync, factory, snapshots)
+        node = RaftNode(
+            app,
+            store,
+            id=node_id,
+            listen=listen or "",
+            bootstrap=bootstrap,
+            join=join,
+            learner=learner,
+            advertise=advertise or "",
+            cluster_name=cluster_name,
+            dial=dial,
+            config=config,
+            tls=tls,
+            insecure=insecure,
+        )
+        set_aside_if_marked(store)
+        try:
+            with explain_first_start(bootstrap, join), explain_state_errors(data_dir):
+                node.start()
+            starting = False
+            if callers is not None:
+                _start_callers(node, callers)
+            line = f"{node_id} {describe_readiness([node], node.address)}, {place}; Ctrl-C stops it"
+            wait_for_stop([node], stopping, line)
+            return
+        except (StoreOutdated, NodeStopped) as error:
+            cause = error.cause if isinstance(error, NodeStopped) else error
+            if not isinstance(cause, StoreOutdated) or not cause.can_rejoin:
+                raise
+            logging.warning("%s: %s. The node sets it aside, and joins again", node_id, cause.reason)
+            mark_as_outdated(store.path)
+        finally:
+            node.stop()
 
 
 def _start_callers(node: RaftNode, description: Path) -> None:

@@ -515,6 +515,7 @@ def _cluster_info(record: pb.ClusterInfoRep) -> ClusterInfo:
     everyone = {*_members(configuration.outgoing), *learners, *_members(configuration.voters)}
     return ClusterInfo(
         cluster_id=record.cluster_id,
+        generation=record.generation,
         term=record.term,
         leader_id=record.leader_id,
         leader_address=record.leader_address,

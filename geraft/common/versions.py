@@ -77,6 +77,7 @@ FEATURE_LEVELS = (
         (
             "a scheduled job that ran overdue times by a fast clock continues once the clock is corrected",
             "a command of a subclass of Structures copies only the items that it uses of a large list or dict",
+            "the configuration names the identity and the generation of the cluster, and members compare them",
         ),
         4,
         4,
@@ -87,6 +88,8 @@ FEATURE_LEVEL = FEATURE_LEVELS[-1].number
 """The highest level that this release supports."""
 IDENTITY_LEVEL = 3
 """The feature level from which a cluster has a cluster identity."""
+BIRTH_LEVEL = 4
+"""The feature level from which a configuration has a birth (core/membership.py)."""
 WIRE_VERSION = FEATURE_LEVELS[-1].wire_version
 LOG_VERSION = FEATURE_LEVELS[-1].log_version
 

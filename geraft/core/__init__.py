@@ -23,7 +23,8 @@ This package uses no gevent, gRPC, disk, clock or global random state: time arri
     invariants          checks after every step, for tests
 
     quiescence          whether a group is idle
-    founding            how a server with an empty log and a list of members gets into a cluster
+    admission           whether a server accepts a connection or a message of another server
+    standing            whether a server with a log may run, judged from the answers of the other servers
     replication         appends and heartbeats, on the leader and on followers
     election            votes and pre-votes
     state_checks        comparing the servers' states
@@ -34,6 +35,7 @@ This package uses no gevent, gRPC, disk, clock or global random state: time arri
     exclusive_lease     the time in which no other server can lead
     transfer            leadership transfer
     membership_changes  adding and removing members
+    founding            how a server with an empty log and a list of members gets into a cluster; the cluster's birth
     commit              the commit rule
     compaction          recording snapshots, and cutting the log
     snapshot_fetching   whether a follower fetches an offered snapshot, and how it installs the snapshot

@@ -27,7 +27,7 @@ def tick(raft: RaftState) -> None:
     ready. The pause is longest in quarantine, so a quarantined server wins only if no other server's log is complete
     enough (see answer_vote_request).
     """
-    if not may_campaign(raft):
+    if not may_campaign(raft) or raft.has_rival:
         return
     if raft.campaign_at_seconds is None:
         if raft.role is Role.FOLLOWER and (raft.withholds_votes or not raft.detector.suspects(raft.now)):
@@ -196,12 +196,15 @@ def answer_vote_request(raft: RaftState, request: RequestVote) -> None:
         return
     if request.term > raft.term:
         roles.become_follower(raft, request.term, "")
-    granted = up_to_date and raft.voted_for in ("", request.sender)
+    candidate = request.sender
+    if raft.refusal_of(request.sender, request.sender_store) is not None:
+        candidate += f" {request.sender_store}"  # two stores of one name must not share our vote
+    granted = up_to_date and raft.voted_for in ("", candidate)
     if granted:
         if raft.role is not Role.FOLLOWER:
             roles.become_follower(raft, raft.term, "")
         if not raft.voted_for:
-            raft.vote_for(request.sender)
+            raft.vote_for(candidate)
         raft.detector.restart(raft.now)  # a granted vote delays our campaign (figure 3.1), but is no heartbeat sample
         raft.campaign_at_seconds = None
         raft.last_leader_id = ""  # its exit is no reason to campaign against the new candidate

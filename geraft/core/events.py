@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from geraft.core.entries import Ballot, EntryBatch, EntryId, EntryKind, EntryTime, StateHash
 from geraft.core.frozen import frozen_dataclass
-from geraft.core.membership import Configuration, MembershipChange
+from geraft.core.membership import Birth, Configuration, MembershipChange
 from geraft.core.messages import PeerMessage
 from geraft.core.settings import Settings
 from geraft.core.snapshots import Snapshot
@@ -34,6 +34,20 @@ class Found:
     """Found a new cluster: this server has an empty log, and is one of the first voters."""
 
     configuration: Configuration
+
+
+@frozen_dataclass
+class Born:
+    """The leader has applied the entries that determine the cluster's birth. It is to be added to the configuration."""
+
+    birth: Birth
+
+
+@frozen_dataclass
+class RivalMet:
+    """The leader of another cluster has contacted this server under its name."""
+
+    leader: str
 
 
 @frozen_dataclass
@@ -293,6 +307,8 @@ Event = (
     PeerMessage
     | Tick
     | Found
+    | Born
+    | RivalMet
     | Propose
     | ReadRequested
     | CommitReported

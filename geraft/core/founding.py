@@ -5,14 +5,9 @@ rounds, and `next_move` derives the next action from each round of answers. An a
 That is safe for three reasons: a cluster that is founded with a secret records the store id of every founder, a store
 enters only one cluster, and the leader checks each membership change.
 
-The id of a cluster is a digest of its first members. If the cluster has a shared secret, the first entry and the digest
-also include the store ids of these members.
-
-Without a secret, the leader writes the store ids into the configuration later. Until then, each server remembers the
-first store id that it received from each member. So a server whose data was deleted goes undetected if it reaches only
-servers that never received its old store id.
-
-A member must never be started with an older copy of its data (docs/hazards.md).
+The cluster id is a digest of the first members, so that founders agree on it without a leader. With a secret, the first
+entry and the digest also include the store ids of these members. The first leader then draws the cluster's identity,
+and adds it to the configuration as its birth (`record_birth`).
 """
 
 from __future__ import annotations
@@ -22,12 +17,18 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from geraft.core import membership_changes
 from geraft.core.entries import EntryBatch, EntryKind
 from geraft.core.membership import AddServer, Configuration, RemoveServer, initial_cluster_id, initial_configuration
 
 if TYPE_CHECKING:
-    from geraft.core.events import Found
+    from geraft.core.events import Born, Found
+    from geraft.core.standing import Standing
     from geraft.core.state import RaftState
+
+
+UNNAMED = "existing"
+"""Stands in a secret for the identity of an existing cluster that has none yet."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -35,6 +36,8 @@ class Applicant:
     """A server with an empty log that wants to found or join a cluster.
 
     listed: the members in its settings, including the server itself, as addresses by id.
+    has_credentials: whether it has a secret or a certificate.
+    identity_in_secret: the identity of the existing cluster for which its secret was made, or UNNAMED; else "".
     seen_decided: the listed servers that reported in any earlier answer that they belong to a cluster.
     """
 
@@ -43,29 +46,14 @@ class Applicant:
     listed: Mapping[str, str]
     cluster_name: str = ""
     has_secret: bool = False
+    has_credentials: bool = False
+    identity_in_secret: str = ""
     seen_decided: frozenset[str] = frozenset()
 
     @property
     def list_id(self) -> str:
         """An id derived from the list of members. An undecided server uses it as its cluster id."""
         return initial_cluster_id(self.listed, self.cluster_name)
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Standing:
-    """The answer of a listed server to a server that wants to found or join a cluster.
-
-    listed: the members in the settings of the answering server.
-    leader_id: the id of its leader; "" if it has no leader.
-    """
-
-    cluster_id: str
-    store_id: str
-    is_undecided: bool
-    term: int
-    leader_id: str
-    configuration: Configuration
-    listed: Mapping[str, str]
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,12 +103,20 @@ def next_move(own: Applicant, answers: Mapping[str, Standing], entered_id: str =
     if entered_id:
         members = {id: answer for id, answer in decided.items() if answer.cluster_id == entered_id}
         return _join(own, entered_id, members, is_unused=False)
+    if own.identity_in_secret:
+        decided = {id: answer for id, answer in decided.items() if own.identity_in_secret in (UNNAMED, answer.identity)}
+        if not decided:
+            return Wait(
+                "the secret was made for an existing cluster, and no listed server answers as its member: start the"
+                " machine that has the data, with its directory. For a new cluster, make a secret with geraft secret"
+            )
     if not decided:
         return _found(own, answers)
     # The first entry has term 1, so a cluster with a later term has had an election and may hold data.
     clusters = sorted({answer.cluster_id for answer in decided.values() if answer.term > 1})
-    if len(clusters) > 1:
-        reason = f"the listed members belong to different clusters, {' and '.join(clusters)}: correct the list"
+    births = sorted({answer.birth.name for answer in decided.values() if answer.birth is not None})
+    if len(names := max(clusters, births, key=len)) > 1:
+        reason = f"the listed members belong to different clusters, {' and '.join(names)}: correct the list"
         return Wait(reason, min(decided))
     cluster_id = clusters[0] if clusters else min(answer.cluster_id for answer in decided.values())
     members = {id: answer for id, answer in decided.items() if answer.cluster_id == cluster_id}
@@ -183,7 +179,10 @@ def _join(own: Applicant, cluster_id: str, answers: Mapping[str, Standing], *, i
     if is_vacant and not own.has_secret and cluster_id == own.list_id:
         return Enter(cluster_id, initial_configuration(own.listed), is_first=True)  # a founder that starts late
     address = own.listed[own.id]
-    if not any(answer.listed.get(own.id) == address for answer in answers.values()):
+    is_expected = any(answer.listed.get(own.id) == address for answer in answers.values())
+    # The members of a stateful set get the longer list only after the new ones are ready.
+    extends = member is None and all(own.listed.get(voter.id) == voter.address for voter in newest.voters)
+    if not is_expected and not (extends and own.has_credentials and not informed[via].has_other_name):
         return Wait(
             f"{via} belongs to cluster {cluster_id}, and no list of its members has {own.id}={address}: restart them"
             " with the list of this node, or start this node with join",
@@ -219,3 +218,13 @@ def found(raft: RaftState, event: Found) -> None:
     raft.term = raft.durable_term = 1  # a term without votes, so it needs no ballot
     raft.append(first_entry(event.configuration))
     raft.campaign_at_seconds = raft.now + raft.rng.uniform(0, raft.settings.heartbeat_interval_seconds)
+
+
+def record_birth(raft: RaftState, event: Born) -> None:
+    """Add the birth to the configuration, as soon as this leader may append one.
+
+    The birth follows from committed entries. So a leader that lacks this configuration appends an equal birth.
+    """
+    if raft.leadership is not None:
+        raft.leadership.birth = event.birth
+        membership_changes.advance(raft, raft.leadership)

@@ -23,7 +23,7 @@ from geraft.core.effects import (
     TransferEnded,
 )
 from geraft.core.entries import StateCheck, StateHash
-from geraft.core.membership import Configuration, MembershipChange
+from geraft.core.membership import Birth, Configuration, MembershipChange
 from geraft.core.progress import FollowerProgress
 
 
@@ -177,6 +177,7 @@ class Leadership:
 
     __slots__ = (
         "began_at_seconds",
+        "birth",
         "change",
         "exclusive_configuration_index",
         "departing",
@@ -237,6 +238,7 @@ class Leadership:
         self.tally = StateHashTally(now_seconds)
         # earliest time at which the app is asked for another snapshot for followers
         self.next_snapshot_at_seconds = now_seconds
+        self.birth: Birth | None = None  # to be added to the configuration
         self.transfer: LeadershipTransfer | None = None
         self.change: PendingMembershipChange | None = None
 

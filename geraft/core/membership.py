@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from functools import cached_property
 from typing import NamedTuple
@@ -39,17 +39,43 @@ class Member(NamedTuple):
     store_id: str = ""
 
 
+@dataclass(frozen=True)
+class Birth:
+    """Names a cluster from its founding, restore or recovery until the next of these (docs/hazards.md, rule 21).
+
+    cluster_id: the cluster id at that time.
+    identity: the random identity of the cluster, which a restore or a recovery keeps.
+    generation: 0 after the founding. A restore or a recovery raises it to the Unix time, and at least by one.
+    """
+
+    cluster_id: str
+    identity: str
+    generation: int
+
+    @cached_property
+    def name(self) -> str:
+        return f"{self.identity}.{self.generation}"
+
+
 @dataclass(frozen=True, kw_only=True)
 class Configuration:
     """The members of a cluster. Each tuple is sorted by id.
 
     outgoing: in a joint configuration, the voters of the old configuration; otherwise empty. A joint configuration
     needs a majority of both the old and the new voters.
+    birth: None below feature level 4, and in the first configurations of a cluster. Configurations with the same
+    members are equal, whatever their births.
     """
 
     voters: tuple[Member, ...]
     learners: tuple[Member, ...] = ()
     outgoing: tuple[Member, ...] = ()
+    birth: Birth | None = field(default=None, compare=False)
+
+    def birth_in(self, cluster_id: str) -> Birth | None:
+        """Return the birth, unless it belongs to the part of the log from before a recovery."""
+        birth = self.birth
+        return birth if birth is not None and birth.cluster_id == cluster_id else None
 
     @cached_property
     def members(self) -> dict[str, Member]:
@@ -86,7 +112,7 @@ class Configuration:
                 for member in group
             )
 
-        return Configuration(voters=filled(self.voters), learners=filled(self.learners), outgoing=filled(self.outgoing))
+        return replace(self, voters=filled(self.voters), learners=filled(self.learners), outgoing=filled(self.outgoing))
 
 
 NO_MEMBERS = Configuration(voters=())
@@ -114,7 +140,7 @@ def refusal_of(
 
 def advice_after_data_loss(id: str) -> str:
     """Return what to do about a member whose store has lost acknowledged data."""
-    return f"remove {id} from the cluster, then start it over an empty store with join"
+    return f"run geraft remove-server {id}, move its directory away, and start it again"
 
 
 def initial_configuration(voters: Mapping[str, str]) -> Configuration:

@@ -8,6 +8,7 @@ never start from the same configuration.
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from geraft.core import exclusive_lease, replication, transfer
@@ -143,6 +144,7 @@ def _demote_lossy_voter(raft: RaftState, leader: Leadership) -> bool:
 
 def _append(raft: RaftState, leader: Leadership, configuration: Configuration) -> None:
     newcomers = configuration.members.keys() - leader.progress.keys() - {raft.id}
+    configuration = replace(configuration, birth=raft.configuration.birth)
     raft.append_own(EntryKind.CONFIGURATION, (b"",), configuration.with_store_ids(raft.store_ids))
     for id in leader.progress:
         if id in newcomers:

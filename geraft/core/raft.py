@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection, Iterable
 from typing import Any
 
 from geraft.core import (
+    admission,
     commit,
     compaction,
     election,
@@ -35,6 +36,7 @@ from geraft.core.entries import TERM_LEAP_MAX
 from geraft.core.events import (
     Applied,
     AppStateDiverged,
+    Born,
     ChangeMembership,
     CommitNoticeDue,
     CommitReported,
@@ -52,6 +54,7 @@ from geraft.core.events import (
     Propose,
     ReadRequested,
     ReplaceDivergedState,
+    RivalMet,
     SettingsChanged,
     SnapshotCreated,
     SnapshotDamaged,
@@ -102,9 +105,13 @@ class Raft(RaftState):
         Messages of an earlier term are not handled; REPLIES_TO_STALE_LEADERS answers some of them. Vote requests are
         handled in any term.
         """
+        members: Collection[str] = self.log.configuration.members
         if self.refusal_of(message.sender, message.sender_store) is not None:
-            return False
-        members = self.log.configuration.members
+            if self.log.configuration.birth is None or not isinstance(message, REQUESTS):
+                return False
+            # The transport has compared the births (admission.py). So this is a server of our cluster that our
+            # configuration lacks, and is treated like one with an unknown name.
+            members = set(members) - {message.sender}
         if message.term > self.term + TERM_LEAP_MAX and (self.term or members):
             # A cluster that adopted it would have no higher term left for its next election.
             self.alarm(
@@ -150,13 +157,15 @@ class Raft(RaftState):
         while all members were replaced finds the cluster again, and an unknown server can't disturb a working cluster.
 
         The only voter of a cluster never follows an outside server, because any later configuration would have been
-        appended by that voter itself. The outside server must have been removed, or must lead a second cluster with the
-        same id (docs/hazards.md, rule 21).
+        appended by that voter itself. The outside server must have been removed, or must lead a rival of this
+        cluster (docs/hazards.md, rule 21).
         """
         if not members or message.sender in members or message.sender == self.leader_id:
             return True
         if isinstance(message, AppendEntries | Heartbeat | OfferSnapshot):
             if self.configuration.voter_ids == {self.id} and election.may_campaign(self):
+                if self.leadership is not None or self.has_rival:
+                    admission.meet_rival(self, RivalMet(leader=message.sender))
                 return False
             has_leader = bool(self.leader_id) or message.term > self.term
             return not (has_leader and election.hears_leader(self))
@@ -256,6 +265,8 @@ class Raft(RaftState):
 
 Handler = Callable[[Raft, Any], None]
 
+REQUESTS = (RequestVote, AppendEntries, Heartbeat, OfferSnapshot)
+
 REPLIES_TO_STALE_LEADERS: dict[type[Any], Callable[[Raft, Any], PeerMessage]] = {
     AppendEntries: lambda raft, append: raft.append_reply(rejected=append.prev, hint=raft.log.last_entry),
     OfferSnapshot: lambda raft, offer: raft.append_reply(rejected=offer.last_entry, hint=raft.log.last_entry),
@@ -287,6 +298,8 @@ HANDLERS: dict[tuple[Role, type[Any]], Handler] = _by_role(
     [
         (EVERY_ROLE, Tick, Raft.tick),
         (EVERY_ROLE, Found, founding.found),
+        (EVERY_ROLE, Born, founding.record_birth),
+        (EVERY_ROLE, RivalMet, admission.meet_rival),
         (EVERY_ROLE, Persisted, Raft.persisted),
         (EVERY_ROLE, Applied, Raft.applied),
         (EVERY_ROLE, DeadlineUpdated, time_entries.update_deadline),

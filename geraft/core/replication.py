@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from geraft.core import leaving, roles
@@ -340,18 +341,19 @@ def agreed_index(raft: RaftState, leader: Leadership, own_index: int) -> int:
 
 
 def record_store_ids(raft: RaftState, leader: Leadership) -> None:
-    """Append a configuration with the members' store identities, as soon as they are known.
+    """Append a configuration with the members' store identities and the cluster's birth, as soon as they are known.
 
     Once that configuration is replicated, every server can recognise a member that lost its state, even after restarts.
     The voters stay the same, so every old quorum overlaps every new one.
     """
     configuration = raft.configuration
-    if not configuration.unidentified_ids & raft.store_ids.keys():
+    if not configuration.unidentified_ids & raft.store_ids.keys() and leader.birth is None:
         return
     if raft.commit_index < max(leader.noop_index, raft.log.configuration_index) or leader.transfer is not None:
         return  # during a transfer, the target would lack the entry
     if raft.id not in configuration.voter_ids:
         return  # we are about to hand over
+    configuration, leader.birth = replace(configuration, birth=leader.birth or configuration.birth), None
     raft.append_own(EntryKind.CONFIGURATION, (b"",), configuration.with_store_ids(raft.store_ids))
     for id in leader.progress:
         send_entries(raft, leader, id)
@@ -428,6 +430,8 @@ def repeat_offer(raft: RaftState, leader: Leadership, id: str) -> None:
 def answer_append(raft: RaftState, request: AppendEntries) -> None:
     """Append the entries if the logs agree before them. Remove conflicting entries, but never committed ones (3.5)."""
     roles.hear_leader(raft, request.sender)
+    if raft.catch_up_term != request.term:
+        raft.catch_up_term, raft.catch_up_index = request.term, max(request.commit_index, request.prev.index)
     if detect_lost_entries(raft, request.acknowledged):
         return  # the leader probes again once a heartbeat reply reports the loss
     if raft.is_leaving and leaving.ignores(raft, request):
@@ -502,6 +506,12 @@ def answer_heartbeat(raft: RaftState, request: Heartbeat) -> None:
     acknowledged = request.acknowledged
     lacks_acknowledged = detect_lost_entries(raft, acknowledged)
     raft.heartbeat_term = request.term  # after the check, as other threads read both results
+    if acknowledged is not None:
+        raft.is_counted = acknowledged.store_id == raft.store_id
+        if raft.catch_up_term != request.term:
+            raft.catch_up_index = acknowledged.entry.index
+    elif request.lease_seconds is None and not request.elapsed_us:
+        raft.is_counted = True  # a leader of a release before 0.1.0 names no stores
     if acknowledged is None or (acknowledged.entry.term and not lacks_acknowledged):
         raft.commit_to(request.commit_index)
     if raft.clock.has_leapt(request.term, request.elapsed_us, raft.now):

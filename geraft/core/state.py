@@ -118,6 +118,9 @@ class RaftState:
         # other members whose stores have lost votes or entries that they had acknowledged
         self.members_with_lost_data: set[str] = set()
         self.is_newcomer = False  # we are not a founder, and were added to the cluster with our store id
+        self.is_counted = False  # whether the last leader that named a store for our id named ours
+        self.catch_up_term = self.catch_up_index = 0  # the leader's progress when its first entries of that term came
+        self.rival_id, self.rival_until_seconds = "", 0.0  # see admission.meet_rival
         self.removed_at = 0  # index of the last committed configuration known not to contain us
         members = log.configuration.members
         # peers that we need connections to
@@ -297,8 +300,22 @@ class RaftState:
         named = [configuration.members.get(self.id) for _, configuration in self.log.configurations]
         return any(member is not None and member.store_id in stores for member in named)
 
+    @property
+    def is_only_voter(self) -> bool:
+        """Whether the latest configuration has no voter but this server with its present store."""
+        configuration = self.log.configuration
+        if configuration.voter_ids != {self.id}:
+            return False
+        store_id = configuration.members[self.id].store_id
+        return store_id == self.store_id or (not store_id and not self.is_newcomer)
+
+    @property
+    def has_rival(self) -> bool:
+        """Whether we are the only voter, and the leader of another cluster has recently contacted us."""
+        return bool(self.rival_id) and self.now < self.rival_until_seconds
+
     def refusal_of(self, sender: str, sender_store: str) -> PeerRefusal | None:
-        """Return why messages of this sender are ignored; None if they are accepted.
+        """Return why this sender is not the member of its name; None if it may be.
 
         All senders are accepted while our latest configuration is older than our own admission. The members in that
         configuration may have been replaced since.

@@ -17,7 +17,16 @@ from geraft.client.client import Client
 from geraft.client.cluster_methods import Session
 from geraft.client.route import RouteSlot
 from geraft.common.logs import Logger
-from geraft.errors import AddressInUse, ConfigError, GeraftError, NodeForked, NodeStopped, StorageForeign, StorageLocked
+from geraft.errors import (
+    AddressInUse,
+    ConfigError,
+    GeraftError,
+    NodeForked,
+    NodeStopped,
+    StorageForeign,
+    StorageLocked,
+    StoreOutdated,
+)
 from geraft.node.attached_routes import HOME_READ_SECONDS, DirectoryRoute
 from geraft.node.candidates import Candidacy
 from geraft.node.directory_client import directory_client, seeds_of
@@ -29,6 +38,7 @@ from geraft.pb import geraft_pb2 as pb
 from geraft.plugins import load_plugins_once
 from geraft.security.tls import Tls
 from geraft.storage.disk import DiskStorage
+from geraft.storage.set_aside import mark_as_outdated, set_aside_if_marked
 from geraft.storage.store_lock import FileLock, claim_with_lock, drop_claim, holder_of
 from geraft.threads.backends import ThreadBackend, user_code_backend
 from geraft.threads.native import fork_generation, monotonic, native_lock, start_native_thread
@@ -382,6 +392,8 @@ class _NodeAccess(RouteSlot):
         self._watching = native_lock()
         """Locked until the node stops. Releasing it wakes the watching thread."""
         self._watching.acquire()
+        self._owned = native_lock()
+        """Locked while this process starts the node."""
         self.attached_at: float | None = None
         self.candidacy = Candidacy(opened._storage, opened._abilities)
 
@@ -389,15 +401,20 @@ class _NodeAccess(RouteSlot):
         """Run the node in this process, which must already hold the lock of the store. Releases the lock after any
         error."""
         may_give_up = self._opened._role != "own"
+        owned = self._owned = native_lock()
+        owned.acquire()
         try:
+            self.threads = self.threads if self._is_candidate else user_code_backend()
             if may_give_up:
-                self.threads = self.threads if self._is_candidate else user_code_backend()
                 self.candidacy.update(is_running=True, ran_at=time.time())  # before the node answers anyone
             self._node, self._unstarted_node = self._unstarted_node or self._opened.make_node(), None
             if self._stopped:
                 raise NodeStopped(f"node {self._opened.id} was stopped while it started")
             try:
-                self._node.start(timeout_seconds)
+                self._start(self._node, timeout_seconds)
+            except StoreOutdated as error:
+                self._node = self._successor_of(error)
+                self._start(self._node, timeout_seconds)
             except AddressInUse:
                 self._node = self._opened._make_moved_node(self._opened._make_storage())
                 if self._node is None or self._stopped:
@@ -412,6 +429,7 @@ class _NodeAccess(RouteSlot):
             raise
         finally:
             drop_claim(self._opened.lock_path)
+            owned.release()
         self.attached_at = None
         own = self.candidacy.own
         if own.failure or own.is_stuck:
@@ -420,6 +438,35 @@ class _NodeAccess(RouteSlot):
             with suppress(NodeStopped):  # the interpreter is ending
                 start_native_thread(partial(self._watch, self._node), name="geraft watch for fitter processes")
         return self
+
+    def _start(self, node: RaftNode, timeout_seconds: float) -> None:
+        set_aside_if_marked(self._opened._storage)
+        node._runtime.on_outdated = lambda error: self.threads.start(
+            partial(self._rejoin, node, error), name="geraft rejoin"
+        )
+        node.start(timeout_seconds)
+
+    def _successor_of(self, error: StoreOutdated) -> RaftNode:
+        """Mark the outdated store, and return a node that is to join with an empty one. Raise `error` if none can."""
+        if not error.can_rejoin or self._stopped:
+            raise error
+        try:
+            node = self._opened.make_node()
+        except AppUsed:
+            raise error from None
+        log.warning("%s: %s. The node sets it aside, and joins again", node.id, error.reason)
+        mark_as_outdated(error.path)
+        return node
+
+    def _rejoin(self, node: RaftNode, error: StoreOutdated) -> None:
+        """Stop the node of an outdated store. Calls go to other members until a process has started its successor."""
+        while self._owned.locked():
+            sleep(POLL_SECONDS)
+        try:
+            if self.running_node is node:  # otherwise the next process that runs it finds the same
+                self._give_up(node, self._successor_of(error))
+        except Exception as cause:
+            node._runtime.failed(cause)
 
     def _watch(self, node: RaftNode) -> None:
         """Watch for a reason to hand the node over to a more suitable process, and then start the hand-over.
@@ -447,8 +494,11 @@ class _NodeAccess(RouteSlot):
                     self.threads.start(partial(self._give_up, node), name="geraft hand-over")
                 return
 
-    def _give_up(self, node: RaftNode) -> None:
-        """Hand the node over: attach this process as a client of the next owner, and stop the node in this process."""
+    def _give_up(self, node: RaftNode, successor: RaftNode | None = None) -> None:
+        """Hand the node over: attach this process as a client of the next owner, and stop the node in this process.
+
+        successor: the node to start if this process becomes the owner again.
+        """
         client = self.client or self._opened.make_client()
         self.attach(client, self.threads)
         sleep(GRACE_SECONDS)
@@ -462,6 +512,7 @@ class _NodeAccess(RouteSlot):
         if self._stopped:
             client.close()
         else:
+            self._unstarted_node = successor
             self._become_candidate()
 
     def _become_candidate(self) -> None:

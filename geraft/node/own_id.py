@@ -20,20 +20,25 @@ def own_id(
 ) -> str:
     """Return the id of the node in this directory. The id comes from the first of these sources that has one:
 
-    1. the directory's SQLite store;
+    1. the directory's SQLite store, unless the list shows that the directory was copied to another member's machine;
     2. the member whose address equals `address`, at which the node advertises itself or listens;
     3. the only member whose host is an address of this machine.
 
     Changes no data. May block for DNS queries. Raises ConfigError if no id is found; its message advises the user to
     set the option named by `setting`.
     """
-    if directory and (stored := SqliteStorage(os.path.join(directory, LOG_NAMES["sqlite"])).peek_node_id()):
+    stored = SqliteStorage(os.path.join(directory, LOG_NAMES["sqlite"])).peek_node_id() if directory else ""
+    if stored and (members is None or stored not in members or len(members) == 1):
         return stored
     if members is None:
         raise ConfigError(f"this node has no id yet, and there is no list of members to look it up in: set {setting}")
     members = checked_members(members, "members")
     found = [id for id, listed in members.items() if address and listed == checked_address(address)]
+    if stored and not found and _is_of_this_machine(split_address(members[stored])[0]):
+        return stored
     found = found or [id for id, listed in members.items() if _is_of_this_machine(split_address(listed)[0])]
+    if stored and len(found) != 1:
+        return stored
     if len(found) == 1:
         return found[0]
     if found:

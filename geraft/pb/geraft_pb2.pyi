@@ -276,6 +276,8 @@ class Header(_message.Message):
     FORGOT_FIELD_NUMBER: _builtins.int
     FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
     FEATURE_LEVEL_ALLOWED_FIELD_NUMBER: _builtins.int
+    BIRTH_FIELD_NUMBER: _builtins.int
+    LEADS_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     """Cluster of the sender."""
     sender: _builtins.str
@@ -294,6 +296,10 @@ class Header(_message.Message):
     """The highest feature level that the sender supports; 0 in releases before 0.2.0, which report it in StatusRep."""
     feature_level_allowed: _builtins.int
     """In replies to heartbeats and vote requests: the highest feature level that the sender's settings permit. Else 0."""
+    birth: _builtins.str
+    """The birth in the sender's latest configuration, as "identity.generation"; empty if there is none, and in most replies."""
+    leads: _builtins.bool
+    """In the header that opens a stream: the sender is a leader."""
     def __init__(
         self,
         *,
@@ -306,10 +312,12 @@ class Header(_message.Message):
         forgot: _builtins.bool = ...,
         feature_level: _builtins.int = ...,
         feature_level_allowed: _builtins.int = ...,
+        birth: _builtins.str = ...,
+        leads: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "feature_level", b"feature_level", "feature_level_allowed", b"feature_level_allowed", "forgot", b"forgot", "group", b"group", "receiver", b"receiver", "sender", b"sender", "sender_store", b"sender_store", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["birth", b"birth", "cluster_id", b"cluster_id", "feature_level", b"feature_level", "feature_level_allowed", b"feature_level_allowed", "forgot", b"forgot", "group", b"group", "leads", b"leads", "receiver", b"receiver", "sender", b"sender", "sender_store", b"sender_store", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -964,6 +972,7 @@ class Configuration(_message.Message):
     VOTERS_FIELD_NUMBER: _builtins.int
     LEARNERS_FIELD_NUMBER: _builtins.int
     OUTGOING_FIELD_NUMBER: _builtins.int
+    BIRTH_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def voters(self) -> _containers.RepeatedCompositeFieldContainer[Global___Member]: ...
     @_builtins.property
@@ -974,20 +983,54 @@ class Configuration(_message.Message):
     def outgoing(self) -> _containers.RepeatedCompositeFieldContainer[Global___Member]:
         """Voters of the old configuration while a joint one is in force."""
 
+    @_builtins.property
+    def birth(self) -> Global___Birth:
+        """From feature level 4 on, once the leader has applied the cluster's identity."""
+
     def __init__(
         self,
         *,
         voters: _abc.Iterable[Global___Member] | None = ...,
         learners: _abc.Iterable[Global___Member] | None = ...,
         outgoing: _abc.Iterable[Global___Member] | None = ...,
+        birth: Global___Birth | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["birth", b"birth"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["learners", b"learners", "outgoing", b"outgoing", "voters", b"voters"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["birth", b"birth", "learners", b"learners", "outgoing", b"outgoing", "voters", b"voters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Configuration: _TypeAlias = Configuration  # noqa: Y015
+
+@_typing.final
+class Birth(_message.Message):
+    """Names a cluster from its founding, restore or recovery until the next of these."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CLUSTER_ID_FIELD_NUMBER: _builtins.int
+    IDENTITY_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    cluster_id: _builtins.str
+    """A recovery keeps the log and changes the cluster id, so the births with earlier cluster ids do not count."""
+    identity: _builtins.str
+    """As in StatusRep."""
+    generation: _builtins.int
+    def __init__(
+        self,
+        *,
+        cluster_id: _builtins.str = ...,
+        identity: _builtins.str = ...,
+        generation: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "generation", b"generation", "identity", b"identity"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Birth: _TypeAlias = Birth  # noqa: Y015
 
 @_typing.final
 class RequestVoteReq(_message.Message):
@@ -2670,6 +2713,9 @@ class ClusterInfoRep(_message.Message):
     LISTED_FIELD_NUMBER: _builtins.int
     IDENTITY_FIELD_NUMBER: _builtins.int
     PROCESS_ID_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    RUN_ID_FIELD_NUMBER: _builtins.int
+    COMMITTED_CONFIGURATION_INDEX_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     leader_id: _builtins.str
     """Empty if no leader is known."""
@@ -2685,6 +2731,11 @@ class ClusterInfoRep(_message.Message):
     identity: _builtins.str
     """As in StatusRep."""
     process_id: _builtins.int
+    generation: _builtins.int
+    """As in StatusRep."""
+    run_id: _builtins.str
+    committed_configuration_index: _builtins.int
+    """The index of the latest configuration that is known to be committed; 0 before release 0.4.0."""
     @_builtins.property
     def configuration(self) -> Global___Configuration: ...
     @_builtins.property
@@ -2705,10 +2756,13 @@ class ClusterInfoRep(_message.Message):
         listed: _abc.Iterable[Global___Member] | None = ...,
         identity: _builtins.str = ...,
         process_id: _builtins.int = ...,
+        generation: _builtins.int = ...,
+        run_id: _builtins.str = ...,
+        committed_configuration_index: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["configuration", b"configuration"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "configuration", b"configuration", "identity", b"identity", "leader_address", b"leader_address", "leader_id", b"leader_id", "listed", b"listed", "node_id", b"node_id", "process_id", b"process_id", "store_id", b"store_id", "term", b"term", "undecided", b"undecided"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "committed_configuration_index", b"committed_configuration_index", "configuration", b"configuration", "generation", b"generation", "identity", b"identity", "leader_address", b"leader_address", "leader_id", b"leader_id", "listed", b"listed", "node_id", b"node_id", "process_id", b"process_id", "run_id", b"run_id", "store_id", b"store_id", "term", b"term", "undecided", b"undecided"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2778,6 +2832,9 @@ class StatusRep(_message.Message):
     NOT_READY_REASON_FIELD_NUMBER: _builtins.int
     DATABASES_FIELD_NUMBER: _builtins.int
     IS_QUIESCENT_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    RUN_ID_FIELD_NUMBER: _builtins.int
+    VOTE_ERROR_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     cluster_id: _builtins.str
     role: _builtins.str
@@ -2847,6 +2904,12 @@ class StatusRep(_message.Message):
     """Why a write at this node would not succeed now; empty if it would."""
     is_quiescent: _builtins.bool
     """Whether the node of an idle group has suspended its heartbeats and timers. Always false before 0.3.0."""
+    generation: _builtins.int
+    """0 for a cluster that was founded. Each restore and recovery raises it. 0 before release 0.4.0."""
+    run_id: _builtins.str
+    """A random id that the node draws at each start. Empty before release 0.4.0."""
+    vote_error: _builtins.str
+    """Why the node lacks the vote that it is meant to have; empty if it has it, or is meant to be a learner."""
     @_builtins.property
     def peers(self) -> _containers.RepeatedCompositeFieldContainer[Global___PeerStatus]:
         """On a leader: the state of the other members."""
@@ -2909,10 +2972,13 @@ class StatusRep(_message.Message):
         not_ready_reason: _builtins.str = ...,
         databases: _abc.Iterable[Global___DatabaseStatus] | None = ...,
         is_quiescent: _builtins.bool = ...,
+        generation: _builtins.int = ...,
+        run_id: _builtins.str = ...,
+        vote_error: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "app", b"app", "apply_error", b"apply_error", "calls_parked", b"calls_parked", "clock_ahead_seconds", b"clock_ahead_seconds", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "databases", b"databases", "date_ahead_seconds", b"date_ahead_seconds", "explanation", b"explanation", "feature_level", b"feature_level", "feature_level_allowed", b"feature_level_allowed", "feature_level_supported", b"feature_level_supported", "feeds", b"feeds", "fetch_size_bytes", b"fetch_size_bytes", "fetched_bytes", b"fetched_bytes", "fetching_from", b"fetching_from", "hub_stalled_seconds", b"hub_stalled_seconds", "hub_stalls", b"hub_stalls", "id", b"id", "identity", b"identity", "is_quiescent", b"is_quiescent", "last_applied", b"last_applied", "last_log_index", b"last_log_index", "leader_id", b"leader_id", "log_base_index", b"log_base_index", "log_size_bytes", b"log_size_bytes", "log_version", b"log_version", "membership", b"membership", "membership_change", b"membership_change", "not_ready_reason", b"not_ready_reason", "peers", b"peers", "process_id", b"process_id", "reads_waiting", b"reads_waiting", "receivers", b"receivers", "release", b"release", "role", b"role", "snapshot_error", b"snapshot_error", "snapshot_index", b"snapshot_index", "snapshot_size_bytes", b"snapshot_size_bytes", "state_difference", b"state_difference", "state_error", b"state_error", "term", b"term", "wire_version", b"wire_version", "writes_waiting", b"writes_waiting"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "app", b"app", "apply_error", b"apply_error", "calls_parked", b"calls_parked", "clock_ahead_seconds", b"clock_ahead_seconds", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "databases", b"databases", "date_ahead_seconds", b"date_ahead_seconds", "explanation", b"explanation", "feature_level", b"feature_level", "feature_level_allowed", b"feature_level_allowed", "feature_level_supported", b"feature_level_supported", "feeds", b"feeds", "fetch_size_bytes", b"fetch_size_bytes", "fetched_bytes", b"fetched_bytes", "fetching_from", b"fetching_from", "generation", b"generation", "hub_stalled_seconds", b"hub_stalled_seconds", "hub_stalls", b"hub_stalls", "id", b"id", "identity", b"identity", "is_quiescent", b"is_quiescent", "last_applied", b"last_applied", "last_log_index", b"last_log_index", "leader_id", b"leader_id", "log_base_index", b"log_base_index", "log_size_bytes", b"log_size_bytes", "log_version", b"log_version", "membership", b"membership", "membership_change", b"membership_change", "not_ready_reason", b"not_ready_reason", "peers", b"peers", "process_id", b"process_id", "reads_waiting", b"reads_waiting", "receivers", b"receivers", "release", b"release", "role", b"role", "run_id", b"run_id", "snapshot_error", b"snapshot_error", "snapshot_index", b"snapshot_index", "snapshot_size_bytes", b"snapshot_size_bytes", "state_difference", b"state_difference", "state_error", b"state_error", "term", b"term", "vote_error", b"vote_error", "wire_version", b"wire_version", "writes_waiting", b"writes_waiting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -16,6 +16,7 @@ from typing import Any
 from google.protobuf.message import DecodeError
 
 from geraft.core.entries import EntryBatch, EntryKind, StateHash
+from geraft.core.membership import Birth
 from geraft.errors import GeraftError
 from geraft.feeds.marks import FeedMarks
 from geraft.pb import geraft_pb2 as pb
@@ -152,6 +153,10 @@ class ClusterState:
             return False
         self.feature_level = level
         return True
+
+    def birth_in(self, cluster_id: str) -> Birth:
+        """Return the birth according to the applied entries. Its identity is "" below feature level 3. Any thread."""
+        return Birth(cluster_id, self.identity, self.time.generation)
 
     def refuse(self, index: int) -> None:
         """Record that the costly entry at index was refused, for members that get a snapshot instead of the verdict."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable
+from dataclasses import asdict
 from functools import lru_cache
 from typing import NamedTuple
 from zlib import crc32
@@ -23,7 +24,7 @@ from geraft.core.entries import (
     StateCheck,
     StateHash,
 )
-from geraft.core.membership import Configuration, Member
+from geraft.core.membership import Birth, Configuration, Member
 from geraft.core.snapshots import Snapshot
 from geraft.errors import ConfigError
 from geraft.names import check_id, split_address
@@ -365,19 +366,23 @@ def _command_start(encoded: bytes) -> int:
 
 
 def encode_configuration(configuration: Configuration) -> pb.Configuration:
+    birth = configuration.birth
     return pb.Configuration(
         voters=map(_encode_member, configuration.voters),
         learners=map(_encode_member, configuration.learners),
         outgoing=map(_encode_member, configuration.outgoing),
+        birth=pb.Birth(**asdict(birth)) if birth is not None else None,
     )
 
 
 def decode_configuration(record: pb.Configuration) -> Configuration:
     """Decode a configuration. Raises BadRecord if it has no voters, a duplicate member, or an invalid id or address."""
+    birth = record.birth
     configuration = Configuration(
         voters=_decode_members(record.voters),
         learners=_decode_members(record.learners),
         outgoing=_decode_members(record.outgoing),
+        birth=Birth(birth.cluster_id, birth.identity, birth.generation) if birth.identity else None,
     )
     if not configuration.voters:
         raise BadRecord("a configuration without voters")

@@ -14,7 +14,7 @@ from geraft.app import RaftApp
 from geraft.common.logs import Logger
 from geraft.config import Config
 from geraft.core.snapshots import Snapshot
-from geraft.errors import ConfigError
+from geraft.errors import ConfigError, StoreOutdated
 from geraft.runtime.loop.ticker import CommitNoticeTimer, Ticker
 from geraft.runtime.reads.feeds import NodeFeeds
 from geraft.runtime.reads.inline_reads import InlineReader
@@ -27,15 +27,9 @@ from geraft.runtime.startup.listed_entry import ListedEntry
 from geraft.runtime.startup.member_list import MovedMembers, check_member_list, is_undecided, prepare_store
 from geraft.runtime.startup.node_components import NodeComponents
 from geraft.runtime.startup.replay import replay_recorded_entries
-from geraft.runtime.startup.rivals import (
-    RivalWatch,
-    check_cluster_at,
-    check_is_no_copy,
-    check_is_no_second_restore,
-    members_at,
-)
 from geraft.runtime.startup.settings import NodeSpec, SettingsTuner, component_settings
 from geraft.runtime.startup.shared_runtime import SharedRuntime
+from geraft.runtime.startup.standing_watch import StandingWatch
 from geraft.storage.base import RaftStorage, StoredState
 from geraft.storage.newcomer_mark import NewcomerMark
 from geraft.threads.backends import NATIVE_THREADS, ThreadBackend, user_code_backend
@@ -115,6 +109,9 @@ class NodeRuntime:
         self.report = StatusReporter(parts, life, spec.label, spec.bootstrap)
         self.tuner = SettingsTuner(config, parts.tune, spec.label)
         self._admission = ClusterJoin(spec, parts, life, self._seeds)
+        self._standing = StandingWatch(spec, parts, self.report.run_id, self._seeds)
+        self.on_outdated: Callable[[StoreOutdated], None] = self.failed
+        """Called on the hub if the running node finds its store outdated, and can join again without it."""
 
     def _seeds(self) -> SeedClient:
         return SeedClient(self.hub, self.tuner.config, self.spec.dial, self.spec.group, self.spec.tls)
@@ -147,8 +144,6 @@ class NodeRuntime:
         state: StoredState = writer.run(parts.open_store, start.left(), start.too_long("opening the log store"))
         state = self._prepare_store(state, start)
         self._look_for_moved(state)
-        if not self._is_newcomer:  # a newcomer may have received just the snapshot of the restore
-            check_is_no_second_restore(lambda addresses: members_at(self._seeds(), addresses), state)
         parts.dispatcher.start(self._threads)  # before the applier, which may report damaged snapshots
         parts.applier.start(self._threads)
         snapshot = parts.applier.run(
@@ -160,14 +155,13 @@ class NodeRuntime:
         workers = replay_recorded_entries(life, start)
         self.transport.start()
         # After the start of the transport, so that of two clusters that start together at least one finds the other.
-        rivals = RivalWatch(self.spec, parts, lambda addresses: members_at(self._seeds(), addresses))
-        rivals.check()
+        self._standing.check(self.spec.advertise)
         if parts.storage.socket_path:
             self.transport.listen_unix(parts.storage.socket_path)
         writer.queue.put(lambda: parts.storage.announce(life.reached_at))
         start.left()
         life.runs()
-        hub.call(self._run, rivals, workers, timeout_seconds=start.left())
+        hub.call(self._run, workers, timeout_seconds=start.left())
         self.transport.health.set_running(parts.events.is_open)
         if admission.must_request_admission:
             admission.request_membership(start.deadline)
@@ -180,6 +174,7 @@ class NodeRuntime:
         spec, parts, admission = self.spec, self.parts, self._admission
         writer, too_long = parts.log_writer, start.too_long("preparing the log store")
         self._check_listen((spec.bootstrap or {}).get(spec.id, "") if found.took_no_part else "")
+        self._standing.check_name(found, start.deadline)
         joined_id = admission.cluster_to_join(found, start.deadline) if spec.join else ""
         state: StoredState = writer.run(
             partial(prepare_store, spec, parts.storage, found, joined_id), start.left(), too_long
@@ -200,9 +195,7 @@ class NodeRuntime:
         spec, admission = self.spec, self._admission
         moved = self._moved = MovedMembers(spec, state)
         if moved.is_whole_cluster and state.identity is not None:
-            check_cluster_at(self._seeds(), moved.addresses, state.identity)
-        if moved.left_address and state.identity is not None:
-            check_is_no_copy(self._seeds(), moved.left_address, state.identity)
+            self._standing.check_cluster_at(moved.addresses, state.identity.cluster_id)
         admission.other_addresses = moved.addresses
         if moved.own_address and not spec.advertise:
             self.spec = replace(spec, advertise=moved.own_address)
@@ -260,6 +253,7 @@ class NodeRuntime:
             readiness_changed=transport.health.set_not_ready_reason,
             why_refused=report.why_refused,
         )
+        parts.readiness.is_meant_to_vote = not spec.learner
         pulse = WatchedHub(native_ident(), parts.stalled, self._threads, config.acceptable_pause_seconds)
         ticker = self.ticker = Ticker(
             parts.inbox,
@@ -304,12 +298,20 @@ class NodeRuntime:
         self.transport.set_peers(self.parts.raft.addresses)
         self.hub.spawn(self._admission.complete_membership, self._mark)
 
+    def _watch_standing(self) -> None:
+        """End the node once other servers show that it must not run. Runs in its own greenlet."""
+        error = self._standing.wait_for_objection(self.spec.advertise)
+        if isinstance(error, StoreOutdated) and error.can_rejoin:
+            self.on_outdated(error)
+        elif error is not None:
+            self.failed(error)
+
     def _seek_moved(self) -> None:
         """Look for members that have moved. Runs in its own greenlet."""
         raft, transport = self.parts.raft, self.transport
         self._moved.seek(lambda: raft.addresses, transport.connected_peers, lambda: transport.set_peers(raft.addresses))
 
-    def _run(self, rivals: RivalWatch, workers: list[Callable[[], None]]) -> None:
+    def _run(self, workers: list[Callable[[], None]]) -> None:
         """Start the greenlets, including one for each of the workers. On the hub."""
         parts, life, transport = self.parts, self.life, self.transport
         transport.set_peers(parts.raft.addresses)
@@ -319,8 +321,7 @@ class NodeRuntime:
         if self.spec.bootstrap is not None:
             entry = ListedEntry(self.spec, parts, self._mark, self._seeds(), self._set_addresses)
             workers.append(partial(self._enter, entry))
-        if len(self.spec.bootstrap or ()) > 1:
-            workers.append(partial(rivals.run, life.failed))
+        workers.append(self._watch_standing)
         if self._moved.addresses:
             workers.append(self._seek_moved)
         for run in workers:

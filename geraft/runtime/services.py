@@ -5,15 +5,17 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager
+from dataclasses import replace
 from typing import Any
 
 from geraft import signals
 from geraft.calls.requests import AdminRequest, Call, CallKind, Consistency, RemoteCall, SessionWrite
 from geraft.common.logs import Logger
 from geraft.config import Config
+from geraft.core import admission
 from geraft.core.entries import EntryId
-from geraft.core.events import PeerConnected, PeerDisconnected, PeerExited
-from geraft.core.membership import Configuration, PeerRefusal
+from geraft.core.events import PeerConnected, PeerDisconnected, PeerExited, RivalMet
+from geraft.core.membership import PeerRefusal
 from geraft.core.messages import (
     AppendEntriesReply,
     Heartbeat,
@@ -23,6 +25,7 @@ from geraft.core.messages import (
     RequestVoteReply,
 )
 from geraft.core.snapshots import Snapshot
+from geraft.core.standing import committed_configuration_index
 from geraft.errors import GeraftError, NoLeader
 from geraft.feeds.items import FeedPage, FeedRequest
 from geraft.names import printable
@@ -85,6 +88,15 @@ class NodeServices(Services):
         return self._parts.identity.cluster_id
 
     @property
+    def birth(self) -> str:
+        birth = self._parts.raft.log.configuration.birth_in(self._parts.identity.cluster_id)
+        return birth.name if birth is not None else ""
+
+    @property
+    def leads(self) -> bool:
+        return self._parts.raft.leadership is not None
+
+    @property
     def is_undecided(self) -> bool:
         return self._parts.is_undecided
 
@@ -109,16 +121,20 @@ class NodeServices(Services):
 
     def cluster_info(self) -> pb.ClusterInfoRep:
         is_undecided = self.is_undecided  # read first: a node that has decided reports its final cluster id
+        committed_index = committed_configuration_index(self._parts.raft)  # not later than the configuration
         info = self._report.cluster_info()
         configuration, leader_address = self._report.configuration, info.leader_address
         advertised = self._spec.advertise
         if advertised and configuration.members.keys() == {self.node_id}:
             # The log may still have the former address, at which the original of a copied directory answers.
-            configuration = Configuration(voters=(configuration.members[self.node_id]._replace(address=advertised),))
+            configuration = replace(configuration, voters=(configuration.voters[0]._replace(address=advertised),))
             leader_address = leader_address and advertised
         return pb.ClusterInfoRep(
             cluster_id=info.cluster_id,
             identity=info.identity,
+            generation=info.generation,
+            run_id=self._report.run_id,
+            committed_configuration_index=committed_index,
             process_id=os.getpid(),
             node_id=self.node_id,
             store_id=self.store_id,
@@ -138,8 +154,14 @@ class NodeServices(Services):
 
     # Peers
 
-    def admit(self, sender: str, sender_store: str) -> PeerRefusal | None:
-        return self._parts.raft.refusal_of(sender, sender_store)
+    def admit(self, header: pb.Header, contact: admission.Contact) -> PeerRefusal | None:
+        raft = self._parts.raft
+        return admission.refusal_of(raft, self.birth, header.sender, header.sender_store, header.birth, contact)
+
+    def meet_rival(self, leader: str) -> None:
+        # Without credentials, the other cluster may be that of any program which has used this address.
+        if self._spec.tls is not None and self._parts.raft.is_only_voter:
+            self._parts.events.put(RivalMet(leader=leader))
 
     def store_of(self, id: str) -> str:
         return self._parts.raft.store_ids.get(id, "")

@@ -26,9 +26,13 @@ _PADDING = " \t\r\n\"'\ufeff\u2018\u2019\u201c\u201d"
 """Characters that editors, shells and .env files may leave around a value."""
 
 
-def new_secret() -> str:
-    """Return 256 random bits, in characters that need no quoting in shells, URLs or YAML."""
-    return f"geraft_{secrets.token_hex(32)}"
+def new_secret(identity: str = "") -> str:
+    """Return 256 random bits, in characters that need no quoting in shells, URLs or YAML.
+
+    identity: the identity of the existing cluster that the secret is for, or founding.UNNAMED. A node with such a
+    secret never founds a cluster.
+    """
+    return f"geraft_{secrets.token_hex(32)}" + (f"_of_{identity}" if identity else "")
 
 
 class SecretTls(Tls):
@@ -57,7 +61,10 @@ class SecretTls(Tls):
         from geraft.security.authority import CertificateAuthority  # cryptography takes long to import
 
         self.plain = checked_plain(plain)
-        self.authority = CertificateAuthority.derived(CLUSTER, *_split(secret, "the secret"))
+        parts = _split(secret, "the secret")
+        self.authority = CertificateAuthority.derived(CLUSTER, *parts)
+        named = re.search(rb"\bgeraft_[0-9a-f]{64}_of_(\w+)", b",".join(parts))
+        self.identity_in_secret = named[1].decode() if named else ""
         self._issue(member)
 
     def _issue(self, member: str) -> None:

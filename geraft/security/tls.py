@@ -207,6 +207,8 @@ class Tls:
 
     is_from_secret = False
     """Whether the credentials are derived from the secret of a cluster."""
+    identity_in_secret = ""
+    """The identity of the existing cluster for which the secret was made; "" if it was made for no cluster."""
 
     def __init__(
         self,

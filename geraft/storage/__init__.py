@@ -17,6 +17,7 @@ ownership.py       keeps a store usable for its owner while root or another user
 store_lock.py      lock files and claims: one process per store
 identity_file.py   a copy of a store's identity, for other processes
 newcomer_mark.py   the file that marks a store whose node is not a full member yet
+set_aside.py       moves the files of an outdated store into a subdirectory
 outcome_record.py  the outcomes of applied entries, with which a restarted node compares its replay
 transitions.py     the effect of each operation on the state of a store
 state_encoding.py  that state as protobuf

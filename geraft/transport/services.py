@@ -8,6 +8,7 @@ from typing import Any, Protocol
 
 from geraft.calls.requests import AdminRequest, Call, Consistency
 from geraft.config import Config
+from geraft.core.admission import Contact
 from geraft.core.entries import EntryId
 from geraft.core.membership import PeerRefusal
 from geraft.core.messages import PeerMessage, ReadIndexAnswer
@@ -27,6 +28,15 @@ class Services(Protocol):
     def cluster_id(self) -> str: ...
 
     @property
+    def birth(self) -> str:
+        """Return the name of the birth in the node's latest configuration; "" if there is none."""
+        return ""
+
+    @property
+    def leads(self) -> bool:
+        return False
+
+    @property
     def is_undecided(self) -> bool:
         """Return whether the node has neither founded nor joined a cluster yet. While this is true, cluster_id may
         change."""
@@ -41,8 +51,11 @@ class Services(Protocol):
     def group(self) -> str:
         """Return the name of the node's group if the process holds nodes of several groups; else ""."""
 
-    def admit(self, sender: str, sender_store: str) -> PeerRefusal | None:
-        """Return why messages of this sender and store are rejected; None if they are accepted."""
+    def admit(self, header: pb.Header, contact: Contact) -> PeerRefusal | None:
+        """Return why the contact with this header is rejected; None if it is accepted."""
+
+    def meet_rival(self, leader: str) -> None:
+        """Note that the leader of another cluster has tried to connect to this node under its name."""
 
     def store_of(self, id: str) -> str:
         """Return the id of the store that the member's messages have come from; "" if none has arrived."""

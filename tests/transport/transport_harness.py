@@ -126,8 +126,8 @@ class Peer:
 
     is_undecided = False
 
-    def admit(self, sender: str, sender_store: str) -> PeerRefusal | None:
-        return self.refusals.get(sender)
+    def admit(self, header: pb.Header, contact: object) -> PeerRefusal | None:
+        return self.refusals.get(header.sender)
 
     def store_of(self, id: str) -> str:
         return ""

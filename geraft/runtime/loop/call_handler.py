@@ -28,6 +28,7 @@ from geraft.core.effects import (
 )
 from geraft.core.entries import EntryKind
 from geraft.core.events import Propose, ReadRequested, Tick
+from geraft.core.membership import Birth
 from geraft.errors import (
     CommandTooLarge,
     MemberTooOld,
@@ -77,6 +78,7 @@ class CallHandler:
     key_authorizer: the component that enforces the clients' access rules.
     why_no_leader: a function that returns the explanation for NoLeader errors.
     cluster_level: a function that returns the cluster's feature level after the last applied entry.
+    applied_birth: a function that returns the cluster's birth according to the applied entries.
     level_allowed: the highest feature level that this node's settings permit.
     """
 
@@ -98,6 +100,7 @@ class CallHandler:
         why_no_leader: Callable[[], str],
         key_authorizer: KeyAuthorizer,
         cluster_level: Callable[[], int],
+        applied_birth: Callable[[], Birth],
         level_allowed: int,
         label: str,
     ) -> None:
@@ -119,6 +122,7 @@ class CallHandler:
             driver,
             transport,
             cluster_level=cluster_level,
+            applied_birth=applied_birth,
             allowed=level_allowed,
             propose=self._propose_level,
             label=label,

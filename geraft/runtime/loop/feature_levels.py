@@ -10,8 +10,10 @@ from collections.abc import Callable, Mapping
 from types import MappingProxyType
 
 from geraft.common.logs import Logger
-from geraft.common.versions import FEATURE_LEVELS
+from geraft.common.versions import BIRTH_LEVEL, FEATURE_LEVELS
 from geraft.core.effects import Role
+from geraft.core.events import Born
+from geraft.core.membership import Birth
 from geraft.core.messages import AppendEntries, OfferSnapshot, PeerMessage
 from geraft.core.raft import Raft
 from geraft.errors import MemberTooOld
@@ -37,6 +39,7 @@ class FeatureLevels:
     """Feature levels of the members. For the node loop only, except that any thread may read `excluded`.
 
     cluster_level: a function that returns the cluster's level after the last applied entry.
+    applied_birth: a function that returns the cluster's birth according to the applied entries.
     allowed: the highest level that this node's settings permit.
     propose: a function that appends the entry that raises the level. It returns the entry's index, or 0 if Raft refused
     the entry.
@@ -48,6 +51,7 @@ class FeatureLevels:
         transport: PeerTransport,
         *,
         cluster_level: Callable[[], int],
+        applied_birth: Callable[[], Birth],
         allowed: int,
         propose: Callable[[int], int],
         label: str,
@@ -56,6 +60,7 @@ class FeatureLevels:
         self._raft: Raft = driver.raft
         self._transport = transport
         self._cluster_level = cluster_level
+        self._applied_birth = applied_birth
         self.allowed = allowed
         self._propose = propose
         self._label = label
@@ -86,6 +91,12 @@ class FeatureLevels:
         """
         term, index, _ = self._appended
         return index if term == self._raft.term else 0
+
+    @property
+    def awaits_birth(self) -> bool:
+        """Whether this node leads a cluster whose level needs a birth, and the configuration has none. Any thread."""
+        raft = self._raft
+        return raft.log.configuration.birth is None and raft.leadership is not None and self.level >= BIRTH_LEVEL
 
     def heard(self, support: MemberSupport) -> None:
         """Record the feature level that a member supports."""
@@ -144,8 +155,8 @@ class FeatureLevels:
         )
 
     def tick(self) -> None:
-        """Request the level of each member whose level is unknown, and raise the cluster's level once all members allow
-        it."""
+        """Request the level of each member whose level is unknown, raise the cluster's level once all members allow it,
+        and record the cluster's birth."""
         self._raft.clock.may_step_back = self._cluster_level() > 1
         if self._raft.role is not Role.LEADER:
             return
@@ -155,9 +166,11 @@ class FeatureLevels:
                     self._ask(id)
             self._exclude()
         leader = self._raft.leadership
-        if leader is None or self.level >= self.allowed or self._raft.last_applied < leader.noop_index:
+        if leader is None or self._raft.last_applied < leader.noop_index:
             return
-        if self._others <= self._raft.connected:
+        if self.awaits_birth and self._cluster_level() >= BIRTH_LEVEL:
+            self._driver.step(Born(birth=self._applied_birth()))
+        if self.level < self.allowed and self._others <= self._raft.connected:
             self._raise_to(self._agreed(self._others))
 
     def _agreed(self, ids: set[str]) -> int:

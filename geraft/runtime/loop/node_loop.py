@@ -156,7 +156,10 @@ class NodeLoop:
             if self.quiescence is not None:
                 self._update_quiescence(self.quiescence)
             is_urgent = events.applied_is_urgent = (
-                callers.reads.waiting or raft.handed_to_app < raft.commit_index or calls.holds_client_writes
+                callers.reads.waiting
+                or raft.handed_to_app < raft.commit_index
+                or calls.holds_client_writes
+                or calls.levels.awaits_birth
             )
             self._applier.allow_rest(
                 raft.role is Role.FOLLOWER

@@ -1,5 +1,8 @@
 """Readiness: whether a write at this node can succeed now. It is derived from the node's state, without test calls.
 
+A rolling deploy stops the next member as soon as this one is ready. So a node is ready only after the leader has
+confirmed its store, and only with the vote that it is meant to have (docs/hazards.md, rule 21).
+
 Heartbeats use connections that the leader has opened, so they do not show that a follower can forward calls. Each
 follower therefore keeps its own connection to the leader. Without that connection the follower is not ready, and its
 heartbeat replies ask the leader to transfer leadership.
@@ -10,7 +13,9 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
+from geraft.common.versions import BIRTH_LEVEL
 from geraft.core.quorum import is_quorum
+from geraft.runtime.applying.applier import Applier
 from geraft.runtime.applying.watchdog import Watchdog
 from geraft.runtime.loop.raft_driver import PeerTransport, RaftDriver
 
@@ -34,13 +39,22 @@ class Readiness:
     """
 
     def __init__(
-        self, driver: RaftDriver, transport: PeerTransport, watchdog: Watchdog, changed: Callable[[str], None]
+        self,
+        driver: RaftDriver,
+        transport: PeerTransport,
+        watchdog: Watchdog,
+        applier: Applier,
+        changed: Callable[[str], None],
     ) -> None:
         self._driver = driver
         self._raft = driver.raft
         self._transport = transport
         self._watchdog = watchdog
+        self._applier = applier
         self._changed = changed
+        self._has_caught_up = False  # stays true, so that an election does not make all followers unready at once
+        self.is_meant_to_vote = False
+        """Whether the node has joined in order to become a voter, and has not been one yet."""
         self._reported: str | None = None
         self._checked_at = -math.inf
         self._commit_index = 0  # at the last check
@@ -48,6 +62,25 @@ class Readiness:
         self._lasting_reason = ""
         self.leader_to_replace = ""
         """Id of the leader if this follower can't connect to it, but can reach a quorum without it; otherwise ""."""
+
+    @property
+    def vote_error(self) -> str:
+        """Why this node lacks the vote that it is meant to have; "" if it has it or needs none. Any thread."""
+        raft = self._raft
+        if raft.lost_data:
+            return "this node has lost data that it had acknowledged, and has no vote"
+        if self.is_meant_to_vote and raft.is_newcomer and not self._was_promoted():
+            return "this node is joining, and has no vote yet"
+        if raft.leader_id and not raft.is_counted:
+            return "the leader has not confirmed the store of this node"
+        return ""
+
+    def _was_promoted(self) -> bool:
+        raft = self._raft
+        committed = [known for index, known in list(raft.log.configurations) if index <= raft.commit_index]
+        if any(voter.store_id == raft.store_id for known in committed for voter in known.voters):
+            self.is_meant_to_vote = False
+        return not self.is_meant_to_vote
 
     @property
     def not_ready_reason(self) -> str:
@@ -59,6 +92,8 @@ class Readiness:
             return "this node was removed from the cluster"
         if raft.id not in raft.configuration.members:
             return "this node is a member of no cluster yet"
+        if raft.has_rival:
+            return "the leader of another cluster takes this node for its member"
         if not raft.leader_id:
             return "no leader is known"
         if self._watchdog.state_error:
@@ -67,6 +102,16 @@ class Readiness:
             return "the app does not apply writes"
         if raft.fetching is not None:
             return "this node fetches a snapshot"
+        applied_index = max(raft.last_applied, self._applier.done_index)
+        if raft.fetched_snapshot is not None or applied_index < raft.installed_index:
+            return "this node installs a snapshot"
+        if reason := self.vote_error:
+            return reason
+        if not self._has_caught_up:
+            lacks_birth = raft.configuration.birth is None and self._applier.cluster_state.feature_level >= BIRTH_LEVEL
+            if applied_index < raft.catch_up_index or lacks_birth:
+                return "this node has not applied the log yet"
+            self._has_caught_up = True
         return self._lasting_reason
 
     @property
@@ -88,6 +133,8 @@ class Readiness:
     def check(self) -> None:
         raft, now = self._raft, self._driver.clock()
         if now - self._checked_at < CHECK_SECONDS:
+            if self._reported:
+                self._report()
             return
         passed_seconds, self._checked_at = min(now - self._checked_at, STEP_SECONDS_MAX), now
         is_waiting = self._commit_index == raft.commit_index < raft.log.last_entry.index

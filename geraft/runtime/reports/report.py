@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import os
 import re
+import uuid
 from collections.abc import Iterable, Mapping
 
 from geraft.app import RaftApp
@@ -12,7 +13,7 @@ from geraft.common.logs import Logger
 from geraft.common.versions import FEATURE_LEVEL, LOG_VERSION, WIRE_VERSION, __version__
 from geraft.core.effects import Role
 from geraft.core.entries import INDEX_MAX
-from geraft.core.membership import Configuration, advice_after_data_loss, initial_configuration
+from geraft.core.membership import Birth, Configuration, advice_after_data_loss, initial_configuration
 from geraft.core.progress import ReplicationState
 from geraft.core.raft import Raft
 from geraft.names import printable
@@ -48,6 +49,7 @@ class StatusReporter:
         self._life = life
         self._listed = listed or {}
         self._label = label
+        self.run_id = uuid.uuid4().hex
         self._heard_at: dict[str, float] = {}
         self.refusals: dict[str, str] = {}
         """The reason for each refused connection, by peer id. Either side may have refused the connection."""
@@ -104,6 +106,12 @@ class StatusReporter:
         """
         return initial_configuration(self._listed) if self._parts.is_undecided else self._parts.raft.configuration
 
+    @property
+    def birth(self) -> Birth:
+        """The birth in the configuration. Without one, what the applied entries show so far."""
+        parts, cluster_id = self._parts, self._parts.identity.cluster_id
+        return parts.raft.configuration.birth_in(cluster_id) or parts.applier.cluster_state.birth_in(cluster_id)
+
     def cluster_info(self) -> ClusterInfo:
         """The leader and the members."""
         raft = self._parts.raft
@@ -118,7 +126,8 @@ class StatusReporter:
             leader_address=leader.address if leader is not None else "",
             members=tuple(configuration.members[id] for id in sorted(configuration.members)),
             learners=configuration.learners,
-            identity=self._parts.applier.cluster_state.identity,
+            identity=self.birth.identity,
+            generation=self.birth.generation,
         )
 
     def lease_seconds(self) -> float:
@@ -217,7 +226,10 @@ class StatusReporter:
             state_difference=difference,
             is_quiescent=is_quiescent,
             not_ready_reason=not_ready_reason,
-            identity=parts.applier.cluster_state.identity,
+            identity=self.birth.identity,
+            generation=self.birth.generation,
+            run_id=self.run_id,
+            vote_error=parts.readiness.vote_error,
             feature_level=parts.applier.cluster_state.feature_level,
             feature_level_supported=FEATURE_LEVEL,
             feature_level_allowed=parts.calls.levels.allowed,
@@ -414,6 +426,12 @@ def explain_no_leader(raft: Raft, peers: tuple[PeerStatus, ...]) -> str:
         )
     if not voters:
         return "no leader: this node is a member of no cluster yet"
+    if raft.has_rival:
+        return (
+            f"no leader: this node is a cluster of its own, but {raft.rival_id} leads another one that has a member"
+            f" {raft.id} at this address. To join that cluster, move this directory away, and start with the whole list"
+            " of members. To keep this data, stop that cluster or remove this member from it"
+        )
     if raft.term >= INDEX_MAX:
         return (
             "no leader: no term is left for another election, as a faulty server has sent the highest one: start a new"

@@ -198,6 +198,12 @@ class NodeStatus:
     """The databases of geraft.db, ordered by name."""
     is_quiescent: bool = False
     """Whether the node of an idle group has suspended its heartbeats and timers; always false before 0.3.0."""
+    generation: int = 0
+    """As in ClusterInfo."""
+    run_id: str = ""
+    """A random id that the node draws at each start, so that copies of a directory differ. Empty before 0.4.0."""
+    vote_error: str = ""
+    """Why the node lacks the vote that it is meant to have. Empty if it has it or is a learner on purpose."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -208,6 +214,7 @@ class ClusterInfo:
     cluster_id: the id of the cluster, which a restore or a recovery changes.
     identity: a random id of the cluster, which a restore or a recovery keeps. It is "" below feature level 3, and until
     the node has applied the entry that sets it.
+    generation: 0 for a cluster that was founded. Each restore and recovery raises it.
     """
 
     cluster_id: str
@@ -217,6 +224,7 @@ class ClusterInfo:
     members: tuple[Member, ...]
     learners: tuple[Member, ...]
     identity: str = ""
+    generation: int = 0
 
 
 def encode_status(status: NodeStatus) -> pb.StatusRep:

@@ -6,7 +6,7 @@ replay           applies the entries after the snapshot again, and compares thei
 member_list      prepares an empty store, or checks the list of members against existing state
 joining          joins a cluster by addresses of seeds, and promotes a new member
 listed_entry     asks the listed members on behalf of a node with an empty log, which then founds, joins or replaces
-rivals           keeps a node with data from running beside another cluster of its list, or a copy of itself
+standing_watch   asks the other servers whether a node with data may run: its store may be outdated, or have a rival
 settings         identity and settings of a node, and how settings change while it runs
 shared_runtime   the hub, threads and connections that the nodes of a RaftHost share
 """

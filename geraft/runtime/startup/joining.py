@@ -9,6 +9,7 @@ from dataclasses import replace
 from geraft.calls.requests import MembershipRequest
 from geraft.common.logs import Logger
 from geraft.core.effects import Role
+from geraft.core.founding import UNNAMED
 from geraft.core.membership import AddServer, Member
 from geraft.core.raft import Raft
 from geraft.errors import (
@@ -84,6 +85,8 @@ class ClusterJoin:
         while True:
             answers, reasons = seeds.cluster_infos(self._spec.join)
             known = [answer for answer in answers if answer.configuration.voters and not answer.undecided]
+            if known and self._spec.identity_in_secret not in ("", UNNAMED, *(answer.identity for answer in known)):
+                known, reasons = [], [WrongCluster("the secret was made for another cluster than that of the seeds")]
             if known:
                 break
             final = bool(reasons) and all(isinstance(reason, AccessDenied) for reason in reasons)

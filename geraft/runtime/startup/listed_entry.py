@@ -14,15 +14,13 @@ from geraft.calls.requests import MembershipRequest
 from geraft.common.logs import Logger
 from geraft.core.entries import Ballot
 from geraft.core.events import Found
-from geraft.core.founding import Applicant, Enter, Request, Standing, Wait, next_move
-from geraft.core.membership import NO_MEMBERS, RemoveServer
+from geraft.core.founding import Applicant, Enter, Request, Wait, next_move
+from geraft.core.membership import RemoveServer
+from geraft.core.standing import Standing
 from geraft.errors import AccessDenied, ConfigError, GeraftError, StorageFailed, Unreachable
 from geraft.names import printable
-from geraft.pb import geraft_pb2 as pb
-from geraft.replicated.encoding import BadRecord, decode_configuration
 from geraft.runtime.startup.node_components import NodeComponents
 from geraft.runtime.startup.settings import NodeSpec
-from geraft.storage.base import is_store_of
 from geraft.storage.newcomer_mark import NewcomerMark
 from geraft.threads.native import monotonic
 from geraft.transport.clients.seeds import SeedClient
@@ -62,6 +60,8 @@ class ListedEntry:
             listed=spec.bootstrap or {},
             cluster_name=spec.cluster_name,
             has_secret=spec.has_secret,
+            has_credentials=spec.tls is not None,
+            identity_in_secret=spec.identity_in_secret,
         )
         self._parts = parts
         self._mark = mark
@@ -108,34 +108,18 @@ class ListedEntry:
 
     def _ask(self) -> tuple[dict[str, Standing], dict[str, Exception]]:
         """Return the answer or the error of each other listed member, by id."""
-        replies = self._seeds.ask(self._others.values())
+        replies = self._seeds.standings(self._others.values(), self._own.cluster_name)
         answers: dict[str, Standing] = {}
         errors: dict[str, Exception] = {}
         for id, address in self._others.items():
             reply = replies[address]
-            if isinstance(reply, GeraftError):
+            if isinstance(reply, Exception):
                 errors[id] = reply
             elif reply.node_id not in ("", id):
                 errors[id] = ConfigError(f"node {reply.node_id} answers there: correct the address")
             else:
-                try:
-                    answers[id] = self._standing(reply)
-                except BadRecord as error:
-                    errors[id] = error
+                answers[id] = reply
         return answers, errors
-
-    def _standing(self, reply: pb.ClusterInfoRep) -> Standing:
-        has_other_name = is_store_of(reply.store_id, self._own.cluster_name) is False
-        listed: Mapping[str, str] = {} if has_other_name else {member.id: member.address for member in reply.listed}
-        return Standing(
-            cluster_id=reply.cluster_id,
-            store_id=reply.store_id,
-            is_undecided=reply.undecided,
-            term=reply.term,
-            leader_id=reply.leader_id,
-            configuration=decode_configuration(reply.configuration) if reply.configuration.voters else NO_MEMBERS,
-            listed=listed,
-        )
 
     def _request(self, request: Request) -> Wait | None:
         own, replaces = self._own, isinstance(request.change, RemoveServer)

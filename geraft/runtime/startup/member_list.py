@@ -17,8 +17,6 @@ There are some special cases:
 - In a cluster without a secret, a founder accepts any list until it has voted or received a message from a leader.
 - Stores of earlier releases do not record the name of their cluster. If a cluster name is given, such a store accepts
   the list of the founders. It accepts the list of the present members only while its log still names the founders.
-- A list with a new address for this node is refused while a node answers at the old address, because the store may be
-  a copy.
 """
 
 from __future__ import annotations
@@ -30,7 +28,7 @@ import gevent
 
 from geraft.common.logs import Logger
 from geraft.core.entries import Ballot, EntryBatch
-from geraft.core.founding import first_entry
+from geraft.core.founding import UNNAMED, first_entry
 from geraft.core.membership import (
     Configuration,
     initial_cluster_id,
@@ -79,6 +77,11 @@ def prepare_store(spec: NodeSpec, storage: RaftStorage, state: StoredState, join
         store_id = identity.store_id if identity is not None and keeps_id else new_store_id(name)
         return _write_identity(storage, state, Identity(initial_cluster_id(listed, name), id, store_id), [])
     if listed is not None and (is_blank or _replaces_mistaken_list(spec, listed, state)):
+        if spec.identity_in_secret and storage.durable:
+            raise BootstrapRefused(
+                "the store is empty, but the secret was made for an existing cluster: start with the directory that has"
+                " its data, or with the whole list of its members. For a new cluster, make a secret with geraft secret"
+            )
         if identity is not None:
             log.warning("%s: the first start never completed, so its store takes the new bootstrap list", spec.label)
         founder = Identity(initial_cluster_id(listed, name), id, new_store_id(name))
@@ -138,9 +141,16 @@ def check_member_list(spec: NodeSpec, state: StoredState) -> None:
     shares a majority with the known members. For an accepted list, logs how it differs from the known members.
     """
     listed, identity = spec.bootstrap, state.identity
-    if listed is None or identity is None or is_founded_by(identity.cluster_id, listed, spec.cluster_name):
+    if listed is None or identity is None:
         return
     known = _known(state)
+    if len(listed) > 1 and known.birth and spec.identity_in_secret not in ("", UNNAMED, known.birth.identity):
+        raise BootstrapRefused(
+            f"the store belongs to cluster {known.birth.identity}, but the secret was made for cluster"
+            f" {spec.identity_in_secret}: correct the directory or the secret. To join, move this directory away"
+        )
+    if is_founded_by(identity.cluster_id, listed, spec.cluster_name):
+        return
     if not _has_name(state, identity, spec.cluster_name):
         name = f"named {spec.cluster_name!r}" if spec.cluster_name else "without a name"
         raise BootstrapRefused(
@@ -212,10 +222,6 @@ class MovedMembers:
         moved = {id: at for id, at in listed.items() if id in known and known[id].address != at}
         own = moved.pop(spec.id, "")
         self.own_address = own if is_newer and not own.endswith(":0") else ""
-        self.left_address = known[spec.id].address if self.own_address else ""
-        """The previous address of this node; "" if it has not moved, or if another member has that address now."""
-        if self.left_address in {*moved.values(), *(each.address for id, each in known.items() if id != spec.id)}:
-            self.left_address = ""
         self._places = {id: (known[id].address, at) for id, at in moved.items()}
         self._elsewhere = set(self._places) if is_newer else set()
         self.is_whole_cluster = bool(self._places) and is_newer and len(moved) == len(listed.keys() - {spec.id})

@@ -256,7 +256,7 @@ class NodeComponents:
         self.watchdog = watchdog = Watchdog(
             driver, callers, applier, snapshot_manager, apply_stuck_seconds=settings.apply_stuck_seconds, label=label
         )
-        self.readiness = readiness = Readiness(driver, transport, watchdog, readiness_changed)
+        self.readiness = readiness = Readiness(driver, transport, watchdog, applier, readiness_changed)
         self.monitor = ConditionMonitor(
             driver, dispatcher, watchdog, readiness, applier, log_writer, snapshots, self.stalls, label
         )
@@ -274,6 +274,7 @@ class NodeComponents:
             why_no_leader=why_no_leader,
             key_authorizer=self.key_authorizer,
             cluster_level=lambda: applier.cluster_state.feature_level,
+            applied_birth=lambda: applier.cluster_state.birth_in(self.identity.cluster_id),
             level_allowed=settings.level_allowed,
             label=label,
         )

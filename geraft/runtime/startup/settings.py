@@ -38,6 +38,11 @@ class NodeSpec:
         return self.tls is not None and self.tls.is_from_secret
 
     @property
+    def identity_in_secret(self) -> str:
+        """As in Tls; "" for a group, as a secret names only one cluster."""
+        return self.tls.identity_in_secret if self.tls is not None and not self.group else ""
+
+    @property
     def label(self) -> str:
         """The node's name in log messages."""
         return f"{self.id} of {self.group}" if self.group else self.id

@@ -9,9 +9,13 @@ from typing import Any, TypeVar
 
 from geraft.calls.requests import ANSWER_GRACE_SECONDS, AdminRequest, timeout_in_ms
 from geraft.config import Config
+from geraft.core.membership import NO_MEMBERS
+from geraft.core.standing import Standing
 from geraft.errors import GeraftError, Unreachable
 from geraft.pb import geraft_pb2 as pb
+from geraft.replicated.encoding import BadRecord, decode_configuration
 from geraft.security.tls import Tls
+from geraft.storage.base import is_store_of
 from geraft.threads.hub import HubThread
 from geraft.threads.waiters import Waiter, fail, finish
 from geraft.transport.clients.admin_requests import encode_admin_request
@@ -95,6 +99,18 @@ class SeedClient:
                 found[address] = answers[0] if answers else errors[0]
         return found
 
+    def standings(
+        self, addresses: Iterable[str], cluster_name: str, timeout_seconds: float = PROBE_SECONDS
+    ) -> dict[str, Standing | Exception]:
+        """Ask like `ask`, and return the decoded answer or the error by address."""
+        found: dict[str, Standing | Exception] = {}
+        for address, reply in self.ask(addresses, timeout_seconds).items():
+            try:
+                found[address] = reply if isinstance(reply, GeraftError) else _standing_in(reply, cluster_name)
+            except BadRecord as error:
+                found[address] = error
+        return found
+
     def fulfil(self, address: str, admin_request: AdminRequest, cluster_id: str, timeout_seconds: float) -> None:
         """Send an admin request to the server, which forwards it to the leader. Raises the server's error, or
         Unreachable."""
@@ -131,6 +147,24 @@ class SeedClient:
         seconds = timeout_seconds + self._dialer.handshake_seconds + 2 * ANSWER_GRACE_SECONDS
         call = UnaryCall(channel, method, record.SerializeToString(), timeout_seconds=seconds, metadata=self._metadata)
         call.on_end(bytes, answered, failed)
+
+
+def _standing_in(reply: pb.ClusterInfoRep, cluster_name: str) -> Standing:
+    has_other_name = is_store_of(reply.store_id, cluster_name) is False
+    return Standing(
+        cluster_id=reply.cluster_id,
+        store_id=reply.store_id,
+        is_undecided=reply.undecided,
+        term=reply.term,
+        leader_id=reply.leader_id,
+        configuration=decode_configuration(reply.configuration) if reply.configuration.voters else NO_MEMBERS,
+        listed={} if has_other_name else {member.id: member.address for member in reply.listed},
+        node_id=reply.node_id,
+        run_id=reply.run_id,
+        identity=reply.identity,
+        committed_index=reply.committed_configuration_index,
+        has_other_name=has_other_name,
+    )
 
 
 def shows_leader(answer: pb.ClusterInfoRep) -> bool:

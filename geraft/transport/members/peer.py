@@ -10,6 +10,7 @@ from typing import Any
 from geraft.calls.requests import ANSWER_GRACE_SECONDS, AdminRequest, Call
 from geraft.common.logs import Logger
 from geraft.config import ENVELOPE_BYTES, Config
+from geraft.core.admission import Contact
 from geraft.core.entries import EntryId
 from geraft.core.messages import AppendEntries, Heartbeat, PeerMessage
 from geraft.errors import (
@@ -132,7 +133,9 @@ class PeerLink:
 
     def header(self) -> bytes:
         """Header that opens a stream: it names this node and the peer."""
-        return wire.header_for(self.peer, self._services).SerializeToString()
+        header = wire.header_for(self.peer, self._services)
+        header.leads = self._services.leads
+        return header.SerializeToString()
 
     def store(self) -> bytes:
         """Return the name of the peer's store (rpcs.store_name).
@@ -155,7 +158,8 @@ class PeerLink:
         """Send a request, which may be lost. Safe in any thread; never blocks."""
         if self._refused_until and isinstance(message, AppendEntries | Heartbeat) and monotonic() < self._refused_until:
             return
-        encoded = wire.encode_in_pieces(message, self._services.cluster_id, self.peer, self._services.group)
+        services = self._services
+        encoded = wire.encode_in_pieces(message, services.cluster_id, self.peer, services.group, birth=services.birth)
         self._connection.put(wire.ITEM_KINDS[type(message)], encoded)
 
     def offer_quiesce(self, term: int, last_entry: EntryId, number: int) -> None:
@@ -321,9 +325,9 @@ class PeerLink:
         else:
             self._services.deliver(reply)
 
-    def accepts(self, header: pb.Header) -> bool:
+    def accepts(self, header: pb.Header, contact: Contact = Contact.REPLY) -> bool:
         """Return whether a reply with this header is accepted: its sender must be admitted, and must be this peer."""
-        reason = admission_refusal(header, self._services)
+        reason = admission_refusal(header, self._services, contact)
         if not reason and header.sender != self.peer:
             reason = f"node {header.sender} answers at {self.address}, not {self.peer}: correct the address"
         if reason:

@@ -13,6 +13,7 @@ from typing import Any, Protocol, TypeVar
 from geraft.common.logs import Logger
 from geraft.common.versions import allowed_level
 from geraft.config import Config
+from geraft.core.admission import Contact
 from geraft.core.membership import PeerRefusal
 from geraft.core.messages import (
     AppendEntries,
@@ -25,6 +26,7 @@ from geraft.core.messages import (
     TimeoutNow,
 )
 from geraft.errors import NodeFull, NodeStopped, NoLeader, ReadTimeout, Rejected
+from geraft.names import printable
 from geraft.pb import geraft_pb2 as pb
 from geraft.threads.native import monotonic, native_lock
 from geraft.threads.waiters import Waiter, finish
@@ -53,8 +55,11 @@ def explain_refusal(refusal: PeerRefusal, header: pb.Header, services: Services)
     """Explain why a message is rejected, and what to do about it."""
     match refusal:
         case PeerRefusal.FOREIGN_CLUSTER:
+            ours, theirs = services.cluster_id, header.cluster_id
+            if ours == theirs:
+                ours, theirs = services.birth, printable(header.birth) or "the newly founded one"
             return (
-                f"node {services.node_id} belongs to cluster {services.cluster_id}, not to {header.cluster_id} of"
+                f"node {services.node_id} belongs to cluster {ours}, not to {theirs} of"
                 f" {header.sender}: correct the address under which {header.sender} looks for {header.receiver},"
                 " or the bootstrap list, which must be the same on all of a cluster's first voters; a new server"
                 " starts over an empty store with join"
@@ -74,7 +79,7 @@ def explain_refusal(refusal: PeerRefusal, header: pb.Header, services: Services)
     raise AssertionError(f"no text for {refusal!r}")
 
 
-def admission_refusal(header: pb.Header, services: Services) -> str:
+def admission_refusal(header: pb.Header, services: Services, contact: Contact = Contact.OPENING) -> str:
     """Why messages with this header are rejected; "" if they are accepted."""
     refusal: PeerRefusal | None
     if header.cluster_id != services.cluster_id:
@@ -82,18 +87,20 @@ def admission_refusal(header: pb.Header, services: Services) -> str:
     elif header.receiver != services.node_id:
         refusal = PeerRefusal.WRONG_RECEIVER
     else:
-        refusal = services.admit(header.sender, header.sender_store)
+        refusal = services.admit(header, contact)
+    if refusal is PeerRefusal.FOREIGN_CLUSTER and header.leads and header.receiver == services.node_id:
+        services.meet_rival(header.sender)
     return "" if refusal is None else explain_refusal(refusal, header, services)
 
 
-def check_admitted(header: pb.Header, services: Services) -> None:
+def check_admitted(header: pb.Header, services: Services, contact: Contact = Contact.OPENING) -> None:
     """Raise failures.RpcRefused unless messages with this header are accepted.
 
     Raises NoLeader while the node has neither founded nor joined a cluster.
     """
     if services.is_undecided:  # checked first, as the cluster id is final afterwards
         raise NoLeader(f"node {services.node_id} is not a member of a cluster yet")
-    reason = admission_refusal(header, services)
+    reason = admission_refusal(header, services, contact)
     if reason:
         raise failures.RpcRefused(grpc.StatusCode.FAILED_PRECONDITION, Rejected(reason))
 
@@ -165,7 +172,8 @@ class PeerInbox:
         """Decode a message and check its sender. Raises BadMessage for a message that no member could have sent, and
         failures.RpcRefused for a sender that is not accepted."""
         message = decode(record)
-        check_admitted(record.header, self._services)
+        is_pre_vote = isinstance(message, RequestVote) and message.pre_vote
+        check_admitted(record.header, self._services, Contact.OPENING if is_pre_vote else Contact.REQUEST)
         # Names of unknown senders are arbitrary and would use up memory.
         if self._services.is_member(record.header.sender):
             self._support.observe(record.header)

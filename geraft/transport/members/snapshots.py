@@ -11,6 +11,7 @@ from zlib import crc32
 from geraft.calls.requests import AppliedBarrier
 from geraft.common.logs import Logger
 from geraft.config import SESSION_TABLE_BYTES_MAX
+from geraft.core.admission import Contact
 from geraft.core.entries import EntryId
 from geraft.core.snapshots import Snapshot
 from geraft.errors import OutcomeUnknown, ReadTimeout, Rejected, StorageError
@@ -251,7 +252,7 @@ class SnapshotSource(Protocol):
     peer: str
     address: str
 
-    def accepts(self, header: pb.Header) -> bool: ...
+    def accepts(self, header: pb.Header, contact: Contact) -> bool: ...
 
     def failed(self, error: Any) -> None: ...
 
@@ -336,7 +337,7 @@ class SnapshotFetcher:
                 chunk = reply.chunk
                 if head is None:
                     head = snapshot_head(reply)
-                    if not source.accepts(reply.header):
+                    if not source.accepts(reply.header, Contact.OPENING):
                         return f"the server at {source.address} is not {source.peer}"
                 if not begun:
                     missing = max(head.sessions_size_bytes - len(sessions), 0)

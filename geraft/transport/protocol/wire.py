@@ -53,10 +53,13 @@ class MessageSender(Protocol):
     @property
     def store_id(self) -> str: ...
 
+    @property
+    def birth(self) -> str: ...
+
 
 def header_for(receiver: str, speaker: MessageSender, term: int = 0) -> pb.Header:
     """Header of a message to another member."""
-    return _header(speaker.cluster_id, speaker.group, speaker.node_id, speaker.store_id, receiver, term)
+    return _header(speaker.cluster_id, speaker.group, speaker.node_id, speaker.store_id, receiver, term, speaker.birth)
 
 
 def _header(
@@ -66,6 +69,7 @@ def _header(
     sender_store: str,
     receiver: str,
     term: int,
+    birth: str,
     *,
     forgot: bool = False,
     level_allowed: int = 0,
@@ -77,6 +81,7 @@ def _header(
         sender_store=sender_store,
         term=term,
         group=group,
+        birth=birth,
         forgot=forgot,
         feature_level=FEATURE_LEVEL,
         feature_level_allowed=level_allowed,
@@ -85,11 +90,21 @@ def _header(
 
 @lru_cache(maxsize=1024)
 def _encoded_header(
-    cluster_id: str, group: str, sender: str, sender_store: str, receiver: str, term: int, forgot: bool, allowed: int
+    cluster_id: str,
+    group: str,
+    sender: str,
+    sender_store: str,
+    receiver: str,
+    term: int,
+    birth: str,
+    forgot: bool,
+    allowed: int,
 ) -> bytes:
     """Return the encoded header, which is the first field of every message between members. The result is cached,
     because it changes only with the term."""
-    header = _header(cluster_id, group, sender, sender_store, receiver, term, forgot=forgot, level_allowed=allowed)
+    header = _header(
+        cluster_id, group, sender, sender_store, receiver, term, birth, forgot=forgot, level_allowed=allowed
+    )
     return pb.TimeoutNowReq(header=header).SerializeToString()  # a message with no other field
 
 
@@ -102,11 +117,13 @@ def encode(message: PeerMessage, cluster_id: str, receiver: str, group: str = ""
 
 
 def encode_in_pieces(
-    message: PeerMessage, cluster_id: str, receiver: str, group: str = "", level_allowed: int = 0
+    message: PeerMessage, cluster_id: str, receiver: str, group: str = "", level_allowed: int = 0, birth: str = ""
 ) -> bytes | Pieces:
     """Encode a message like `encode`, but without copying large batches.
 
     The result refers to the existing encoding of each batch, which the disk and all peers share.
+
+    birth: the name of the sender's birth, which only requests need.
     """
     header = _encoded_header(
         cluster_id,
@@ -115,6 +132,7 @@ def encode_in_pieces(
         message.sender_store,
         receiver,
         message.term,
+        birth,
         message.lost_data,
         level_allowed,
     )

@@ -1,0 +1,61 @@
+"""Whether a server accepts a connection or a message of another server (docs/hazards.md, rule 21).
+
+The transport has compared the cluster ids before. An equal cluster id proves little, as it may be a digest of the list
+of members. So two servers compare the births in their configurations. If either has no birth yet, the ids of the
+members' stores take its place.
+"""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+from typing import TYPE_CHECKING
+
+from geraft.core import roles
+from geraft.core.membership import PeerRefusal
+
+if TYPE_CHECKING:
+    from geraft.core.events import RivalMet
+    from geraft.core.state import RaftState
+
+RIVAL_SECONDS = 5.0
+"""How long the only voter of a cluster stays without leadership after another leader has contacted it. That leader
+connects again within a second."""
+
+
+class Contact(Enum):
+    """What the sender wants from this server."""
+
+    OPENING = auto()
+    """A connection, a pre-vote or the bytes of a snapshot. None of them changes the term, the vote or the log."""
+    REQUEST = auto()
+    """A message of a leader, or a request for a vote."""
+    REPLY = auto()
+    """A reply, which may count for a majority."""
+
+
+def refusal_of(
+    raft: RaftState, own_birth: str, sender: str, sender_store: str, sender_birth: str, contact: Contact
+) -> PeerRefusal | None:
+    """Return why the contact is refused; None if it is accepted. Any thread.
+
+    own_birth, sender_birth: the names of the births; "" for a server whose log has none.
+    """
+    if own_birth and sender_birth:
+        if own_birth != sender_birth:
+            return PeerRefusal.FOREIGN_CLUSTER
+        if contact is not Contact.REPLY:
+            return None  # the sender's name may have been given to its store while this server was away
+    refusal = raft.refusal_of(sender, sender_store)
+    if refusal is None and own_birth and contact is Contact.REQUEST:
+        # Only while our entry with the birth is uncommitted can a leader lack it. The members are then unchanged.
+        member = raft.configuration.members.get(sender)
+        if member is None or member.store_id != sender_store:
+            return PeerRefusal.FOREIGN_CLUSTER
+    return refusal
+
+
+def meet_rival(raft: RaftState, event: RivalMet) -> None:
+    """Stop leading for a while if we are the only voter, as the leader of another cluster takes us for its member."""
+    if raft.is_only_voter:
+        raft.rival_id, raft.rival_until_seconds = event.leader, raft.now + RIVAL_SECONDS
+        roles.become_follower(raft, raft.term, "")

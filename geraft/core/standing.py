@@ -1,0 +1,176 @@
+"""Whether a server with a log may run, judged from the answers of the other servers (docs/hazards.md, rule 21).
+
+The server asks its members and the servers in its list. `objection_to` is pure, and runtime/startup/standing_watch.py
+carries out its result. An answer may be outdated when it arrives. So a store counts as outdated only because of
+committed entries, which stay true.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from geraft.core.membership import Birth, Configuration
+
+if TYPE_CHECKING:
+    from geraft.core.state import RaftState
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Standing:
+    """The answer of a server to the question which cluster it belongs to.
+
+    leader_id: the id of its leader; "" if it has no leader.
+    listed: the members in its settings.
+    node_id, store_id: "" in releases before 0.3.0.
+    run_id: a random id that the server draws at each start.
+    identity: the identity of its cluster; "" if it is not known yet.
+    committed_index: the index of the latest configuration that is known to be committed.
+    has_other_name: whether its cluster name differs from that of the asking server.
+    """
+
+    cluster_id: str
+    store_id: str
+    is_undecided: bool
+    term: int
+    leader_id: str
+    configuration: Configuration
+    listed: Mapping[str, str]
+    node_id: str = ""
+    run_id: str = ""
+    identity: str = ""
+    committed_index: int = 0
+    has_other_name: bool = False
+
+    @property
+    def birth(self) -> Birth | None:
+        return self.configuration.birth_in(self.cluster_id)
+
+    @property
+    def shows_leader(self) -> bool:
+        """Whether the cluster has a leader, or needs no vote to get one. A learner names its last leader for ever."""
+        voter_ids = self.configuration.voter_ids
+        is_led = bool(self.leader_id) and self.node_id in ("", self.leader_id, *voter_ids)
+        return is_led or (voter_ids == {self.node_id} and self.configuration.members[self.node_id].store_id != "")
+
+
+@dataclass(frozen=True, slots=True)
+class Outdated:
+    """The cluster has a leader, and never counts this store again. An empty store may take its name."""
+
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
+class Conflict:
+    """The server must not run, and an operator has to decide which data to keep."""
+
+    reason: str
+
+
+def has_minority_of(listed: Mapping[str, str], raft: RaftState) -> bool:
+    """Return whether the listed servers that are no voters make up half of the list, and so may be another cluster."""
+    return bool(listed) and 2 * len(listed.keys() - raft.configuration.voter_ids - {raft.id}) >= len(listed)
+
+
+def committed_configuration_index(raft: RaftState) -> int:
+    """Return the index of the latest configuration that is known to be committed. Any thread.
+
+    A leader appends a configuration only after the previous one is committed, so this needs no commit index.
+    """
+    log = raft.log
+    return log.configuration_at(max(raft.commit_index, log.configuration_index - 1))[0]
+
+
+def objection_to(
+    raft: RaftState, cluster_id: str, listed: Mapping[str, str], answers: Iterable[Standing]
+) -> Outdated | Conflict | None:
+    """Return why the server must not continue with its store; None if it may.
+
+    Call this after the answers have arrived, so that the server's own log is not older than they are.
+    """
+    member = raft.configuration.members.get(raft.id)
+    if member is None or not raft.was_member:
+        return None
+    birth, conflict = raft.configuration.birth_in(cluster_id), None
+    for answer in answers:
+        if answer.is_undecided or answer.store_id == raft.store_id:
+            continue
+        if birth is not None and answer.birth == birth and (reason := _why_outdated(raft, answer)):
+            if answer.shows_leader:
+                return Outdated(reason)
+            if raft.is_only_voter:
+                conflict = Conflict(f"{reason}, and that cluster has no leader: start its other members first")
+        elif answer.shows_leader and _expects(answer, raft.id, listed.get(raft.id, member.address)):
+            conflict = conflict or _conflict_with(answer, raft, cluster_id, listed)
+    return conflict
+
+
+def _why_outdated(raft: RaftState, answer: Standing) -> str:
+    """Return how the answer of a member of the same cluster proves that our store is outdated; "" if it does not."""
+    if raft.lost_data and raft.id not in answer.configuration.voter_ids and raft.id in answer.configuration.members:
+        return f"the store of {raft.id} has lost data that it had acknowledged, as an older copy does"
+    if answer.committed_index <= raft.log.configuration_index:
+        return ""
+    if raft.is_only_voter:  # it would have appended each later configuration itself
+        return f"the store of {raft.id} is a copy from the time when it was the only voter of its cluster"
+    member = answer.configuration.members.get(raft.id)
+    if member is not None and member.store_id not in ("", raft.store_id):
+        return f"the cluster has replaced the store of {raft.id} by another one"
+    return ""
+
+
+def _expects(answer: Standing, id: str, address: str) -> bool:
+    """Return whether the answering server has this member in its list or among its voters."""
+    voters = {voter.id: voter.address for voter in answer.configuration.voters}
+    return not answer.has_other_name and address in (answer.listed.get(id), voters.get(id))
+
+
+def _conflict_with(answer: Standing, raft: RaftState, cluster_id: str, listed: Mapping[str, str]) -> Conflict | None:
+    """Return the conflict with a cluster that has a leader and expects this server, if it is another cluster.
+
+    Only the smaller of two unrelated clusters stops, so a stray server can't stop a whole cluster.
+    """
+    ours, theirs = raft.configuration.birth_in(cluster_id), answer.birth
+    is_earlier = ours and theirs and ours.identity == theirs.identity and ours.generation < theirs.generation
+    if is_earlier and not raft.leader_id:
+        return Conflict(
+            f"the cluster was restored or recovered, and {answer.node_id} runs the result. This store is from before,"
+            " and may have writes that the result lacks: to join, move this directory away"
+        )
+    is_other = answer.cluster_id != cluster_id or (ours is not None and theirs not in (None, ours))
+    # No other server can be elected beside the only voter. This needs no births.
+    is_beside = raft.is_only_voter and answer.leader_id not in ("", raft.id) and answer.term > raft.term
+    is_as_large = len(answer.configuration.voters) >= len(raft.configuration.voters)
+    if (is_other or is_beside) and is_as_large and has_minority_of(listed, raft):
+        return Conflict(conflict_of_clusters(ours.name if ours else cluster_id, answer))
+    return None
+
+
+def conflict_of_clusters(own_name: str, answer: Standing) -> str:
+    """Return the message for a server that finds a member of another cluster at an address in its list."""
+    return (
+        f"the store holds the state of cluster {own_name}, but a member of another cluster,"
+        f" {answer.birth.name if answer.birth else answer.cluster_id}, answers at the addresses of the list: correct"
+        " the list or the directory. If both clusters are yours, make a backup of each. Then stop the one whose data"
+        " you do not need, and move its directories away"
+    )
+
+
+def is_copy(cluster_id: str, store_id: str, run_id: str, answer: Standing) -> bool:
+    """Return whether the answer comes from another process that runs the same store."""
+    return answer.cluster_id == cluster_id and answer.store_id in ("", store_id) and answer.run_id != run_id
+
+
+def is_spare(store_id: str, birth: Birth | None, configuration_index: int, answers: Iterable[Standing]) -> bool:
+    """Return whether the cluster can do without a store that was found under the name of another member.
+
+    That is so if the cluster has a leader, and either the original of the store runs or the cluster has replaced it.
+    """
+    for answer in answers:
+        is_later = birth is not None and answer.birth == birth and answer.committed_index > configuration_index
+        is_replaced = is_later and all(each.store_id != store_id for each in answer.configuration.members.values())
+        if answer.shows_leader and (answer.store_id == store_id or is_replaced):
+            return True
+    return False

@@ -1,0 +1,119 @@
+"""StandingWatch: asks the other servers whether a node with data may run. core/standing.py judges their answers."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from geraft.core import standing
+from geraft.core.membership import is_founded_by
+from geraft.core.standing import Outdated, Standing
+from geraft.errors import BootstrapRefused, GeraftError, StoreOutdated
+from geraft.runtime.startup.node_components import NodeComponents
+from geraft.runtime.startup.settings import NodeSpec
+from geraft.storage.base import StoredState
+from geraft.storage.set_aside import can_be_set_aside
+from geraft.threads.native import monotonic
+from geraft.threads.waiters import sleep
+from geraft.transport.clients.seeds import SeedClient
+
+PAUSE_SECONDS = 1.0
+"""Pause between two rounds of queries."""
+ANSWER_SECONDS = 0.5
+"""Time limit for a server's answer. It is short, because the start of a node may wait for the answers."""
+ORIGINAL_SECONDS = 15.0
+"""How long a node with the store of another member waits for that member, whose machine may be starting too."""
+
+
+class StandingWatch:
+    """Asks the members and the listed servers, at the start and while the node has reason to doubt its standing.
+
+    run_id: the id by which this node recognises its own answer.
+    The argument `advertise` of the methods is the node's address if it has a new one, else "".
+    """
+
+    def __init__(self, spec: NodeSpec, parts: NodeComponents, run_id: str, seeds: Callable[[], SeedClient]) -> None:
+        self._spec = spec
+        self._listed = spec.bootstrap or {}
+        self._parts = parts
+        self._run_id = run_id
+        self._seeds = seeds
+        self._joins_by_itself = spec.has_secret and len(self._listed) > 1
+
+    def check_name(self, state: StoredState, deadline: float) -> None:
+        """Raise StoreOutdated if the store belongs to another member, and the cluster can do without it."""
+        identity, id = state.identity, self._spec.id
+        if identity is None or identity.node_id == id or state.took_no_part or not self._joins_by_itself:
+            return
+        index, configuration = state.configurations[-1] if state.configurations else (0, None)
+        birth = configuration.birth_in(identity.cluster_id) if configuration is not None else None
+        until = min(monotonic() + ORIGINAL_SECONDS, deadline - 2 * PAUSE_SECONDS)
+        while not standing.is_spare(identity.store_id, birth, index, self._ask(self._listed.values()).values()):
+            if monotonic() > until:
+                return  # prepare_store refuses the store
+            sleep(PAUSE_SECONDS / 4)
+        raise self._outdated(f"the store of {id} is a copy of the store of {identity.node_id}", "")
+
+    def check_cluster_at(self, addresses: Iterable[str], cluster_id: str) -> None:
+        """Raise BootstrapRefused if a member of another cluster answers at one of the addresses."""
+        for answer in self._ask(addresses).values():
+            if not answer.is_undecided and answer.cluster_id != cluster_id:
+                raise BootstrapRefused(standing.conflict_of_clusters(cluster_id, answer))
+
+    def check(self, advertise: str) -> None:
+        """Ask once, if the node could otherwise acknowledge writes or report a new address as a copy.
+
+        Call this before the node accepts calls. Raises BootstrapRefused and StoreOutdated.
+        """
+        raft = self._parts.raft
+        member = raft.configuration.members.get(raft.id)
+        has_moved = member is not None and advertise not in ("", member.address)
+        is_known_there = bool(raft.peer_ids) or advertise == self._listed.get(raft.id)  # unlike with any_port
+        if (self._may_have_rival() or (has_moved and is_known_there)) and (error := self._objection(advertise)):
+            raise error
+
+    def wait_for_objection(self, advertise: str) -> GeraftError | None:
+        """Block until the node must not run, and return why. Return None if the node has no reason to ask again.
+
+        A group of a RaftHost asks only about rivals, as a process may run thousands of groups.
+        """
+        raft = self._parts.raft
+        while not self._spec.group or self._may_have_rival():
+            is_unconfirmed = not (raft.leader_id and raft.is_counted) or raft.lost_data
+            if (self._may_have_rival() or (is_unconfirmed and raft.peer_ids)) and (error := self._objection(advertise)):
+                return error
+            sleep(PAUSE_SECONDS)
+        return None
+
+    def _may_have_rival(self) -> bool:
+        spec, parts = self._spec, self._parts
+        is_founded_group = spec.group and is_founded_by(parts.identity.cluster_id, self._listed, spec.cluster_name)
+        return not is_founded_group and standing.has_minority_of(self._listed, parts.raft)
+
+    def _objection(self, advertise: str) -> GeraftError | None:
+        raft, (cluster_id, id, store_id) = self._parts.raft, self._parts.identity
+        members = raft.configuration.members
+        if id not in members or not raft.was_member:
+            return None
+        homes = {members[id].address, advertise or self._listed.get(id, members[id].address)}
+        answers = self._ask({*homes, *self._listed.values(), *(member.address for member in members.values())})
+        for home in sorted(homes & answers.keys()):
+            if standing.is_copy(cluster_id, store_id, self._run_id, answers[home]):
+                return BootstrapRefused(
+                    f"node {id!r} of cluster {cluster_id} still runs at {home}, so this store is a copy of its store."
+                    " To move that node here, stop it first. To add a member, give this node its own id and an empty"
+                    " directory. To make a second cluster, use geraft backup and geraft restore"
+                )
+        objection = standing.objection_to(raft, cluster_id, self._listed, answers.values())
+        if isinstance(objection, Outdated):
+            return self._outdated(objection.reason, f"run geraft remove-server {id} on another machine, ")
+        return BootstrapRefused(objection.reason) if objection is not None else None
+
+    def _ask(self, addresses: Iterable[str]) -> dict[str, Standing]:
+        answers = self._seeds().standings(sorted(addresses), self._spec.cluster_name, ANSWER_SECONDS)
+        return {address: answer for address, answer in answers.items() if isinstance(answer, Standing)}
+
+    def _outdated(self, reason: str, removal: str) -> StoreOutdated:
+        storage, joins = self._parts.storage, self._joins_by_itself
+        advice = f"{'' if joins else removal}move the directory of this node away, and start it again"
+        can_rejoin = joins and not self._spec.group and can_be_set_aside(storage, self._parts.app.snapshots_directory)
+        return StoreOutdated(reason, advice, path=storage.path, can_rejoin=can_rejoin)
