@@ -93,11 +93,11 @@ def objection_to(
     member = raft.configuration.members.get(raft.id)
     if member is None or not raft.was_member:
         return None
-    birth, conflict = raft.configuration.birth_in(cluster_id), None
+    conflict = None
     for answer in answers:
         if answer.is_undecided or answer.store_id == raft.store_id:
             continue
-        if birth is not None and answer.birth == birth and (reason := _why_outdated(raft, answer)):
+        if _is_of_own_cluster(answer, raft, cluster_id) and (reason := _why_outdated(raft, answer)):
             if answer.shows_leader:
                 return Outdated(reason)
             if raft.is_only_voter:
@@ -105,6 +105,15 @@ def objection_to(
         elif answer.shows_leader and _expects(answer, raft.id, listed.get(raft.id, member.address)):
             conflict = conflict or _conflict_with(answer, raft, cluster_id, listed)
     return conflict
+
+
+def _is_of_own_cluster(answer: Standing, raft: RaftState, cluster_id: str) -> bool:
+    """Return whether the answer has our birth. If our log is from before the birth, a common store is the proof."""
+    if birth := raft.configuration.birth_in(cluster_id):
+        return answer.birth == birth
+    stores = {member.store_id for member in raft.configuration.members.values()} - {""}
+    theirs = answer.configuration.members.values()
+    return answer.cluster_id == cluster_id and any(member.store_id in stores for member in theirs)
 
 
 def _why_outdated(raft: RaftState, answer: Standing) -> str:

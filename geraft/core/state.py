@@ -300,6 +300,19 @@ class RaftState:
         named = [configuration.members.get(self.id) for _, configuration in self.log.configurations]
         return any(member is not None and member.store_id in stores for member in named)
 
+    def was_promoted_by(self, index: int) -> bool:
+        """Return whether our store has become a voter between its last admission and the entry at index. Any thread.
+
+        A founder that was removed before it got its first entry is admitted again with the same store.
+        """
+        for at, configuration in reversed(list(self.log.configurations)):
+            member = configuration.members.get(self.id)
+            if member is None or member.store_id != self.store_id:
+                return False
+            if at <= index and self.id in configuration.voter_ids:
+                return True
+        return False
+
     @property
     def is_only_voter(self) -> bool:
         """Whether the latest configuration has no voter but this server with its present store."""

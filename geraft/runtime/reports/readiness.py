@@ -77,8 +77,7 @@ class Readiness:
 
     def _was_promoted(self) -> bool:
         raft = self._raft
-        committed = [known for index, known in list(raft.log.configurations) if index <= raft.commit_index]
-        if any(voter.store_id == raft.store_id for known in committed for voter in known.voters):
+        if raft.commit_index >= raft.catch_up_index and raft.was_promoted_by(raft.commit_index):
             self.is_meant_to_vote = False
         return not self.is_meant_to_vote
 

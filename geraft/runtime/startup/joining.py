@@ -172,7 +172,8 @@ class ClusterJoin:
             raft = self._parts.raft
             member = raft.configuration.members.get(self._id)
             try:
-                if raft.is_newcomer and not (raft.was_member and raft.commit_index >= raft.log.configuration_index):
+                is_current = raft.commit_index >= max(raft.log.configuration_index, raft.catch_up_index)
+                if raft.is_newcomer and not (raft.was_member and is_current):
                     sleep(CATCH_UP_POLL_SECONDS)
                 elif member is not None and self._spec.advertise not in ("", member.address):
                     self._report_address(member)
@@ -264,5 +265,4 @@ def _needs_promotion(raft: Raft) -> bool:
     That is the case only if it has never been a voter, so a demoted voter stays a learner. Earlier servers with the
     same id and another store do not count.
     """
-    voters = [member for _, known in list(raft.log.configurations) for member in (*known.voters, *known.outgoing)]
-    return not any(member.id == raft.id and member.store_id == raft.store_id for member in voters)
+    return not raft.was_promoted_by(raft.log.last_entry.index)

@@ -53,7 +53,7 @@ class ListedEntry:
         seeds: SeedClient,
         set_addresses: Callable[[dict[str, str]], None],
     ) -> None:
-        self._label = spec.label
+        self._spec, self._label = spec, spec.label
         self._own = Applicant(
             id=spec.id,
             store_id=parts.identity.store_id,
@@ -108,7 +108,7 @@ class ListedEntry:
 
     def _ask(self) -> tuple[dict[str, Standing], dict[str, Exception]]:
         """Return the answer or the error of each other listed member, by id."""
-        replies = self._seeds.standings(self._others.values(), self._own.cluster_name)
+        replies = self._seeds.standings(self._others.values(), self._spec.has_other_name)
         answers: dict[str, Standing] = {}
         errors: dict[str, Exception] = {}
         for id, address in self._others.items():

@@ -73,7 +73,7 @@ def prepare_store(spec: NodeSpec, storage: RaftStorage, state: StoredState, join
                 " that has a secret: implement recover(), or use another store"
             )
         # The store id stays, as other servers may have founded a cluster with it.
-        keeps_id = identity is not None and identity.node_id == id and is_store_of(identity.store_id, name) is not False
+        keeps_id = identity is not None and identity.node_id == id and not spec.has_other_name(identity.store_id)
         store_id = identity.store_id if identity is not None and keeps_id else new_store_id(name)
         return _write_identity(storage, state, Identity(initial_cluster_id(listed, name), id, store_id), [])
     if listed is not None and (is_blank or _replaces_mistaken_list(spec, listed, state)):

@@ -12,6 +12,7 @@ from geraft.config import Config, is_same_on_all
 from geraft.core.settings import Settings
 from geraft.replicated import sessions
 from geraft.security.tls import Tls
+from geraft.storage.base import is_store_of
 from geraft.threads.waiters import Waiter
 
 log = Logger(__name__)
@@ -41,6 +42,10 @@ class NodeSpec:
     def identity_in_secret(self) -> str:
         """As in Tls; "" for a group, as a secret names only one cluster."""
         return self.tls.identity_in_secret if self.tls is not None and not self.group else ""
+
+    def has_other_name(self, store_id: str) -> bool:
+        """Return whether the store was initialised under another cluster name than this node's."""
+        return is_store_of(store_id, self.cluster_name) is False
 
     @property
     def label(self) -> str:

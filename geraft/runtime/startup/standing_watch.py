@@ -109,7 +109,7 @@ class StandingWatch:
         return BootstrapRefused(objection.reason) if objection is not None else None
 
     def _ask(self, addresses: Iterable[str]) -> dict[str, Standing]:
-        answers = self._seeds().standings(sorted(addresses), self._spec.cluster_name, ANSWER_SECONDS)
+        answers = self._seeds().standings(sorted(addresses), self._spec.has_other_name, ANSWER_SECONDS)
         return {address: answer for address, answer in answers.items() if isinstance(answer, Standing)}
 
     def _outdated(self, reason: str, removal: str) -> StoreOutdated:

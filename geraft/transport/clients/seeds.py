@@ -3,7 +3,7 @@ to other members afterwards."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import Any, TypeVar
 
@@ -15,7 +15,6 @@ from geraft.errors import GeraftError, Unreachable
 from geraft.pb import geraft_pb2 as pb
 from geraft.replicated.encoding import BadRecord, decode_configuration
 from geraft.security.tls import Tls
-from geraft.storage.base import is_store_of
 from geraft.threads.hub import HubThread
 from geraft.threads.waiters import Waiter, fail, finish
 from geraft.transport.clients.admin_requests import encode_admin_request
@@ -100,13 +99,18 @@ class SeedClient:
         return found
 
     def standings(
-        self, addresses: Iterable[str], cluster_name: str, timeout_seconds: float = PROBE_SECONDS
+        self, addresses: Iterable[str], has_other_name: Callable[[str], bool], timeout_seconds: float = PROBE_SECONDS
     ) -> dict[str, Standing | Exception]:
-        """Ask like `ask`, and return the decoded answer or the error by address."""
+        """Ask like `ask`, and return the decoded answer or the error by address.
+
+        has_other_name: a function that returns whether a store id shows another cluster name than that of this node.
+        """
         found: dict[str, Standing | Exception] = {}
         for address, reply in self.ask(addresses, timeout_seconds).items():
             try:
-                found[address] = reply if isinstance(reply, GeraftError) else _standing_in(reply, cluster_name)
+                found[address] = (
+                    reply if isinstance(reply, GeraftError) else _standing_in(reply, has_other_name(reply.store_id))
+                )
             except BadRecord as error:
                 found[address] = error
         return found
@@ -149,8 +153,7 @@ class SeedClient:
         call.on_end(bytes, answered, failed)
 
 
-def _standing_in(reply: pb.ClusterInfoRep, cluster_name: str) -> Standing:
-    has_other_name = is_store_of(reply.store_id, cluster_name) is False
+def _standing_in(reply: pb.ClusterInfoRep, has_other_name: bool) -> Standing:
     return Standing(
         cluster_id=reply.cluster_id,
         store_id=reply.store_id,

@@ -1,0 +1,209 @@
+"""Directories that were replaced, reset or copied, and lists that are too short, give no second cluster."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import geraft
+from geraft import Config, kv
+from geraft.errors import BootstrapRefused, NodeStopped, NoLeader, StorageForeign, StoreOutdated
+from geraft.security.secret import new_secret
+from geraft.testing.cluster import free_addresses
+from geraft.testing.cluster import wait_until as wait_for
+
+pytestmark = pytest.mark.slow
+
+CONFIG = Config(heartbeat_interval_seconds=0.05, election_timeout_seconds=0.5, acceptable_pause_seconds=2.0)
+"""No leader changes by itself, even on a busy machine."""
+
+
+def wait_until(what: str, condition: Any) -> Any:
+    return wait_for(what, condition, 40)
+
+
+class Machines:
+    """Machines that open one directory each, with one list of three members."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory, self.secret = directory, new_secret()
+        self.listed = dict(zip(("n1", "n2", "n3"), free_addresses(3), strict=True))
+        self.nodes: dict[str, geraft.OpenedNode] = {}
+
+    def start(self, *ids: str, **options: Any) -> None:
+        for id in ids:
+            arguments = {"id": id, "members": self.listed, "secret": self.secret, "config": CONFIG, **options}
+            self.nodes[id] = geraft.open(self.directory / id, kv.KeyValueApp, **arguments)
+
+    def stop(self, *ids: str) -> None:
+        for id in ids:
+            self.nodes.pop(id).stop()
+
+    def copy(self, source: str, target: str) -> None:
+        shutil.rmtree(self.directory / target, ignore_errors=True)
+        shutil.copytree(self.directory / source, self.directory / target, ignore=shutil.ignore_patterns("*.sock"))
+
+    def found(self) -> None:
+        self.start("n1", "n2", "n3")
+        self.nodes["n1"].apply(kv.put("order", b"1"), 20)
+        for node in self.nodes.values():
+            node.read(kv.get("order"), None, 20)
+        self.wait_until_ready()
+
+    def run_alone(self) -> None:
+        self.start("n1", members={"n1": self.listed["n1"]})
+        self.nodes["n1"].apply(kv.put("order", b"1"), 20)
+        self.wait_until_ready()
+
+    def is_ready(self, id: str) -> bool:
+        try:
+            return not self.nodes[id].status().not_ready_reason
+        except geraft.GeraftError:
+            return False  # the node starts again
+
+    def wait_until_ready(self) -> None:
+        """Wait for each node. From its first "ready" on, it must be a voter and have the data."""
+        for id, node in self.nodes.items():
+            wait_until(f"{id} is ready", lambda id=id: self.is_ready(id))
+            assert node.status().membership == "voter"
+            assert kv.decode_value(node.read(kv.get("order"), consistency="stale")) == b"1"
+
+    def set_aside(self) -> list[str]:
+        return sorted(path.parts[-4] for path in self.directory.glob("n?/set-aside/2*/log.db"))
+
+
+@pytest.fixture
+def machines(tmp_path: Path) -> Iterator[Machines]:
+    made = Machines(tmp_path)
+    yield made
+    made.stop(*made.nodes)
+
+
+def replace_n3(machines: Machines) -> None:
+    """Start n3 once without its volume, then put the volume back."""
+    machines.stop("n3")
+    machines.copy("n3", "volume")
+    shutil.rmtree(machines.directory / "n3")
+    if not machines.secret:
+        machines.nodes["n1"].remove_server("n3", timeout_seconds=20)
+    machines.start("n3")
+    machines.wait_until_ready()
+    machines.stop("n3")
+    machines.copy("volume", "n3")
+
+
+def test_rule_21_replaced_directory_is_set_aside_and_a_waiting_call_succeeds(machines: Machines) -> None:
+    machines.found()
+    replace_n3(machines)
+    machines.start("n3")
+    assert kv.decode_value(machines.nodes["n3"].read(kv.get("order"), None, 30)) == b"1"
+    machines.wait_until_ready()
+    assert machines.set_aside() == ["n3"]
+
+
+def test_rule_21_replaced_directory_without_a_secret_stops_and_names_the_command(machines: Machines) -> None:
+    machines.secret = ""
+    machines.found()
+    replace_n3(machines)
+    machines.start("n3")
+    with pytest.raises(NodeStopped, match=r"has replaced the store of n3.*run geraft remove-server n3") as stopped:
+        machines.nodes["n3"].read(kv.get("order"), None, 30)
+    assert isinstance(stopped.value.cause, StoreOutdated)
+    assert machines.set_aside() == []
+
+
+def test_rule_21_older_image_of_a_follower_is_not_ready_until_it_has_joined_again(machines: Machines) -> None:
+    machines.found()
+    machines.nodes["n1"].transfer_leadership("n1", 20)
+    machines.stop("n3")
+    machines.copy("n3", "image")
+    machines.start("n3")
+    index = machines.nodes["n1"].commit(kv.put("later", b"1"), 20)
+    wait_until("n3 has acknowledged", lambda: machines.nodes["n1"].status().peers[1].match_index >= index)
+    machines.stop("n3")
+    machines.copy("image", "n3")
+    machines.start("n3")
+    machines.wait_until_ready()
+    assert machines.set_aside() == ["n3"]
+
+
+def test_rule_21_clones_of_the_first_machine_join_it_and_so_does_its_image(machines: Machines) -> None:
+    machines.run_alone()
+    machines.stop("n1")
+    for name in ("n2", "n3", "image"):
+        machines.copy("n1", name)
+    machines.start("n1")
+    for id in ("n2", "n3"):
+        machines.start(id, id="", advertise=machines.listed[id])
+    machines.wait_until_ready()
+    assert machines.set_aside() == ["n2", "n3"]
+
+    machines.nodes["n2"].transfer_leadership("n2", 20)
+    machines.stop("n1")
+    machines.copy("image", "n1")
+    machines.start("n1")
+    assert machines.set_aside() == ["n1", "n2", "n3"], "before it accepts any call"
+    machines.wait_until_ready()
+
+
+def test_rule_21_swapped_directories_are_not_set_aside(machines: Machines) -> None:
+    machines.found()
+    machines.stop("n3")
+    with pytest.raises(StorageForeign, match="belongs to node 'n3', not to 'n2'"):
+        geraft.open(
+            machines.directory / "n3",
+            kv.KeyValueApp,
+            id="n2",
+            members=machines.listed,
+            listen="127.0.0.1:0",
+            secret=machines.secret,
+            timeout_seconds=2.5,
+        )
+    machines.start("n3")
+    machines.wait_until_ready()
+    assert machines.set_aside() == []
+
+
+def test_rule_21_clone_with_the_id_of_its_running_original_does_not_start(machines: Machines) -> None:
+    machines.run_alone()
+    machines.stop("n1")
+    machines.copy("n1", "n2")
+    machines.start("n1")
+    with pytest.raises(BootstrapRefused, match="is a copy of its store"):
+        machines.start("n2", id="n1", listen=machines.listed["n2"])
+
+
+def test_rule_21_first_machine_with_a_short_list_stops_acknowledging(machines: Machines) -> None:
+    machines.run_alone()
+    machines.start("n2", "n3")  # their list extends that of n1
+    machines.wait_until_ready()
+    machines.stop("n1")
+    shutil.rmtree(machines.directory / "n1")
+    machines.start("n1", members={"n1": machines.listed["n1"]})
+    first = machines.nodes["n1"]
+    wait_until("n1 meets its rival", lambda: "another cluster" in first.status().not_ready_reason)
+    with pytest.raises(NoLeader, match="is a cluster of its own"):
+        first.apply(kv.put("lost", b"1"), wait_for_leader=False)
+
+
+def test_rule_21_secret_that_names_a_cluster_founds_none(machines: Machines) -> None:
+    machines.run_alone()
+    machines.secret = new_secret(machines.nodes["n1"].status().identity)
+    machines.stop("n1")
+    (machines.directory / "n1").rename(machines.directory / "volume")
+    with pytest.raises(BootstrapRefused, match="made for an existing cluster"):
+        machines.start("n1", members={"n1": machines.listed["n1"]})
+    machines.start("n1", "n2", "n3")
+    with pytest.raises(NoLeader, match="made for an existing cluster"):
+        machines.nodes["n3"].apply(kv.put("lost", b"1"), 1)
+    machines.stop("n1")
+    machines.copy("volume", "n1")
+    machines.start("n1")
+    machines.wait_until_ready()
+    machines.stop("n1")
+    with pytest.raises(BootstrapRefused, match="the secret was made for cluster other"):
+        machines.start("n1", secret=new_secret("other"))
