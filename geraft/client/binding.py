@@ -2,14 +2,16 @@
 leader.
 
 An address does not identify a cluster, because addresses are reused. A cluster id does not either, because it may be
-just a hash of the member list. So bindings compare two random values:
+just a hash of the member list. So bindings compare births (core/membership.py). An *incarnation* of a cluster begins
+with its founding, a restore or a recovery, and has one birth.
+
+A server has no birth below feature level 4, and for a moment after its first election. Two random values then take its
+place:
 
 - The identity of a cluster. It is replicated state from feature level 3 on, and survives a restore or a recovery. A
   node reports it once it has applied the entry.
 - The ids of the members' stores. Every release records them in the configuration, and a node reports them from its
   start on. A restore creates new stores.
-
-An *incarnation* of a cluster begins with its founding, a restore or a recovery, and lasts until the next of these.
 """
 
 from __future__ import annotations
@@ -28,11 +30,15 @@ class Incarnation(NamedTuple):
 
     identity: the cluster's identity; "" if it is unknown.
     stores: the known store ids, by member id.
+    generation: the highest generation that was reported. A server without a birth may report too low a value.
+    birth: None if no server has reported one.
     """
 
     cluster_id: str
     identity: str
     stores: Mapping[str, str]
+    generation: int = 0
+    birth: pb.Birth | None = None
 
     @classmethod
     def of(cls, answer: pb.ClusterInfoRep) -> Incarnation:
@@ -41,13 +47,21 @@ class Incarnation(NamedTuple):
         stores = {member.id: member.store_id for member in members if member.store_id}
         if answer.store_id:
             stores[answer.node_id] = answer.store_id
-        return cls(answer.cluster_id, answer.identity, stores)
+        if (birth := configuration.birth).identity and birth.cluster_id == answer.cluster_id:
+            return cls(answer.cluster_id, birth.identity, stores, birth.generation, birth)
+        return cls(answer.cluster_id, answer.identity, stores, answer.generation)
 
     def shares_store_with(self, other: Incarnation) -> bool:
         return any(other.stores.get(id) == store for id, store in self.stores.items())
 
+    def matches(self, other: Incarnation) -> bool:
+        """Return whether the births are equal or, if one is unknown, whether the incarnations share a store."""
+        return self.birth == other.birth if self.birth and other.birth else self.shares_store_with(other)
+
     def contradicts(self, other: Incarnation) -> bool:
-        """Return whether the two incarnations have different identities, or different stores for the same member id."""
+        """Return whether the two incarnations have different births, identities, or stores for the same member id."""
+        if self.birth and other.birth:
+            return self.birth != other.birth
         if self.identity and other.identity and self.identity != other.identity:
             return True
         return any(other.stores.get(id, store) != store for id, store in self.stores.items())
@@ -57,13 +71,17 @@ class Incarnation(NamedTuple):
 
         Their members may differ, as members can be replaced or may not be known yet.
         """
-        return self.cluster_id == other.cluster_id and (self.shares_store_with(other) or not self.contradicts(other))
+        return self.cluster_id == other.cluster_id and (self.matches(other) or not self.contradicts(other))
 
     def updated(self, newer: Incarnation) -> Incarnation:
-        return Incarnation(self.cluster_id, newer.identity or self.identity, {**self.stores, **newer.stores})
+        identity, generation = newer.identity or self.identity, max(self.generation, newer.generation)
+        return Incarnation(
+            self.cluster_id, identity, {**self.stores, **newer.stores}, generation, newer.birth or self.birth
+        )
 
     def __str__(self) -> str:
-        return printable(f"cluster {self.cluster_id}" + (f" (identity {self.identity})" if self.identity else ""))
+        facts = f"identity {self.identity}" + (f", generation {self.generation}" if self.generation else "")
+        return printable(f"cluster {self.cluster_id}" + (f" ({facts})" if self.identity else ""))
 
 
 class OtherIncarnation(WrongCluster):
@@ -71,6 +89,8 @@ class OtherIncarnation(WrongCluster):
     the other."""
 
     answer: pb.ClusterInfoRep
+    is_later = False
+    """Whether the server reports a later generation than the client knows."""
 
 
 class OwnAddressTaken(WrongCluster):
@@ -114,16 +134,20 @@ class FirstCluster(Binding):
         if answer.undecided:
             raise WrongCluster(f"{address} is empty, and not yet a member of {known}, which this client uses")
         may_have_left = any(left.may_be(found) for left in self._left)
-        if known.may_be(found) and (known.shares_store_with(found) or not may_have_left):
+        if known.may_be(found) and (known.matches(found) or not may_have_left):
             self._known = known.updated(found)
         elif may_have_left:
             raise WrongCluster(f"{address} belongs to {found}, but this client has moved to a copy of it, {known}")
         elif known.shares_store_with(found) or (known.identity and known.identity == found.identity):
+            if found.generation < known.generation:
+                raise WrongCluster(
+                    f"{address} belongs to {found}, but this client has seen a later generation, {known}"
+                )
             error = OtherIncarnation(
                 f"{address} belongs to {found}, a restored or recovered copy of {known}, which this client uses as long"
                 " as a member of it answers"
             )
-            error.answer = answer
+            error.answer, error.is_later = answer, found.generation > known.generation
             raise error
         else:
             raise WrongCluster(

@@ -70,6 +70,9 @@ T = TypeVar("T")
 PROBE_SECONDS = 1.0
 """Time that a probe, which asks all servers for the leader, waits for answers. Neither this limit nor those below
 include the TLS handshake."""
+FIRST_PROBE_SECONDS = 0.1
+"""Time for which a new client waits for all seeds although one has named a leader. Another seed may answer with a later
+generation of the cluster."""
 LOST_SECONDS = 3 * PROBE_SECONDS
 """Time after which an unfinished probe or request for the leader counts as lost. A request gets lost if a signal
 handler interrupts the sending thread."""
@@ -259,14 +262,16 @@ class ServerConnection:
 class LeaderProbe:
     """One request for the leader to many servers at the same time, shared by all callers that need it."""
 
-    def __init__(self, asked: Sequence[str], silent: Iterable[str]) -> None:
+    def __init__(self, asked: Sequence[str], silent: Iterable[str], *, is_first: bool = False) -> None:
         """Create the record of a probe.
 
         asked: the addresses of the servers that are asked.
         silent: the addresses of servers that have not answered recently. The probe waits for their answers only if no
             other server is asked.
+        is_first: whether the client is new, and has never found a leader.
         """
         self.asked = asked
+        self.is_first = is_first
         self.began_at = monotonic()
         self._awaited = (set(asked) - set(silent)) or set(asked)
         self.answers: dict[str, pb.ClusterInfoRep] = {}
@@ -372,6 +377,7 @@ class Gateway:
         self._members_term = 0
         self._leader = ""
         self._leader_term = 0
+        self._is_new = self.takes_first_cluster  # until it has found a leader
         self._unreachable_since: dict[str, float] = {}
         self._full_until: dict[str, float] = {}
         self._probe: LeaderProbe | None = None
@@ -453,19 +459,27 @@ class Gateway:
 
     def _follow_restored(self, probe: LeaderProbe) -> None:
         """Switch to a restored or recovered copy of the cluster, if the probe found no server of the cluster itself.
+        A new client switches to a later generation even if it did.
 
         The caller holds the lock. The copy must have a leader, because a lone member of an earlier incarnation may
         answer while the client's own cluster restarts.
         """
-        copies = {at: error.answer for at, error in probe.errors.items() if isinstance(error, OtherIncarnation)}
-        if not copies or len(probe.errors) < len(probe.asked):
-            return
-        chosen = max(copies.values(), key=shows_leader)
-        if not shows_leader(chosen):
+        is_gone = len(probe.errors) == len(probe.asked)
+        copies = {
+            at: error.answer
+            for at, error in probe.errors.items()
+            if isinstance(error, OtherIncarnation) and (is_gone or (probe.is_first and error.is_later))
+        }
+        chosen = max(filter(shows_leader, copies.values()), key=lambda answer: answer.generation, default=None)
+        if chosen is None:
             return
         self._binding.follow(chosen)
+        self._checked.clear()
         self._leader, self._leader_term, self._members_term = "", 0, 0  # the copy has terms of its own
-        probe.answers.update((at, answer) for at, answer in copies.items() if answer.cluster_id == chosen.cluster_id)
+        name = chosen.cluster_id, chosen.generation
+        for address in {*probe.answers, *copies}:
+            probe.errors[address] = WrongCluster(f"{address} belongs to another generation than this client uses now")
+        probe.answers = {at: answer for at, answer in copies.items() if (answer.cluster_id, answer.generation) == name}
         for address, answer in probe.answers.items():
             del probe.errors[address]
             self._learn(address, answer)
@@ -730,7 +744,7 @@ class Gateway:
             with self._lock:
                 probe = self._probe
                 if probe is None or probe.waiters is None or monotonic() - probe.began_at >= LOST_SECONDS:
-                    mine = LeaderProbe(self.servers, self._unreachable_since)
+                    mine = LeaderProbe(self.servers, self._unreachable_since, is_first=self._is_new)
                     probe = self._probe = mine
                 assert probe.waiters is not None
                 probe.waiters.append(waiter)
@@ -742,7 +756,12 @@ class Gateway:
                 self._open_questions.clear()
                 self._end_probe(mine)
             raise
-        waiter.wait(min(PROBE_SECONDS + 0.5, max(deadline - monotonic(), 0)))
+        if probe.is_first:
+            waiter.wait(min(FIRST_PROBE_SECONDS, max(deadline - monotonic(), 0)))
+            if self._leader:
+                self._end_probe(probe)
+        if not waiter.done:
+            waiter.wait(min(PROBE_SECONDS + 0.5, max(deadline - monotonic(), 0)))
         if monotonic() - probe.began_at >= PROBE_SECONDS + 0.5:
             self._end_probe(probe)  # a slow handshake must not keep the next probe from asking the other servers again
         return probe
@@ -782,9 +801,10 @@ class Gateway:
                     probe.errors[address] = error
                 if error is not None and not isinstance(error, NodeFull):
                     self._unreachable_since.setdefault(address, monotonic())
-                if error is not None and not probe.answers:
+                if error is not None:
                     self._follow_restored(probe)
-                ended = (error is None and bool(self._leader)) or probe.complete
+                is_early = probe.is_first and monotonic() - probe.began_at < FIRST_PROBE_SECONDS
+                ended = (bool(probe.answers and self._leader) and not is_early) or probe.complete
             if ended:
                 self._end_probe(probe)
 
@@ -808,6 +828,7 @@ class Gateway:
         if leader and leader not in self._unreachable_since and answer.term >= self._leader_term:
             self._leader = leader
             self._leader_term = answer.term
+            self._is_new = False
 
     def who_leads(self, address: str, deadline: float) -> pb.ClusterInfoRep:
         """Ask one server for the leader and the members; blocks until it answers. Raises the errors of ask."""

@@ -15,8 +15,9 @@ class StoreBinding(Binding):
     """Restricts a client to the servers of the cluster that a store is a member of. A restored or recovered copy
     counts as another cluster.
 
-    A server is accepted if it meets two conditions. It has the store's cluster id. And its configuration names this
-    store, or the store of a server that was accepted before.
+    A server is accepted if it meets two conditions. It has the store's cluster id. And it has the birth of a server
+    that was accepted before. Until both births are known, its configuration must instead name this store, or the store
+    of such a server.
 
     id: the id of the store's node, if the node's address is fixed. If a rejected server answers with this id, the
     client stops retrying.
@@ -42,7 +43,7 @@ class StoreBinding(Binding):
             )
         # A node writes its final cluster id to the store a moment before it stops to answer as undecided.
         has_cluster_id = known is not None and (answer.undecided or known.cluster_id in ("", found.cluster_id))
-        if known is not None and has_cluster_id and known.shares_store_with(found):
+        if known is not None and has_cluster_id and known.matches(found):
             self._known = known.updated(found)
         elif self._identity is None and self._runs_at(address):
             self._known = found
