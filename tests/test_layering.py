@@ -278,7 +278,7 @@ MAY_IMPORT: dict[str, set[str]] = {
     "doctor": {"common.platform", "common.versions", "config", "doctor", "names", "security"},
     "admin": {
         *("admin", "client", "doctor.disk", "kv", "objects.factory", "plugins", "runtime.reports.measurements"),
-        *("security", "sites", "testing.cluster", "testing.ports", "threads.signal_handlers"),
+        *("doctor.faults", "security", "sites", "testing.cluster", "testing.ports", "threads.signal_handlers"),
         *("transport.protocol.groups", *PLAIN),
     },
     "cli": {"*"},

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from statistics import median
 from typing import Any
 
+from geraft.doctor.faults import Fault
 from geraft.runtime.reports.measurements import BOUNDS_SECONDS, Durations, Measurements
 
 LATENCIES = ("commit", "apply", "log_write", "read_confirm")
@@ -32,10 +33,12 @@ class ClusterSample:
     at: time of the sample, by time.monotonic().
     nodes: for each node the fields of its NodeStatus, or its address and an error. Each dict also has the keys
     answer_seconds and measured (the node's Measurements, or None if they are unknown).
+    faults: the confirmed faults.
     """
 
     at: float
     nodes: Sequence[dict[str, Any]]
+    faults: Sequence[Fault] = ()
 
 
 LEVELS = ("release", "log_version", "feature_level", "feature_level_supported", "feature_level_allowed")
@@ -55,7 +58,7 @@ def picture_of(now: ClusterSample, before: ClusterSample | None) -> Figures:
     answering = [node for node in now.nodes if "error" not in node]
     if leader is not None:
         sound = len(answering) == len(now.nodes) and not slow and not any(member["troubles"] for member in members)
-        state, explanation = ("well" if sound else "impaired"), leader["explanation"]
+        state, explanation = ("faulty" if now.faults else "well" if sound else "impaired"), leader["explanation"]
     elif answering:
         state, explanation = "no leader", max(answering, key=lambda node: int(node["term"]))["explanation"]
     else:
@@ -64,7 +67,7 @@ def picture_of(now: ClusterSample, before: ClusterSample | None) -> Figures:
         "cluster_id": next((node["cluster_id"] for node in answering), ""),
         "app": next((node["app"] for node in answering if node["app"]), ""),  # missing in earlier releases
         "state": state,
-        "explanation": explanation,
+        "explanation": "; ".join([explanation, *map(str, now.faults)]),
         "leader_id": leader["id"] if leader is not None else "",
         "term": max((int(node["term"]) for node in answering), default=0),
         "answering": len(answering),

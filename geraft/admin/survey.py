@@ -8,7 +8,7 @@ from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
 from geraft.admin.command import one_line
-from geraft.errors import AccessDenied, GeraftError, ReadFailed, Refused, UnknownGroup, Unreachable
+from geraft.errors import AccessDenied, GeraftError, ReadFailed, Refused, UnknownGroup, Unreachable, WrongCluster
 
 if TYPE_CHECKING:
     from geraft.client import Client
@@ -42,10 +42,11 @@ def survey_members(query_status: Callable[[str], dict[str, Any]], seeds: Iterabl
         node["address"] = address  # the node reports its listen address, which may be 0.0.0.0
         node.setdefault("id", ids.get(address, ""))
     # A node may have answered at several addresses. Keep one, if possible the one that the other members use.
-    distinct: dict[tuple[str, str], dict[str, Any]] = {}
+    distinct: dict[tuple[object, ...], dict[str, Any]] = {}
     for address in sorted(nodes, key=lambda address: (address not in ids, address)):
         node = nodes[address]
-        distinct.setdefault((node.get("cluster_id", ""), node["id"] or address), node)
+        run = node.get("run_id") or node.get("process_id")  # differs between copies of a directory
+        distinct.setdefault((node.get("cluster_id", ""), node["id"] or address, run), node)
     return sorted(distinct.values(), key=lambda node: (node["id"], node["address"]))
 
 
@@ -53,8 +54,8 @@ def query_status(client: Client, address: str, timeout_seconds: float) -> dict[s
     """Return the NodeStatus fields of a node as a dict. If the request fails, return the address and the error
     instead.
 
-    After a failure, the dict also has the key "unknown_group" if the server has no such group, or the key "refused" if
-    the server denied access.
+    After a failure, the dict also has the key "unknown_group" if the server has no such group, the key "refused" if the
+    server denied access, or the key "other_cluster" if the client is bound to a store of another cluster.
     """
     deadline = time.monotonic() + timeout_seconds
     try:
@@ -70,6 +71,8 @@ def query_status(client: Client, address: str, timeout_seconds: float) -> dict[s
         return {"address": address, "error": one_line(error), "unknown_group": True}
     except AccessDenied as error:
         return {"address": address, "error": one_line(error), "refused": True}
+    except WrongCluster as error:
+        return {"address": address, "error": one_line(error), "other_cluster": True}
     except GeraftError as error:
         return {"address": address, "error": one_line(error)}
 

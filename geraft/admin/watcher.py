@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from geraft.admin.picture import ClusterSample, Figures, events_between, leader_of, picture_of
 from geraft.admin.survey import query_status, survey_members
 from geraft.common.logs import Logger
+from geraft.doctor.faults import confirm_faults, faults_in
 from geraft.errors import GeraftError, ReadTimeout
 from geraft.threads.signal_handlers import forwards_exit
 
@@ -210,7 +211,7 @@ class Watcher:
         try:
             while True:
                 began = time.monotonic()
-                self._record(ClusterSample(began, self._ask_all(answers)))
+                self._record(self._take_sample(answers))
                 with self._changed:
                     if self._closed or time.monotonic() > self._wanted_until:
                         self._running = False
@@ -239,9 +240,17 @@ class Watcher:
                 node["measured"] = None  # the node runs an earlier release, or has just stopped
         return node
 
-    def _ask_all(self, answers: StatusPoller) -> list[dict[str, Any]]:
-        seeds = {*self.addresses, *self._client().servers}
-        nodes = survey_members(answers.poll, seeds)
+    def _take_sample(self, answers: StatusPoller) -> ClusterSample:
+        began = time.monotonic()
+
+        def survey() -> list[dict[str, Any]]:
+            nonlocal began
+            began = time.monotonic()
+            return survey_members(answers.poll, {*self.addresses, *self._client().servers})
+
+        faults = faults_in(nodes := survey())
+        if not set(faults) <= set(self._sample.faults if self._sample is not None else ()):
+            nodes, faults = confirm_faults(nodes, survey)
         self._ids |= {node["address"]: node["id"] for node in nodes if node["id"]}
         for node in nodes:  # the others report the id of a member that does not answer, unless none answers
             node["id"] = node["id"] or self._ids.get(node["address"], "")
@@ -250,7 +259,7 @@ class Watcher:
             members = {leader["id"], *(peer["id"] for peer in leader["peers"])}
             nodes = [node for node in nodes if node["id"] in members]
         self.addresses = frozenset(node["address"] for node in nodes)
-        return nodes
+        return ClusterSample(began, nodes, faults)
 
     def _record(self, sample: ClusterSample) -> None:
         before, self._sample = self._sample, sample

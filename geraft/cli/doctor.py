@@ -23,7 +23,7 @@ from geraft.admin.command import (
     timeout_option,
 )
 from geraft.doctor.findings import Finding
-from geraft.errors import ConfigError, GeraftError
+from geraft.errors import ConfigError, GeraftError, WrongCluster
 
 if TYPE_CHECKING:
     from geraft.client import Client
@@ -71,9 +71,9 @@ def doctor(
     It checks the disk (slow or false syncs, file systems in memory or on the network, free space, permissions), file
     descriptors, clocks, certificates, host names and ports.
 
-    With --seeds it also finds members that do not answer or belong to another cluster, a missing leader, an even number
-    of voters, firewalls between members, failing apps, differing states, lag, failed snapshots, unequal settings, and
-    timeouts that are too short for the network.
+    With --seeds it also finds members that do not answer or belong to another cluster, members without their vote, a
+    missing or second leader, an even number of voters, firewalls between members, failing apps, differing states, lag,
+    failed snapshots, unequal settings, and timeouts that are too short for the network.
 
     \b
     Example
@@ -113,6 +113,7 @@ def _collect_findings(
     group: str,
     timeout_seconds: float,
 ) -> Iterator[Finding]:
+    from geraft.cli.status import examine
     from geraft.doctor import addresses, application, certificate, cluster, disk, machine
 
     clock = machine.ClockStepDetector()
@@ -138,20 +139,14 @@ def _collect_findings(
     if members:
         yield from addresses.check(members, addresses.probe(members))
     if seeds:
-        found = _ask(seeds, group, timeout_seconds)
+        nodes, faults = examine(seeds, timeout_seconds, group)
+        with client_of(seeds, timeout_seconds, group) as client, ThreadPoolExecutor(max_workers=16) as threads:
+            found = list(threads.map(lambda node: _ask_one(client, node), nodes))
         known = {member.id: member.status["address"] for member in found}
         yield from addresses.check(known, addresses.probe(known))
-        yield from cluster.check(found)
+        yield from cluster.check(found, faults)
     yield from machine.check_sqlite()
     yield from machine.check(machine.probe(clock))
-
-
-def _ask(seeds: tuple[str, ...], group: str, timeout_seconds: float) -> list[MemberReport]:
-    from geraft.cli.status import collect_statuses
-
-    nodes = collect_statuses(seeds, timeout_seconds, group)
-    with client_of(seeds, timeout_seconds, group) as client, ThreadPoolExecutor(max_workers=16) as threads:
-        return list(threads.map(lambda node: _ask_one(client, node), nodes))
 
 
 def _ask_one(client: Client, node: dict[str, Any]) -> MemberReport:
@@ -165,6 +160,8 @@ def _ask_one(client: Client, node: dict[str, Any]) -> MemberReport:
             began = time.perf_counter()
             settings = client.get_config(node["address"])
             seconds.append(time.perf_counter() - began)
+    except WrongCluster:  # a fault names the clusters
+        return MemberReport(node)
     except GeraftError as error:
         return MemberReport({"id": node["id"], "address": node["address"], "error": one_line(error)})
     try:

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import json
 from dataclasses import asdict
+from functools import partial
 from typing import Any
 
 import click
@@ -14,6 +15,7 @@ from geraft.admin.picture import databases_of, error_of
 from geraft.admin.survey import query_status, survey_members
 from geraft.common.versions import describe_cluster_level, describe_releases
 from geraft.doctor.clocks import summarize_clocks
+from geraft.doctor.faults import Fault, confirm_faults, faults_in
 from geraft.runtime.reports.status import counted
 
 COLUMNS = {
@@ -34,11 +36,14 @@ COLUMNS = {
 @cluster_options
 @make_timeout_option(2.0, "Time limit for the answer of each node.")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON with all fields.")
-@click.option("--check", is_flag=True, help="Exit with 1 unless a leader accepts writes and finds no different states.")
+@click.option(
+    "--check", is_flag=True, help="Exit with 1 unless there is one cluster that accepts writes, without faults."
+)
 def status(seeds: tuple[str, ...], group: str, timeout_seconds: float, as_json: bool, check: bool) -> None:
     """Show the state of the nodes at the seeds and of all members that they list, reachable or not.
 
-    Exits with 1 if no node answers.
+    Exits with 1 if no node answers. --check also fails without a leader that has a quorum, and for two clusters, two
+    leaders, a running member without its vote, and different states. It asks twice before it fails.
 
     \b
     Example
@@ -46,7 +51,9 @@ def status(seeds: tuple[str, ...], group: str, timeout_seconds: float, as_json: 
       geraft status --json | jq .nodes[].role
       geraft status --check --timeout 1 > /dev/null || echo "no writes"
     """
-    nodes = collect_statuses(seeds, timeout_seconds, group)
+    nodes, faults = (
+        examine(seeds, timeout_seconds, group) if check else (collect_statuses(seeds, timeout_seconds, group), [])
+    )
     if as_json:
         click.echo(json.dumps({"nodes": nodes}, indent=2))
     else:
@@ -65,6 +72,8 @@ def status(seeds: tuple[str, ...], group: str, timeout_seconds: float, as_json: 
         raise Failed(explain_silence(nodes))
     if check and not any(map(_leads_a_quorum, nodes)):
         raise Failed("no leader has a quorum: the cluster accepts no writes")
+    if faults:
+        raise Failed(one_line("; ".join(map(str, faults))))
     if check and (difference := max(node.get("state_difference", "") for node in nodes)):
         raise Failed(difference)
 
@@ -114,6 +123,15 @@ def collect_statuses(seeds: tuple[str, ...], timeout_seconds: float, group: str 
     """Return the status of the nodes at the seeds and of all members that they list, as survey_members() does."""
     with client_of(seeds, timeout_seconds, group) as client:
         return survey_members(lambda address: query_status(client, address, timeout_seconds), seeds)
+
+
+def examine(seeds: tuple[str, ...], timeout_seconds: float, group: str) -> tuple[list[dict[str, Any]], list[Fault]]:
+    """Return the statuses like collect_statuses(), and the faults. Asks again if the first answers look unhealthy."""
+    with client_of(seeds, timeout_seconds, group) as client:
+        survey = partial(survey_members, lambda address: query_status(client, address, timeout_seconds), seeds)
+        nodes = survey()
+        is_settled = any(map(_leads_a_quorum, nodes)) or all("error" in node for node in nodes)
+        return (nodes, []) if is_settled and not faults_in(nodes) else confirm_faults(nodes, survey)
 
 
 def _print_table(nodes: list[dict[str, Any]]) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, NamedTuple
@@ -10,6 +9,7 @@ from typing import Any, NamedTuple
 from geraft.common.versions import describe_cluster_level, describe_releases
 from geraft.config import Setting
 from geraft.doctor import clocks
+from geraft.doctor.faults import Fault, faults_in
 from geraft.doctor.findings import Finding, with_unit
 
 APPLY_LAG_MAX = 10_000
@@ -48,21 +48,25 @@ class MemberReport(NamedTuple):
         return str(self.status["error"]).removeprefix(f"{self.status['address']}: ")
 
 
-def check(members: Sequence[MemberReport]) -> Iterator[Finding]:
-    """Yield the problems that the reports of all members show."""
+def check(members: Sequence[MemberReport], faults: Sequence[Fault] | None = None) -> Iterator[Finding]:
+    """Yield the problems that the reports of all members show.
+
+    faults: the faults that a second survey has confirmed. By default, all faults in the reports count.
+    """
     up = [member for member in members if member.answers]
     if not up:
         reasons = "; ".join(f"{member.status['address']}: {member.error}" for member in members)
         yield Finding("cluster", f"no member answers ({reasons})", "start them, and check the firewalls in between")
         return
     for member in members:
-        if not member.answers:
+        if not member.answers and "other_cluster" not in member.status:
             yield Finding(
                 member.id,
                 f"it does not answer at {member.status['address']}: {member.error}",
                 "start it, and check the firewalls in between; if it is lost for good, use geraft remove-server",
             )
-    yield from _identity(up)
+    for fault in faults_in([member.status for member in members]) if faults is None else faults:
+        yield Finding(fault.about, fault.message, fault.advice)
     yield from _leader(up)
     yield from _ports(up)
     for member in up:
@@ -73,17 +77,6 @@ def check(members: Sequence[MemberReport]) -> Iterator[Finding]:
     yield from _releases(up)
     yield from _settings(up)
     yield from _timeouts(up)
-
-
-def _identity(up: Sequence[MemberReport]) -> Iterator[Finding]:
-    most, _ = Counter(member.status["cluster_id"] for member in up).most_common(1)[0]
-    for member in up:
-        if member.status["cluster_id"] != most:
-            yield Finding(
-                member.id,
-                f"it belongs to another cluster, {member.status['cluster_id']}, and the others to {most}",
-                "it was bootstrapped by itself: stop it, move its directory away, start it with --join and add it",
-            )
 
 
 def _leader(up: Sequence[MemberReport]) -> Iterator[Finding]:
@@ -106,18 +99,11 @@ def _leader(up: Sequence[MemberReport]) -> Iterator[Finding]:
         )
     answering = {member.id for member in up}
     for peer in peers:
-        if not peer["connected"] and peer["id"] in answering:
-            why = f": {peer['refusal']}" if peer["refusal"] else ""
+        if not peer["connected"] and peer["id"] in answering and not peer["refusal"]:  # a refusal is a fault
             yield Finding(
                 peer["id"],
-                f"it answers this command, but the leader {leader.id} can't connect to it at {peer['address']}{why}",
+                f"it answers this command, but the leader {leader.id} can't connect to it at {peer['address']}",
                 f"check the firewalls between the two, and whether {leader.id} can resolve that address",
-            )
-        elif peer["refusal"]:
-            yield Finding(
-                peer["id"],
-                f"it gets no entries from the leader {leader.id}: {peer['refusal']}",
-                "solve this soon: until then the cluster has one copy less than its members suggest",
             )
 
 

@@ -150,9 +150,13 @@ FAULTS: dict[str, tuple[Callable[[], Any], str]] = {
     "a member is down": (lambda: cluster.check([*members()[:2], SILENT[2]]), "n3: .* answer at c:7001: refused"),
     "a member that is refused": (
         lambda: cluster.check(members(n1={"peers": [peer("n2"), peer("n3", refusal="another store")]})),
-        "n3: it gets no entries from the leader n1: another store",
+        "n3: it gets no entries from the leader: another store",
     ),
     "a cluster of its own": (lambda: cluster.check(members(n3={"cluster_id": "x"})), "n3: it belongs to another"),
+    "a member without its vote": (
+        lambda: cluster.check(members(n3={"vote_error": "lost data", "membership": "learner"})),
+        "n3: it lacks its vote: lost data",
+    ),
     "no leader": (
         lambda: cluster.check(members(n1={"role": "candidate", "explanation": "1 of 3 voters answers"})),
         "cluster: there is no leader.* 1 of 3 voters answers",
@@ -162,8 +166,8 @@ FAULTS: dict[str, tuple[Callable[[], Any], str]] = {
         "cluster: it has 4 voters",
     ),
     "a firewall between two": (
-        lambda: cluster.check(members(n1={"peers": [peer("n2"), peer("n3", connected=False, refusal="timed out")]})),
-        "n3: it answers this command, but the leader n1 can't connect .*timed out",
+        lambda: cluster.check(members(n1={"peers": [peer("n2"), peer("n3", connected=False)]})),
+        "n3: it answers this command, but the leader n1 can't connect to it at c:7001",
     ),
     "a firewall between two followers": (
         lambda: cluster.check([*members()[:2], members()[2]._replace(unreached={"n2": "timed out"})]),

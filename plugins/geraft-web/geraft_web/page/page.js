@@ -159,7 +159,7 @@ function showStatus(status) {
   const voters = status.members.filter((member) => member.voter).length;
   $("summary").dataset.state = status.state;
   document.title = `${status.leader_id || "no leader"} · geraft`;
-  const heads = { silent: "No member answers", "no leader": "No leader: nothing can be written" };
+  const heads = { silent: "No member answers", "no leader": "No leader: nothing can be written", faulty: "The cluster has a fault" };
   setText($("state"), heads[status.state] ?? `${status.leader_id} leads term ${status.term}`);
   const explanation = status.leader_id ? `${status.leader_id} ${status.explanation}` : status.explanation;
   // The leader's explanation already names the members that lag.

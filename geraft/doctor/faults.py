@@ -1,0 +1,84 @@
+"""Faults that a cluster hides while it accepts writes: a second cluster, a second leader, a member without its vote.
+
+`geraft status --check`, `geraft doctor` and the web page report them. A member that is down is no such fault.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+CONFIRM_SECONDS = 1.0
+"""Pause before the second survey. It is longer than a leadership transfer, or the confirmation of a started node."""
+OF_TWO = "correct the addresses. If both are yours, back up each, then stop one and move its directories away"
+
+Nodes = list[dict[str, Any]]
+
+
+@dataclass(frozen=True)
+class Fault:
+    """A fault of the node `about`. Faults are equal whatever their details, which may change between two surveys."""
+
+    about: str
+    summary: str
+    detail: str = field(compare=False)
+    advice: str = field(compare=False)
+
+    @property
+    def message(self) -> str:
+        return f"{self.summary}: {self.detail}"
+
+    def __str__(self) -> str:
+        return f"{self.about}: {self.message}"
+
+
+def confirm_faults(nodes: Nodes, survey: Callable[[], Nodes]) -> tuple[Nodes, list[Fault]]:
+    """Pause and repeat the survey that gave `nodes`. Return its new result, and the faults that both results show."""
+    time.sleep(CONFIRM_SECONDS)
+    suspected, nodes = faults_in(nodes), survey()
+    return nodes, [fault for fault in faults_in(nodes) if fault in suspected]
+
+
+def faults_in(nodes: Sequence[Mapping[str, Any]]) -> list[Fault]:
+    """Return the faults in one result of survey_members(). Some may be harmless states that pass within a moment."""
+    members = [node for node in nodes if "error" not in node and node.get("membership") != "none"]
+    leaders = [node for node in members if node["role"] == "leader"]
+    faults = list(_other_clusters(members))
+    if not faults and len(leaders) > 1:
+        terms = ", ".join(f"{node['id']} in term {node['term']}" for node in leaders)
+        addresses = ", ".join(node["address"] for node in leaders)
+        faults.append(Fault("cluster", f"it has {len(leaders)} leaders ({terms})", addresses, OF_TWO))
+    refusals = {peer["id"]: peer["refusal"] for leader in leaders for peer in leader["peers"] if peer["refusal"]}
+    for node in nodes if members else ():
+        id, advice = node["id"] or node["address"], "solve this before you stop another member"
+        if "other_cluster" in node:
+            faults.append(Fault(id, "it is no member of this cluster", node["error"], OF_TWO))
+        elif node.get("membership") == "none":
+            faults.append(Fault(id, "it waits to join, and has no vote", node["explanation"], advice))
+        elif node.get("vote_error") and node["membership"] != "removed":
+            faults.append(Fault(id, "it lacks its vote", node["vote_error"], advice))
+        elif id in refusals and ("error" not in node or "refused" in node):  # the leader keeps it for a stopped node
+            faults.append(Fault(id, "it gets no entries from the leader", refusals[id], advice))
+    return faults
+
+
+def _other_clusters(members: Sequence[Mapping[str, Any]]) -> Iterator[Fault]:
+    """Yield the members that differ from most others in their cluster, or else the copies of a member."""
+    named = [node for node in members if node.get("identity")]
+    # Releases without a run id report no generation. A restored node reports that of its backup until an election.
+    dated = [node for node in named if node.get("run_id") and node["term"] > 1]
+    for key, nodes in (("cluster_id", members), ("identity", named), ("generation", dated)):
+        if len(counts := Counter(node[key] for node in nodes)) > 1:
+            usual = next(node for node in nodes if counts[node[key]] == max(counts.values()))
+            for node in nodes:
+                if node[key] != usual[key]:
+                    values = f"{node[key]} at {node['address']}, and {usual[key]} at {usual['address']}"
+                    yield Fault(node["id"], "it belongs to another cluster", f"{key} is {values}", OF_TWO)
+            return
+    for id, count in Counter(node["id"] for node in members).items():
+        if count > 1:
+            addresses = ", ".join(node["address"] for node in members if node["id"] == id)
+            yield Fault(id, f"it runs {count} times, as copies of one directory do", addresses, OF_TWO)
