@@ -2,19 +2,79 @@
 
 from __future__ import annotations
 
+import shutil
+import tempfile
+from pathlib import Path
+
 import click
 
+from geraft.admin.command import current_credentials, current_site
+from geraft.errors import ConfigError
 from geraft.security.secret import new_secret
 
 
 @click.command()
-def secret() -> None:
+@click.option(
+    "--data-dir",
+    type=click.Path(file_okay=False),
+    default=None,
+    help="Data directory of a node, running or stopped. The secret then names its cluster.",
+)
+def secret(data_dir: str | None) -> None:
     """Print a new secret. Set it as GERAFT_SECRET for every node and client of one cluster.
 
     The secret encrypts all connections. Every process that has it is a member or an admin of the cluster.
+
+    With the directory of a node, or as the command of a site that has one, the secret names the cluster of that node.
+    Empty nodes with such a secret join that cluster or wait, and never found another one.
 
     \b
     Example: a secret for this shell, and for the nodes that it starts
       export GERAFT_SECRET=$(geraft secret)
     """
-    click.echo(new_secret())
+    site = current_site()
+    directory = data_dir or (site.directory if site is not None else "")
+    if identity := _identity_in(directory) if directory else "":
+        click.echo(f"this secret names the cluster of {directory}: nodes with it never found a new cluster", err=True)
+    elif data_dir:
+        click.echo(f"{directory} holds no member of a cluster, so this secret can found a new one", err=True)
+    click.echo(new_secret(identity))
+
+
+def _identity_in(directory: str) -> str:
+    """Return the identity of the cluster of the directory's node; UNNAMED if it is unknown; "" without a cluster."""
+    from geraft.config import Config
+    from geraft.core.founding import UNNAMED
+    from geraft.node.directory_client import directory_client
+    from geraft.opening import storage_in
+    from geraft.storage.identity_file import read_identity
+    from geraft.storage.store_lock import is_held
+
+    try:
+        storage = storage_in(directory)
+    except ConfigError:  # the store of a plugin
+        return UNNAMED
+    if not (path := Path(storage.path)).exists():
+        return ""
+    if is_held(storage.lock_path):
+        try:
+            tls = current_credentials()
+        except ConfigError:  # the shell may have just emptied the secret's file; the node's Unix socket needs none
+            tls = None
+        bytes_max = Config().largest_message_bytes
+        with directory_client(storage, (), exactly_once=False, message_bytes_max=bytes_max, tls=tls) as client:
+            info = client.cluster_info()
+        return info.identity or (UNNAMED if info.term else "")
+    if read_identity(storage.path) is None:  # only releases without births have opened the store
+        return UNNAMED
+    with tempfile.TemporaryDirectory() as copy:  # opening a store locks it, writes to it, and may migrate it
+        if path.is_dir():
+            shutil.copytree(path, Path(copy, path.name), ignore=shutil.ignore_patterns("*.sock"))
+        for file in filter(Path.is_file, (path, Path(f"{path}-wal"))):
+            shutil.copyfile(file, Path(copy, file.name))
+        storage = storage_in(copy)
+        configurations = storage.open().configurations
+        storage.close()
+    if not configurations:
+        return ""
+    return birth.identity if (birth := configurations[-1][1].birth) else UNNAMED
