@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import shutil
 from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
@@ -20,28 +21,37 @@ from geraft.admin.command import (
     NodeIdParam,
     ParamType,
     TextParam,
+    current_credentials,
     current_site,
     explain_state_errors,
+    tls_option,
 )
 from geraft.cli.backup_files import decrypted_backup, fetched_backup, key_option, read_app_state, read_verified_head
 from geraft.cli.log import open_log_store, read_batches
 from geraft.cli.replay import apply_log
 from geraft.cli.serve import STORAGES, make_app_and_storage
 from geraft.client.backups import written_at
+from geraft.client.gateway import Gateway
+from geraft.config import Config
+from geraft.errors import AccessDenied, GeraftError, NodeFull, Unreachable
 from geraft.files import DIRECTORY_MODE, make_directory, pass_on, sync
 from geraft.pb import geraft_pb2 as pb
 from geraft.storage import LOG_NAMES
 from geraft.storage.ownership import keep_owner
+from geraft.threads.native import monotonic
 
 if TYPE_CHECKING:
     from geraft.app import RaftApp
     from geraft.core.entries import EntryBatch, EntryId
     from geraft.core.snapshots import Snapshot
+    from geraft.security.tls import Tls
 
 RESTORING = ".restoring"
 """Subdirectory of the data directory that holds the files until the restore is complete."""
 STATE_DIRECTORIES = ("snapshots", "databases")
 """Directories that a node has besides its log store."""
+ANSWER_SECONDS = 3.0
+"""Time after which --if-empty takes a listed member for down."""
 
 
 class TimestampParam(ParamType[datetime]):
@@ -104,7 +114,12 @@ class TimestampParam(ParamType[datetime]):
     help="Data directory of a stopped node. Its log entries after the backup are applied, up to --at.",
 )
 @key_option
-@click.option("--if-empty", is_flag=True, help="Do nothing if the directory holds a node. For use before each start.")
+@click.option(
+    "--if-empty",
+    is_flag=True,
+    help="Do nothing if the directory holds a node, or a listed member runs in a cluster. For use before each start.",
+)
+@tls_option
 def restore(
     source: str,
     node_id: str,
@@ -152,6 +167,9 @@ def restore(
                 click.echo(f"{data_dir} holds a node already: nothing to do")
                 return
             raise Failed(f"{data_dir / name} exists: restore does not overwrite the state of a node")
+    if if_empty and (member := _running_member(node_id, voters)):
+        click.echo(f"{member} runs in a cluster: nothing to do, as {node_id} joins it when started with the list")
+        return
     with fetched_backup(source, at) as kept, decrypted_backup(kept, key_file) as file:
         head = read_verified_head(file)
         if at is not None and written_at(head) > at:
@@ -185,6 +203,47 @@ def restore(
     if current_site() is not None:
         start = f"start the site, whose members are {', '.join(sorted(voters))}"
     click.echo(f"{data_dir} holds node {node_id} with the state after entry {index}; {start}")
+
+
+def _running_member(node_id: str, voters: dict[str, str]) -> str:
+    """Return another listed member whose cluster has had an election; "" if there is none.
+
+    Raises Failed if that is unknown, because a server refuses to answer.
+    """
+    others, tls = {id: address for id, address in voters.items() if id != node_id}, current_credentials()
+    with ThreadPoolExecutor(max_workers=len(voters)) as threads:
+        answers = dict(zip(others, threads.map(lambda address: _ask(address, tls), others.values()), strict=True))
+    for id, answer in answers.items():
+        if isinstance(answer, pb.ClusterInfoRep) and not answer.undecided and answer.term > 1:
+            # Members that run without the list admit no empty node, but still await the restored one.
+            is_awaited = any(voter.id == node_id and not voter.store_id for voter in answer.configuration.voters)
+            if answer.listed or not is_awaited:
+                return f"{id} at {others[id]}"
+    for id, answer in answers.items():
+        if isinstance(answer, AccessDenied | NodeFull):
+            raise Failed(
+                f"nothing was restored, as {id} at {others[id]} refuses this command and may run in a cluster:"
+                f" {answer}. Give this command the GERAFT_SECRET or --tls-dir of the nodes"
+            )
+    return ""
+
+
+def _ask(address: str, tls: Tls | None) -> pb.ClusterInfoRep | GeraftError:
+    """Return the server's answer to a request for its leader, or the error."""
+    deadline = monotonic() + ANSWER_SECONDS
+
+    def ask(tls: Tls | None) -> pb.ClusterInfoRep | GeraftError:
+        with contextlib.closing(Gateway((address,), Config().largest_message_bytes, tls=tls)) as gateway:
+            try:
+                return gateway.who_leads(address, deadline)
+            except GeraftError as error:
+                return error
+
+    answer = ask(tls)
+    # A failed handshake and a stopped server give the same error, but only a running server answers a plain request.
+    if tls is not None and isinstance(answer, Unreachable) and not isinstance(ask(None), Unreachable):
+        return AccessDenied(str(answer))
+    return answer
 
 
 def last_until(batches: Iterable[EntryBatch], until_us: float) -> EntryId | None:
