@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import os
 import shutil
+import socket
+import stat
+import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from dataclasses import replace
@@ -15,13 +19,17 @@ from node_stories import BRISK, PATIENT, key_value_app, running
 
 import geraft
 from geraft import kv, recovery
+from geraft.admin.survey import query_status
 from geraft.calls.requests import Call, CallKind
+from geraft.cli import main, run_for_site
 from geraft.cli.restore import restore
 from geraft.client import Client, gateway
-from geraft.errors import BootstrapRefused, GeraftError, WrongCluster
+from geraft.errors import ConfigError, GeraftError, WrongCluster
 from geraft.node.opened_node import OpenedNode
 from geraft.opening import storage_in
 from geraft.pb import geraft_pb2 as pb
+from geraft.security.secret import SecretTls, new_secret
+from geraft.sites import Site
 from geraft.testing.cluster import free_addresses, wait_until
 from geraft.threads.hub import acquire_client_hub, release_hub
 from geraft.threads.native import monotonic
@@ -154,15 +162,161 @@ def test_client_follows_restore_and_recovery_but_no_copy_beside_its_cluster(mach
     recovered = machine.run("restored")
     assert kv.decode_value(client.read(READ, "stale", address=machine.address)) == b"restored"
     assert recovered.status().identity == before.identity
+    generation = recovered.status().generation
 
     stop_and_let_notice(recovered, client)
     original = machine.run("original")
     refused(lambda: client.apply(WRITE, SHORT))
 
     stop_and_let_notice(original, client)
+    wait_until("the clock to reach the last generation", lambda: time.time() >= generation)
     machine.restore(backup, "again", machine.address)  # has the cluster id of the first restore, with a new store
     machine.run("again")
     client.apply(WRITE)
+
+
+@pytest.mark.parametrize("first", ["earlier", "later"])
+def test_rule_22_new_client_takes_the_later_of_two_generations(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch, first: str
+) -> None:
+    monkeypatch.setattr(gateway, "FIRST_PROBE_SECONDS", 20.0)  # a busy machine may delay an answer
+    earlier = machine.run("earlier")
+    machine.restore(b"".join(machine.client().backup().pieces), "later", machine.other_address)
+    later = machine.run("later", members={"n1": machine.other_address})
+    client = machine.client(machine.address, machine.other_address)
+    client._gateway.who_leads({"earlier": machine.address, "later": machine.other_address}[first], monotonic() + 20)
+    client.apply(WRITE)
+    assert (value_in(earlier), value_in(later)) == (None, b"of the caller")
+    stop_and_let_notice(later, client)
+    refused(lambda: client.apply(WRITE, SHORT))
+
+
+def test_new_client_does_not_wait_for_a_silent_seed(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(gateway, "PROBE_SECONDS", 60.0)
+    machine.run("n1")
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        began = monotonic()
+        machine.client(machine.address, f"127.0.0.1:{silent.getsockname()[1]}").apply(WRITE)
+        assert monotonic() - began < 10
+
+
+def test_check_and_doctor_fail_for_copies_of_one_directory(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("geraft.doctor.faults.CONFIRM_SECONDS", 0.0)
+    machine.run("original").stop()
+    shutil.copytree(machine.path / "original", machine.path / "copy", ignore=shutil.ignore_patterns("*.sock"))
+    machine.run("copy", members={"n1": machine.other_address})
+    machine.run("original")
+    for verb in (["status", "--check"], ["doctor", "--data-dir", str(machine.path)]):
+        seeds = f"{machine.address},{machine.other_address}"
+        done = CliRunner().invoke(main, [*verb, "--seeds", seeds, "--timeout", "20"])
+        assert done.exit_code == 1 and "n1: it runs 2 times" in done.output, done.output
+
+
+def identity_in_new_secret(directory: Path) -> str:
+    done = CliRunner().invoke(main, ["secret", "--data-dir", str(directory)], catch_exceptions=False)
+    assert done.exit_code == 0 and done.stdout.count("\n") == 1, done.output
+    return SecretTls(done.stdout).identity_in_secret
+
+
+@pytest.mark.parametrize("has_secret", [False, True])
+def test_rule_21_secret_for_a_directory_names_its_cluster(
+    machine: Machine, capsys: pytest.CaptureFixture[str], has_secret: bool
+) -> None:
+    directory, old = machine.path / "n1", new_secret() if has_secret else ""
+    assert identity_in_new_secret(directory) == "" and not directory.exists()
+    node = machine.run("n1", secret=old)
+    wait_until("the birth", lambda: not node.status().not_ready_reason)
+    identity = node.status().identity
+    assert identity_in_new_secret(directory) == identity != ""
+    node.stop()
+
+    def files() -> dict[Path, tuple[bytes, int]]:
+        return {path: (path.read_bytes(), path.stat().st_mtime_ns) for path in directory.rglob("*") if path.is_file()}
+
+    before = files()
+    run_for_site(Site(str(directory), kv.KeyValueApp, secret=old), ["secret"], standalone_mode=False)
+    made = capsys.readouterr().out.strip()
+    assert SecretTls(f"{made},{old}").identity_in_secret == identity
+    assert files() == before
+    with pytest.raises(ConfigError, match="pass a secret as secret="):
+        Client(machine.address, tls=made)
+
+
+def test_secret_is_for_an_unnamed_cluster_without_an_identity_and_plain_for_an_empty_node(machine: Machine) -> None:
+    with machine.run("held", config=geraft.Config(feature_level_max=2)):
+        assert identity_in_new_secret(machine.path / "held") == "existing"
+    assert identity_in_new_secret(machine.path / "held") == "existing"
+    with machine.open("empty", members={"n1": machine.address, "n2": machine.other_address}):
+        assert identity_in_new_secret(machine.path / "empty") == ""
+    assert identity_in_new_secret(machine.path / "empty") == ""
+
+
+def test_secret_names_the_cluster_of_a_file_store_that_a_crash_has_left(machine: Machine) -> None:
+    storage = geraft.FileStorage(machine.path / "log")
+    with geraft.RaftNode(key_value_app(), storage, id="n1", bootstrap={"n1": machine.address}) as node:
+        wait_until("the birth", lambda: not node.status().not_ready_reason)
+        identity = node.status().identity
+    os.mknod(storage.socket_path, stat.S_IFSOCK)
+    assert identity_in_new_secret(machine.path) == identity
+
+
+def restore_if_empty(machine: Machine, members: dict[str, str], id: str, *options: str) -> tuple[int, str]:
+    listed = ",".join(f"{name}={address}" for name, address in members.items())
+    arguments = [machine.path / "backup", "--id", id, "--data-dir", machine.path / id, "--bootstrap", listed]
+    done = CliRunner().invoke(main, ["restore", *map(str, arguments), "--if-empty", *options], catch_exceptions=False)
+    return done.exit_code, done.output
+
+
+@pytest.mark.parametrize("has_secret", [False, True])
+def test_rule_21_restore_if_empty_restores_until_an_election_and_a_later_machine_joins(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch, has_secret: bool
+) -> None:
+    monkeypatch.setenv("GERAFT_SECRET", new_secret() if has_secret else "")
+    with machine.run("original") as original:
+        original.apply(WRITE)
+        (machine.path / "backup").write_bytes(b"".join(machine.client().backup().pieces))
+    members = dict(zip(("n1", "n2", "n3"), free_addresses(3), strict=True))
+    for id in ("n1", "n2"):
+        assert f"holds node {id} with the state" in restore_if_empty(machine, members, id)[1]
+        node = machine.open(id, members, id)
+    node.read(READ, timeout_seconds=20)
+    (machine.path / "backup").unlink()
+    code, output = restore_if_empty(machine, members, "n3")
+    assert (code, output.count("\n"), (machine.path / "n3").exists()) == (0, 1, False)
+    assert "runs in a cluster: nothing to do" in output
+    third = machine.open("n3", members, "n3")
+    wait_until("n3 votes", lambda: (found := third.status()).membership == "voter" and not found.not_ready_reason)
+    assert value_in(third) == b"of the caller"
+
+
+def test_restore_if_empty_restores_for_members_that_run_without_the_list(machine: Machine) -> None:
+    with machine.run("original"):
+        (machine.path / "backup").write_bytes(b"".join(machine.client().backup().pieces))
+    members = dict(zip(("n1", "n2", "n3"), free_addresses(3), strict=True))
+    with ExitStack() as stack:
+        for id in members:
+            assert f"holds node {id} with the state" in restore_if_empty(machine, members, id)[1]
+            node = stack.enter_context(geraft.open(machine.path / id, kv.KeyValueApp, id=id))
+            if id != "n1":
+                node.read(READ, timeout_seconds=20)
+
+
+@pytest.mark.parametrize("credentials", ["none", "another secret", "another authority"])
+def test_rule_21_restore_if_empty_fails_beside_a_server_that_refuses_it(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch, credentials: str
+) -> None:
+    machine.run("n1", secret=new_secret())
+    options = []
+    if credentials == "another secret":
+        monkeypatch.setenv("GERAFT_SECRET", new_secret())
+    elif credentials == "another authority":
+        monkeypatch.chdir(machine.path)
+        for verb in (["ca", "--cluster", "other"], ["member", "n2"]):
+            assert CliRunner().invoke(main, ["certs", *verb]).exit_code == 0
+        options = ["--tls-dir", "certs/n2"]
+    code, output = restore_if_empty(machine, {"n1": machine.address, "n2": machine.other_address}, "n2", *options)
+    assert code == 1 and f"n1 at {machine.address} refuses this command" in output, output
+    assert not (machine.path / "n2").exists()
 
 
 @pytest.mark.parametrize("lone", ["voter", "learner"])
@@ -211,8 +365,8 @@ def test_rule_21_removed_machine_does_not_start_from_the_same_restore_again(mach
     admin.transfer_leadership("n1")
     admin.remove_server("n2")
     n2.stop()
-    with pytest.raises(BootstrapRefused, match="still runs, and has removed 'n2'"):
-        restore_and_open("again", "n2")
+    shutil.rmtree(machine.path / "n2")
+    assert "runs in a cluster: nothing to do" in restore_if_empty(machine, both, "n2")[1]
     assert value_in(n1) == b"of the caller"
 
 
@@ -275,6 +429,10 @@ def test_directory_without_a_running_node_calls_the_other_members(machine: Machi
     n1.stop()
     machine.run("stranger", members={"n1": members["n1"]})
     machine.open("n1", members, role="attach").session().apply(WRITE, 20)
+    client = Site(str(machine.path / "n2"), kv.KeyValueApp, members=members).client(20, None)
+    assert client is not None
+    with client:
+        assert "other_cluster" in query_status(client, members["n1"], 20)
     assert value_in(n2) == b"of the caller"
 
 
