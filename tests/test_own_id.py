@@ -65,3 +65,15 @@ def test_id_in_the_directory_takes_precedence(tmp_path: Path) -> None:
     assert own_id(tmp_path, moved) == "n1"
     with geraft.open(tmp_path, KeyValueApp) as restarted:
         assert restarted.id == "n1"
+
+
+def test_copy_of_a_directory_gets_the_id_of_its_address_machine_or_name(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    geraft.open(tmp_path / "n4", KeyValueApp, id="n1", members={"n1": "127.0.0.1:0"}).stop()
+    assert own_id(tmp_path / "n4", ELSEWHERE, ELSEWHERE["n2"]) == "n2"
+    assert own_id(tmp_path / "n4", {"n1": "127.0.0.1:7001", **HERE}) == "n4"
+    assert own_id(tmp_path / "n4", {"n1": "127.0.0.1:7001", "n4": ELSEWHERE["n2"]}) == "n1"
+    assert own_id(tmp_path / "n4", ELSEWHERE) == "n1"
+    monkeypatch.setattr("geraft.node.own_id._is_of_this_machine", lambda host: host == "203.0.113.2")
+    assert own_id(tmp_path / "n4", ELSEWHERE) == "n2"

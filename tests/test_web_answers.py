@@ -10,7 +10,7 @@ import pytest
 
 from geraft import MemoryStorage, RaftNode, errors, to_raft_app, web
 from geraft.errors import GeraftError, NodeStopped, NothingHappened, Refused, WrongKind
-from geraft.kv import KeyValueApp
+from geraft.kv import KeyValueApp, get
 from geraft.web import answer_to, readiness, status_of
 
 PAGE = Path(__file__).resolve().parent.parent / "docs" / "web.md"
@@ -68,11 +68,11 @@ def test_paths_and_addresses_are_removed_from_messages(message: str, expected: s
     assert web.without_places(message) == expected
 
 
-def test_a_node_is_ready_once_it_knows_a_leader() -> None:
+def test_a_node_is_ready_once_it_answers_reads() -> None:
     app = to_raft_app(KeyValueApp())
     node = RaftNode(app, MemoryStorage(), id="n1", listen="127.0.0.1:0", bootstrap={"n1": "127.0.0.1:0"})
     with node:
-        node.wait_for_leader(30)
+        node.read(get("key"), None, 30)
         assert readiness(node)[0] == 200
         assert json.loads(json.dumps(status_of(node)))["leader_id"] == "n1"
     status, body = readiness(node)

@@ -38,9 +38,13 @@ class Found:
 
 @frozen_dataclass
 class Born:
-    """The leader has applied the entries that determine the cluster's birth. It is to be added to the configuration."""
+    """The leader is to add the cluster's birth to the configuration.
+
+    index: the entry that determines the birth, and must be committed first; 0 if it is committed.
+    """
 
     birth: Birth
+    index: int = 0
 
 
 @frozen_dataclass

@@ -226,5 +226,5 @@ def record_birth(raft: RaftState, event: Born) -> None:
     The birth follows from committed entries. So a leader that lacks this configuration appends an equal birth.
     """
     if raft.leadership is not None:
-        raft.leadership.birth = event.birth
+        raft.leadership.birth, raft.leadership.birth_index = event.birth, event.index
         membership_changes.advance(raft, raft.leadership)

@@ -178,6 +178,7 @@ class Leadership:
     __slots__ = (
         "began_at_seconds",
         "birth",
+        "birth_index",
         "change",
         "exclusive_configuration_index",
         "departing",
@@ -238,7 +239,8 @@ class Leadership:
         self.tally = StateHashTally(now_seconds)
         # earliest time at which the app is asked for another snapshot for followers
         self.next_snapshot_at_seconds = now_seconds
-        self.birth: Birth | None = None  # to be added to the configuration
+        self.birth: Birth | None = None  # to be added to the configuration, once birth_index is committed
+        self.birth_index = 0
         self.transfer: LeadershipTransfer | None = None
         self.change: PendingMembershipChange | None = None
 

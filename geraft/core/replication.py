@@ -349,7 +349,8 @@ def record_store_ids(raft: RaftState, leader: Leadership) -> None:
     configuration = raft.configuration
     if not configuration.unidentified_ids & raft.store_ids.keys() and leader.birth is None:
         return
-    if raft.commit_index < max(leader.noop_index, raft.log.configuration_index) or leader.transfer is not None:
+    awaited_index = max(leader.noop_index, leader.birth_index, raft.log.configuration_index)
+    if raft.commit_index < awaited_index or leader.transfer is not None:
         return  # during a transfer, the target would lack the entry
     if raft.id not in configuration.voter_ids:
         return  # we are about to hand over

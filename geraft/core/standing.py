@@ -97,7 +97,7 @@ def objection_to(
     for answer in answers:
         if answer.is_undecided or answer.store_id == raft.store_id:
             continue
-        if _is_of_own_cluster(answer, raft, cluster_id) and (reason := _why_outdated(raft, answer)):
+        if reason := why_outdated(raft, cluster_id, answer):
             if answer.shows_leader:
                 return Outdated(reason)
             if raft.is_only_voter:
@@ -111,13 +111,17 @@ def _is_of_own_cluster(answer: Standing, raft: RaftState, cluster_id: str) -> bo
     """Return whether the answer has our birth. If our log is from before the birth, a common store is the proof."""
     if birth := raft.configuration.birth_in(cluster_id):
         return answer.birth == birth
+    if answer.birth is not None and answer.birth.generation:
+        return False  # a second restore may have recorded a store of the first, from its request for a vote
     stores = {member.store_id for member in raft.configuration.members.values()} - {""}
     theirs = answer.configuration.members.values()
     return answer.cluster_id == cluster_id and any(member.store_id in stores for member in theirs)
 
 
-def _why_outdated(raft: RaftState, answer: Standing) -> str:
-    """Return how the answer of a member of the same cluster proves that our store is outdated; "" if it does not."""
+def why_outdated(raft: RaftState, cluster_id: str, answer: Standing) -> str:
+    """Return how the answer proves that our store is outdated; "" if it does not."""
+    if answer.is_undecided or not _is_of_own_cluster(answer, raft, cluster_id):
+        return ""
     if raft.lost_data and raft.id not in answer.configuration.voter_ids and raft.id in answer.configuration.members:
         return f"the store of {raft.id} has lost data that it had acknowledged, as an older copy does"
     if answer.committed_index <= raft.log.configuration_index:

@@ -294,11 +294,17 @@ class RaftState:
         """Whether a configuration in the log contains this server.
 
         The id alone does not decide that: a new member also receives earlier configurations, in which a lost server may
-        have had the same id.
+        have had the same id. They may even name its store, as that of a founder that never got an entry. So a newcomer
+        skips the first configurations of the log that have its id as a voter.
         """
         stores = (self.store_id,) if self.is_newcomer else (self.store_id, "")
-        named = [configuration.members.get(self.id) for _, configuration in self.log.configurations]
-        return any(member is not None and member.store_id in stores for member in named)
+        is_skipping = self.is_newcomer
+        for index, configuration in list(self.log.configurations):
+            is_skipping = is_skipping and self.id in configuration.voter_ids and index > self.log.base.index
+            member = configuration.members.get(self.id)
+            if not is_skipping and member is not None and member.store_id in stores:
+                return True
+        return False
 
     def was_promoted_by(self, index: int) -> bool:
         """Return whether our store has become a voter between its last admission and the entry at index. Any thread.

@@ -7,7 +7,7 @@ import socket
 from collections.abc import Mapping
 
 from geraft.errors import ConfigError
-from geraft.names import checked_address, checked_members, split_address
+from geraft.names import checked_address, checked_members, is_loopback, split_address
 from geraft.storage import LOG_NAMES, SqliteStorage
 
 
@@ -20,7 +20,7 @@ def own_id(
 ) -> str:
     """Return the id of the node in this directory. The id comes from the first of these sources that has one:
 
-    1. the directory's SQLite store, unless the list shows that the directory was copied to another member's machine;
+    1. the directory's SQLite store, unless the directory is a copy with the machine or the name of another member;
     2. the member whose address equals `address`, at which the node advertises itself or listens;
     3. the only member whose host is an address of this machine.
 
@@ -35,8 +35,12 @@ def own_id(
     members = checked_members(members, "members")
     found = [id for id, listed in members.items() if address and listed == checked_address(address)]
     if stored and not found and _is_of_this_machine(split_address(members[stored])[0]):
-        return stored
-    found = found or [id for id, listed in members.items() if _is_of_this_machine(split_address(listed)[0])]
+        name = os.path.basename(os.path.abspath(directory or ""))  # several nodes of one machine are named so
+        return name if name in members and _is_of_this_machine(split_address(members[name])[0]) else stored
+    hosts = {id: split_address(listed)[0] for id, listed in members.items()}
+    if stored and not found:  # a loopback address may be the end of a tunnel, which every machine has
+        hosts = {id: host for id, host in hosts.items() if not is_loopback(host)}
+    found = found or [id for id, host in hosts.items() if _is_of_this_machine(host)]
     if stored and len(found) != 1:
         return stored
     if len(found) == 1:

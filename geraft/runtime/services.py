@@ -22,6 +22,7 @@ from geraft.core.messages import (
     HeartbeatReply,
     PeerMessage,
     ReadIndexAnswer,
+    RequestVote,
     RequestVoteReply,
 )
 from geraft.core.snapshots import Snapshot
@@ -171,7 +172,9 @@ class NodeServices(Services):
 
     def deliver(self, message: PeerMessage) -> None:
         report = self._report
-        report.heard(message.sender)
+        # A replaced store may request votes, but does not answer for its member.
+        if type(message) is not RequestVote or not self._parts.raft.refusal_of(message.sender, message.sender_store):
+            report.heard(message.sender)
         # A reply shows that the peer accepts this node's messages; a request does not.
         if report.refusals and isinstance(message, REPLIES):
             report.refusals.pop(message.sender, None)

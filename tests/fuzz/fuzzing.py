@@ -316,7 +316,7 @@ class Fed(FrameReader):
 
 def take_frames(data: bytes) -> None:
     """Receive the bytes of a connection to a node's port, which ends with a reason at the first error."""
-    node: Any = SimpleNamespace(cluster_id="cluster", node_id="n2", store_id="store2", group="a")
+    node: Any = SimpleNamespace(cluster_id="cluster", node_id="n2", store_id="store2", group="a", birth="")
     node.is_undecided = False
     node.admit = lambda sender, store: None
     node.is_member = lambda id: id == "n1"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import resource
 import shutil
 from collections.abc import Iterator
@@ -10,7 +11,7 @@ import pytest
 from cluster_stories import Writers, assert_nothing_lost
 
 from geraft.kv import decode_value, get, put
-from geraft.testing.cluster import Cluster, wait_until
+from geraft.testing.cluster import Cluster, DidNotStart, wait_until
 
 pytestmark = pytest.mark.slow  # real processes, started and ended for each story: minutes together
 
@@ -78,20 +79,15 @@ def test_follower_with_an_older_copy_of_its_store_is_detected_and_replaced(clust
         cluster.kill(node)
         shutil.rmtree(cluster.data(node))
         shutil.copytree(copy, cluster.data(node))
-        cluster.start(node)
-
-        def both_report() -> bool:
-            return all(f"remove {node} from the cluster" in cluster.status(one).explanation for one in (leader, node))
-
-        wait_until("both sides report what to do", both_report)
-        assert f"the store of {node} has lost entry" in cluster.nodes[node].said()
-        wait_until("it is a learner", lambda: cluster.status(node).membership == "learner")
-        cluster.wait_until_even()  # it has its entries again
-        cluster.restart(node)
-        wait_until(
-            "it still has the quarantine after the restart",
-            lambda: f"remove {node}" in cluster.status(node).explanation,
-        )
+        advice = f"run geraft remove-server {node}"
+        for _ in ("once it is demoted", "and after a restart"):
+            with contextlib.suppress(DidNotStart):  # it may end before it prints its first line
+                cluster.start(node)
+            assert cluster.nodes[node].wait_until_ended() == 1
+            last_words = cluster.nodes[node].said().strip().splitlines()[-1]
+            assert "has lost data that it had acknowledged" in last_words and advice in last_words
+        assert advice in cluster.status(leader).explanation
+        assert [peer.voter for peer in cluster.status(leader).peers if peer.id == node] == [False]
         client.remove_server(node)  # as the message said
         cluster.kill(node)
         cluster.replace(node)

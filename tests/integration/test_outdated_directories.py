@@ -116,6 +116,19 @@ def test_rule_21_replaced_directory_without_a_secret_stops_and_names_the_command
     assert machines.set_aside() == []
 
 
+def test_replaced_directory_waits_for_a_leader_and_says_why(machines: Machines) -> None:
+    machines.found()
+    replace_n3(machines)
+    machines.stop("n2")
+    wait_until("n1 has no leader", lambda: not machines.nodes["n1"].status().leader_id)
+    machines.start("n3")
+    for id, reason in (("n3", "has replaced the store of n3"), ("n1", "1 of 3 voters answers")):
+        wait_until(reason, lambda id=id, reason=reason: reason in machines.nodes[id].status().explanation)
+    assert machines.set_aside() == []
+    machines.start("n2")
+    machines.wait_until_ready()
+
+
 def test_rule_21_older_image_of_a_follower_is_not_ready_until_it_has_joined_again(machines: Machines) -> None:
     machines.found()
     machines.nodes["n1"].transfer_leadership("n1", 20)

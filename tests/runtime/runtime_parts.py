@@ -38,7 +38,7 @@ def wait_until(condition: Callable[[], Any], timeout_seconds: float = 30.0) -> A
 
 
 def wait_until_log_is_idle(leader: RaftNode) -> None:
-    """Wait until the leader has applied its own entries: store identities, feature level and birth.
+    """Wait until the leader has applied the entries that it appends by itself: store identities and feature level.
 
     They may follow the first write. After this call, the next entry in the log is one of the test.
     """
@@ -47,10 +47,7 @@ def wait_until_log_is_idle(leader: RaftNode) -> None:
         knows_stores = all(member.store_id for member in leader.cluster_info().members)
         status = leader.status()
         is_applied = status.last_applied == status.last_log_index
-        is_settled = not status.not_ready_reason
-        return (
-            knows_stores and is_applied and is_settled and max(status.feature_level, 1) >= status.feature_level_allowed
-        )
+        return knows_stores and is_applied and max(status.feature_level, 1) >= status.feature_level_allowed
 
     wait_until(is_idle)
 

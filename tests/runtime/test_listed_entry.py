@@ -143,12 +143,12 @@ def test_machine_with_data_does_not_run_beside_a_cluster_founded_without_it(make
     machines.run_alone()
     machines.start("n2", "n3")
     machines.write("n2")
-    with pytest.raises(BootstrapRefused, match="empty their directories"):
+    with pytest.raises(BootstrapRefused, match="make a backup of each"):
         machines.start("n1")
     machines.stop("n2", "n3")
     machines.start("n1", "n2", "n3")
     wait_until(lambda: not machines.nodes["n1"].running)
-    with pytest.raises(NodeStopped, match="empty their directories"):
+    with pytest.raises(NodeStopped, match="make a backup of each"):
         machines.write("n1")
 
 
@@ -164,7 +164,7 @@ def test_rule_21_last_voter_does_not_run_beside_a_second_founding_with_its_id(ma
     machines.empty("n2", "n3")
     machines.start("n2", "n3")
     machines.write("n2")
-    with pytest.raises(BootstrapRefused, match="a second cluster with that id"):
+    with pytest.raises(BootstrapRefused, match="a member of another cluster"):
         machines.start("n1")
     machines.write("n3")
 

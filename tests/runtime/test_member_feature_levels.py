@@ -11,7 +11,7 @@ from geraft.core.effects import Role
 from geraft.core.entries import Ballot, EntryBatch, EntryId, EntryKind
 from geraft.core.leadership import Leadership
 from geraft.core.log import Log
-from geraft.core.membership import Configuration, Member
+from geraft.core.membership import Birth, Configuration, Member
 from geraft.core.messages import AppendEntries, Heartbeat, OfferSnapshot, PeerMessage
 from geraft.core.raft import Raft
 from geraft.core.settings import Settings
@@ -54,6 +54,7 @@ class Bench:
             RaftDriver(self.raft, lambda: self.now),
             mail,
             cluster_level=lambda: self.level,
+            applied_birth=lambda: Birth("cluster", "identity", 0),
             allowed=allowed,
             propose=self._propose,
             label="n1",
@@ -71,7 +72,7 @@ class Bench:
     def request_feature_level(self, member: str) -> None:
         self.asked.append(member)
 
-    def _propose(self, level: int) -> int:
+    def _propose(self, level: int, identity: str) -> int:
         self.proposed.append(level)
         return 50
 

@@ -141,7 +141,7 @@ def test_store_that_lost_acknowledged_data_is_reported_with_the_remedy() -> None
     raft = server.start(Settings(), random.Random(1))
     alone = explain(raft, (), "", WaitingCounts(), 0)
     assert alone.startswith("no leader: 0 of 3 voters answer")
-    assert "remove n1 from the cluster, then start it over an empty store with join (that takes a leader" in alone
+    assert "run geraft remove-server n1, move its directory away, and start it again (that takes a leader" in alone
     raft.step(Heartbeat(sender="n2", sender_store="store-n2", term=3, commit_index=0, round=1))
     following = explain(raft, (), "", WaitingCounts(), 0)
     assert following.startswith("follows n2; the store of n1 has lost what it had acknowledged")

@@ -20,6 +20,7 @@ def test_pauses_after_rejections_outgrow_any_election_timeout(monkeypatch: pytes
         group="",
         node_id="n1",
         store_id="s1",
+        birth="",
         cluster_id="c",
         peer_refused=lambda *refusal, passing: None,
         deliver_note=None,

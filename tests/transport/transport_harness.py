@@ -124,7 +124,8 @@ class Peer:
 
     # Services
 
-    is_undecided = False
+    is_undecided = leads = False
+    birth = ""
 
     def admit(self, header: pb.Header, contact: object) -> PeerRefusal | None:
         return self.refusals.get(header.sender)

@@ -5,7 +5,6 @@ It proposes writes, confirms reads, forwards calls to the leader, and parks (que
 
 from __future__ import annotations
 
-import uuid
 from collections.abc import Callable
 
 from geraft.calls.requests import (
@@ -227,9 +226,9 @@ class CallHandler:
                 fail([call], error)
         return readable
 
-    def _propose_level(self, level: int) -> int:
+    def _propose_level(self, level: int, identity: str) -> int:
         """Append the entry that raises the cluster's feature level; returns its index, or 0 if Raft refused it."""
-        return self._propose_own(EntryKind.LEVEL, encode_level(level, uuid.uuid4().hex))
+        return self._propose_own(EntryKind.LEVEL, encode_level(level, identity))
 
     def propose_verdict(self, verdict: EntryVerdict) -> None:
         """Append the verdict, if this node leads. The applier proposes it again if Raft refuses it."""

@@ -6,7 +6,9 @@ and writes nothing that a member of level 0 would misread. docs/upgrades.md expl
 
 from __future__ import annotations
 
+import uuid
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from types import MappingProxyType
 
 from geraft.common.logs import Logger
@@ -41,8 +43,8 @@ class FeatureLevels:
     cluster_level: a function that returns the cluster's level after the last applied entry.
     applied_birth: a function that returns the cluster's birth according to the applied entries.
     allowed: the highest level that this node's settings permit.
-    propose: a function that appends the entry that raises the level. It returns the entry's index, or 0 if Raft refused
-    the entry.
+    propose: a function that appends the entry with a level and an identity. It returns the entry's index, or 0 if Raft
+    refused the entry.
     """
 
     def __init__(
@@ -53,7 +55,7 @@ class FeatureLevels:
         cluster_level: Callable[[], int],
         applied_birth: Callable[[], Birth],
         allowed: int,
-        propose: Callable[[int], int],
+        propose: Callable[[int, str], int],
         label: str,
     ) -> None:
         self._driver = driver
@@ -141,7 +143,10 @@ class FeatureLevels:
         leader = self._raft.leadership
         if leader is not None and self._holds_no_writes(leader.noop_index):
             heard = self._others & self._members.keys()
-            self._raise_to(self._agreed(heard | leader.elected_by - {self._raft.id}))
+            birth = replace(self._applied_birth(), identity=uuid.uuid4().hex)
+            self._raise_to(self._agreed(heard | leader.elected_by - {self._raft.id}), birth.identity)
+            if self.awaits_birth:  # this is the first identity in the log, so the birth is known before it is applied
+                self._driver.step(Born(birth=birth, index=self.raised_index))
 
     def _holds_no_writes(self, noop_index: int) -> bool:
         """Whether the log before this leader's first entry has only configurations and the no-ops of earlier
@@ -171,19 +176,22 @@ class FeatureLevels:
         if self.awaits_birth and self._cluster_level() >= BIRTH_LEVEL:
             self._driver.step(Born(birth=self._applied_birth()))
         if self.level < self.allowed and self._others <= self._raft.connected:
-            self._raise_to(self._agreed(self._others))
+            self._raise_to(self._agreed(self._others), uuid.uuid4().hex)
 
     def _agreed(self, ids: set[str]) -> int:
         """Return the highest level that all these members allow; 0 if the level of any of them is unknown."""
         supports = [self._members.get(id) for id in ids]
         return min((support.allowed if support is not None else 0 for support in supports), default=self.allowed)
 
-    def _raise_to(self, agreed: int) -> None:
-        """Append the entry that raises the level, unless the log has that level already."""
+    def _raise_to(self, agreed: int, identity: str) -> None:
+        """Append the entry that raises the level, unless the log has that level already.
+
+        identity: the identity that the cluster gets if it has none yet.
+        """
         level = min(agreed, self.allowed)
         if level <= max(self.level, 1):
             return
-        if index := self._propose(level):
+        if index := self._propose(level, identity):
             self._appended = self._raft.term, index, level
             log.info("%s: the members support feature level %d: entry %d raises it", self._label, level, index)
 

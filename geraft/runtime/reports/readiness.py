@@ -13,7 +13,6 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
-from geraft.common.versions import BIRTH_LEVEL
 from geraft.core.quorum import is_quorum
 from geraft.runtime.applying.applier import Applier
 from geraft.runtime.applying.watchdog import Watchdog
@@ -107,8 +106,7 @@ class Readiness:
         if reason := self.vote_error:
             return reason
         if not self._has_caught_up:
-            lacks_birth = raft.configuration.birth is None and self._applier.cluster_state.feature_level >= BIRTH_LEVEL
-            if applied_index < raft.catch_up_index or lacks_birth:
+            if applied_index < raft.catch_up_index:
                 return "this node has not applied the log yet"
             self._has_caught_up = True
         return self._lasting_reason

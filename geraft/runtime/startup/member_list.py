@@ -95,7 +95,8 @@ def prepare_store(spec: NodeSpec, storage: RaftStorage, state: StoredState, join
         )
     if identity.node_id != id:
         raise StorageForeign(
-            f"the store belongs to node {identity.node_id!r}, not to {id!r}: give each node a store of its own"
+            f"the store belongs to node {identity.node_id!r}, not to {id!r}: give each node a store of its own."
+            f" If it is a copy, move it away, or start {identity.node_id} first, with the list and a secret"
         )
     return state
 

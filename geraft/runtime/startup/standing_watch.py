@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from geraft.core import standing
+from geraft.core.founding import Wait
 from geraft.core.membership import is_founded_by
 from geraft.core.standing import Outdated, Standing
 from geraft.errors import BootstrapRefused, GeraftError, StoreOutdated
@@ -106,6 +107,9 @@ class StandingWatch:
         objection = standing.objection_to(raft, cluster_id, self._listed, answers.values())
         if isinstance(objection, Outdated):
             return self._outdated(objection.reason, f"run geraft remove-server {id} on another machine, ")
+        if reason := max((standing.why_outdated(raft, cluster_id, each) for each in answers.values()), default=""):
+            advice = "start the other members with the directories that they had last, or see geraft recover"
+            self._parts.entry_wait = Wait(f"{reason}, and needs a leader to admit this node again: {advice}")
         return BootstrapRefused(objection.reason) if objection is not None else None
 
     def _ask(self, addresses: Iterable[str]) -> dict[str, Standing]:
