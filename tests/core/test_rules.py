@@ -41,7 +41,8 @@ from core_servers import (
     written,
 )
 
-from geraft.core import election, leaving, reads, replication
+from geraft.core import admission, election, leaving, reads, replication
+from geraft.core.admission import RIVAL_SECONDS, Contact
 from geraft.core.effects import (
     Alarm,
     Apply,
@@ -87,6 +88,7 @@ from geraft.core.entries import (
 from geraft.core.events import (
     Applied,
     AppStateDiverged,
+    Born,
     ChangeMembership,
     CommitNoticeDue,
     CommitReported,
@@ -101,6 +103,7 @@ from geraft.core.events import (
     Propose,
     ReadRequested,
     ReplaceDivergedState,
+    RivalMet,
     SettingsChanged,
     SnapshotCreated,
     SnapshotDamaged,
@@ -110,15 +113,17 @@ from geraft.core.events import (
     Tick,
     TransferRequested,
 )
-from geraft.core.founding import Applicant, Enter, Request, Standing, Wait, next_move
+from geraft.core.founding import UNNAMED, Applicant, Enter, Request, Wait, next_move
 from geraft.core.leadership import Leadership
 from geraft.core.log import Log
 from geraft.core.membership import (
     AddServer,
+    Birth,
     Configuration,
     DemoteServer,
     Member,
     MembershipChange,
+    PeerRefusal,
     PromoteServer,
     RemoveServer,
     ReplaceMembers,
@@ -139,6 +144,7 @@ from geraft.core.messages import (
 )
 from geraft.core.raft import HANDLERS, IGNORED, Raft, Settings
 from geraft.core.snapshots import Snapshot
+from geraft.core.standing import Standing
 
 
 def following(*terms: int) -> Raft:
@@ -208,7 +214,7 @@ def replies_at_once_or_later(effects: list[object]) -> tuple[list[object], list[
 
 def test_rule_01_every_event_has_one_place_in_every_role() -> None:
     kinds = [*PeerMessage.__args__, *(kind for kind in Event.__args__ if kind not in PeerMessage.__args__)]
-    assert len(kinds) == 35
+    assert len(kinds) == 37
     for role in Role:
         for kind in kinds:
             assert ((role, kind) in HANDLERS) != ((role, kind) in IGNORED), (role, kind)
@@ -1744,7 +1750,7 @@ def test_rule_14_voter_that_lost_acknowledged_entries_never_votes_again() -> Non
     """2 committed entry 9 with us alone. We restart over an older copy of our store, and 3 requests our vote."""
     raft = following(2)
     effects = step(raft, heartbeat_with_acknowledged(EntryId(3, 9)))
-    assert "remove 1 from the cluster" in only(effects, Alarm)[0].message
+    assert "geraft remove-server 1" in only(effects, Alarm)[0].message
     (persist,) = only(effects, Persist)
     assert persist.ballot == written(3, VOTING_DISABLED)
     (answer,) = persist.then  # not before that is durable
@@ -1871,7 +1877,7 @@ def test_rule_14_voter_with_lost_data_becomes_a_learner_for_good() -> None:
     assert raft.configuration == configuration("13", learners="2")
     acknowledge(raft, raft.log.last_entry.index, "3")
     (ended,) = only(change(raft, PromoteServer(id="2")), ChangeEnded)
-    assert ended.outcome is ChangeOutcome.REFUSED and "over an empty store" in ended.message
+    assert ended.outcome is ChangeOutcome.REFUSED and "geraft remove-server 2" in ended.message
 
 
 def test_rule_14_voter_with_lost_data_is_not_demoted_without_a_quorum() -> None:
@@ -2504,8 +2510,12 @@ def test_rule_21_repeated_replacement_does_not_remove_the_new_member() -> None:
 
 
 def newcomer(*voters: Member) -> Raft:
-    """A new server that has received only the first entry."""
-    raft = make_raft(ballot=Ballot(1), log=log_of(first=Configuration(voters=voters)))
+    """A new server whose log ends with these voters. If its store is among them, it was a learner before."""
+    log = log_of(first=Configuration(voters=voters))
+    if configuration("1").voters[0] in voters:
+        log = log_of(first=configuration("23", learners="1"))
+        log.append(configuration_batch(1, 2, Configuration(voters=voters)))
+    raft = make_raft(ballot=Ballot(1), log=log)
     raft.is_newcomer = True
     return raft
 
@@ -2521,8 +2531,30 @@ def test_rule_21_newcomer_does_not_campaign_as_the_founder_that_it_replaces() ->
 def test_rule_21_newcomer_does_not_vote_before_its_admission() -> None:
     for store_id, granted in (("", False), ("s1", True)):
         raft = newcomer(Member("1", "1.test:1", store_id), *configuration("23").voters)
-        effects = step(raft, from_peer(RequestVote, term=3, last_entry=EntryId(1, 1), pre_vote=True))
+        effects = step(raft, from_peer(RequestVote, term=3, last_entry=EntryId(1, 2), pre_vote=True))
         assert [reply.granted for reply in sent(effects, RequestVoteReply)] == [granted]
+
+
+def test_rule_21_newcomer_does_not_take_a_learner_without_a_store_id_for_itself() -> None:
+    members = Configuration(voters=configuration("23").voters, learners=(Member("1", "1.test:1"),))
+    raft = make_raft(ballot=Ballot(1), log=log_of(first=members))
+    assert raft.was_member
+    raft.is_newcomer = True
+    assert not raft.was_member
+
+
+def test_rule_21_founder_that_is_admitted_again_does_not_take_the_first_entry_for_its_admission() -> None:
+    raft = make_raft(ballot=Ballot(1))
+    raft.is_newcomer = True
+    assert not raft.was_member
+    for index, members, is_member, is_promoted in (
+        (2, configuration("23"), False, False),
+        (3, configuration("23", learners="1"), True, False),
+        (4, configuration("123"), True, True),
+    ):
+        raft.log.append(configuration_batch(1, index, members))
+        assert (raft.was_member, raft.was_promoted_by(index)) == (is_member, is_promoted)
+    assert not raft.was_promoted_by(3)
 
 
 def test_rule_21_newcomer_follows_a_leader_that_has_replaced_a_member_of_its_first_entries() -> None:
@@ -2558,6 +2590,167 @@ def test_rule_21_joiner_that_is_no_newcomer_does_not_lead_as_the_founder_that_it
         assert raft.role is Role.FOLLOWER
         step(raft, from_peer(Heartbeat, term=5, commit_index=0, round=1))
         assert raft.leader_id == "2"
+
+
+BIRTH = Birth("old", "identity", 0)
+FOREIGN, REPLACED = PeerRefusal.FOREIGN_CLUSTER, PeerRefusal.STORE_REPLACED
+
+
+def born(members: Configuration, birth: Birth = BIRTH) -> Configuration:
+    return dataclasses.replace(members, birth=birth)
+
+
+def refusals(own_birth: str, sender: str, store_id: str, birth: str) -> list[PeerRefusal | None]:
+    """The answers of a server with the members 1, 2 and 3 to an opening, a request and a reply."""
+    contacts = (Contact.OPENING, Contact.REQUEST, Contact.REPLY)
+    return [admission.refusal_of(make_raft(), own_birth, sender, store_id, birth, contact) for contact in contacts]
+
+
+def test_rule_21_server_of_another_birth_is_refused_even_with_a_known_store() -> None:
+    for other in (Birth("old", "another", 0), Birth("old", "identity", 1)):
+        assert refusals(BIRTH.name, "2", "s2", other.name) == [FOREIGN] * 3
+    assert refusals(BIRTH.name, "2", "s2", BIRTH.name) == [None] * 3
+
+
+def test_rule_21_unknown_store_of_the_same_birth_may_ask_but_its_replies_do_not_count() -> None:
+    assert refusals(BIRTH.name, "2", "new", BIRTH.name) == [None, None, REPLACED]
+
+
+def test_rule_21_store_ids_decide_if_a_server_has_no_birth() -> None:
+    for own_birth, birth in (("", ""), (BIRTH.name, ""), ("", BIRTH.name)):
+        assert refusals(own_birth, "2", "s2", birth) == [None] * 3
+        assert refusals(own_birth, "2", "new", birth) == [REPLACED] * 3
+
+
+def test_rule_21_server_with_a_birth_refuses_requests_of_a_stranger_without_one() -> None:
+    assert refusals(BIRTH.name, "9", "s9", "") == [None, FOREIGN, None]
+    assert refusals("", "9", "s9", "") == refusals("", "9", "s9", BIRTH.name) == [None] * 3
+
+
+def test_rule_21_birth_from_before_a_recovery_does_not_name_the_recovered_cluster() -> None:
+    assert born(configuration()).birth_in("old") == BIRTH
+    assert born(configuration()).birth_in("recovered") is None
+
+
+def test_rule_21_member_that_was_away_follows_a_leader_with_a_new_store() -> None:
+    for members, leader_id in ((born(configuration()), "2"), (configuration(), "")):
+        raft = make_raft(log=log_of(first=members))
+        step(raft, Heartbeat(sender="2", sender_store="new", term=3, commit_index=0, round=1))
+        assert raft.leader_id == leader_id
+
+
+def test_rule_21_two_stores_of_one_name_do_not_share_a_vote() -> None:
+    for first, second in (("s2", "new"), ("new", "s2"), ("new", "newer")):
+        raft = make_raft(log=log_of(first=born(configuration())))
+        granted = []
+        for store_id in (first, second, first):
+            effects = step(raft, RequestVote(sender="2", sender_store=store_id, term=3, last_entry=EntryId(2, 9)))
+            write(raft, effects)
+            sends = [*only(effects, Send), *(send for persist in only(effects, Persist) for send in persist.then)]
+            granted += [send.message.granted for send in sends]
+        assert granted == [True, False, True]
+
+
+def replicate_all(raft: Raft, peers: str = "2345") -> None:
+    """Let the peers store each entry of the leader, until it appends no more."""
+    for _ in range(10):
+        for peer in peers:
+            if raft.progress_of(peer) is not None:
+                write(raft, acknowledge(raft, raft.log.last_entry.index, peer))
+
+
+def test_rule_21_leader_records_the_birth_once_the_configuration_in_force_is_committed() -> None:
+    raft = make_leader(matched="")
+    step(raft, Born(birth=BIRTH))
+    assert raft.configuration.birth is None
+    replicate_all(raft)
+    write(raft, step(raft, Born(birth=BIRTH)))
+    assert (raft.configuration, raft.configuration.birth) == (configuration(), BIRTH)
+    assert step(make_raft(), Born(birth=BIRTH)) == []
+
+
+@pytest.mark.parametrize(
+    ("change", "after"),
+    [
+        (AddServer(id="5", address="5.test:1", store_id="s5"), configuration("1235", "4")),
+        (AddServer(id="5", address="5.test:1", store_id="s5", learner=True), configuration("123", "45")),
+        (RemoveServer(id="3"), configuration("12", "4")),
+        (PromoteServer(id="4"), configuration("1234")),
+        (DemoteServer(id="3"), configuration("12", "34")),
+        (ReplaceMembers(voters=configuration("145").voters), configuration("145")),
+    ],
+)
+def test_rule_21_birth_survives_each_step_of_a_membership_change(
+    change: MembershipChange, after: Configuration
+) -> None:
+    raft = make_leader(log=log_of(first=born(configuration("123", "4"))), matched="234")
+    write(raft, step(raft, ChangeMembership(token=1, change=change, timeout_seconds=30.0)))
+    replicate_all(raft)
+    assert raft.configuration == after
+    assert {known.birth for _, known in raft.log.configurations} == {BIRTH}
+
+
+def test_rule_21_leader_records_the_birth_only_after_the_entry_that_determines_it_is_committed() -> None:
+    raft = make_leader()
+    write(raft, step(raft, Propose(token=1, commands=(b"level",))))
+    step(raft, Born(birth=BIRTH, index=raft.log.last_entry.index))
+    assert raft.configuration.birth is None
+    acknowledge(raft, raft.log.last_entry.index)
+    assert raft.configuration.birth == BIRTH
+
+
+def test_rule_21_birth_survives_the_record_of_a_store_id() -> None:
+    first = born(Configuration(voters=(*configuration("12").voters, Member("3", "3.test:1"))))
+    raft = make_leader(log=log_of(first=first), matched="3")
+    assert (raft.configuration, raft.configuration.birth) == (configuration(), BIRTH)
+
+
+def test_rule_21_only_voter_does_not_lead_for_a_while_after_it_has_met_a_rival() -> None:
+    for contact in (RivalMet(leader="2"), from_peer(Heartbeat, term=9, commit_index=0, round=1)):
+        raft = only_voter(needs_exclusive_lease=False)
+        step(raft, contact)
+        write(raft, pass_time(raft, RIVAL_SECONDS - 0.1))
+        assert (raft.role, raft.term, raft.leader_id) == (Role.FOLLOWER, 3, "")
+        for _ in range(20):
+            write(raft, pass_time(raft, 0.05))
+        assert raft.role is Role.LEADER
+
+
+def test_rule_21_leader_of_several_voters_ignores_a_rival() -> None:
+    raft = make_leader()
+    assert step(raft, RivalMet(leader="9")) == []
+    assert (raft.role, raft.has_rival) == (Role.LEADER, False)
+
+
+def test_rule_21_server_whose_secret_names_a_cluster_joins_only_that_one_and_founds_none() -> None:
+    empty = {"2": standing("2"), "3": standing("3")}
+    running = {**empty, "3": standing("3", born(configuration("3")), identity=BIRTH.identity)}
+    for name, move in ((BIRTH.identity, Request), (UNNAMED, Request), ("another", Wait)):
+        own = dataclasses.replace(applicant(), identity_in_secret=name)
+        assert isinstance(next_move(own, empty), Wait)
+        assert isinstance(next_move(own, running), move)
+
+
+def test_rule_21_server_with_credentials_joins_a_cluster_whose_voters_its_longer_list_has() -> None:
+    own = dataclasses.replace(applicant(), has_credentials=True)
+    answer = standing("2", configuration("23"), listed={id: LISTED[id] for id in "23"})
+    change = AddServer(id="1", address="1.test:1", store_id="new", learner=True)
+    assert next_move(own, {"2": answer}) == Request("old", change, "2")
+    assert isinstance(next_move(applicant(), {"2": answer}), Wait)
+    for changes in (
+        {"has_other_name": True},
+        {"configuration": configuration("24")},
+        {"configuration": configuration()},
+    ):
+        assert isinstance(next_move(own, {"2": dataclasses.replace(answer, **changes)}), Wait)
+
+
+def test_rule_21_server_joins_neither_of_two_births_with_one_cluster_id() -> None:
+    first = standing("2", born(configuration("23")))
+    for birth, move in ((BIRTH, Request), (Birth("old", "another", 0), Wait), (Birth("old", "identity", 1), Wait)):
+        assert isinstance(
+            next_move(applicant(), {"2": first, "3": standing("3", born(configuration("23"), birth))}), move
+        )
 
 
 def test_only_voter_campaigns_before_and_after_its_store_is_recorded() -> None:
