@@ -1,0 +1,155 @@
+"""Mutations of the four rules of a cluster's identity (docs/hazards.md, rule 21), which listed machines must find.
+
+    python tests/simulation/listed_mutations.py
+
+Prints a line of JSON for each mutation: its name, a seed that finds it, and the violation. `old` must occur exactly
+once in its file, so update it when that line changes. An outdated `likely_seed` only makes the search slower.
+"""
+
+from __future__ import annotations
+
+import importlib
+import json
+import sys
+from pathlib import Path
+from typing import NamedTuple
+
+SEEDS = range(400)
+
+
+class Mutation(NamedTuple):
+    """file: below geraft/. violation: a part of the message with which the simulation must fail."""
+
+    name: str
+    file: str
+    old: str
+    new: str
+    violation: str
+    likely_seed: int
+
+
+MUTATIONS = (
+    # A cluster is born once.
+    Mutation(
+        "births are not compared",
+        "core/admission.py",
+        "        if own_birth != sender_birth:",
+        "        if False:",
+        "the log of",
+        296,
+    ),
+    Mutation(
+        "a secret that names a cluster founds another",
+        "core/founding.py",
+        "    if own.identity_in_secret:",
+        "    if False:",
+        "although its secret names one",
+        13,
+    ),
+    Mutation(
+        "a majority founds a cluster in spite of a secret",
+        "core/founding.py",
+        "len(own.listed) if own.has_secret else",
+        "len(own.listed) if False else",
+        "has the state of another",
+        67,
+    ),
+    # A member is a name and a store.
+    Mutation(
+        "a replaced store is not recognised",
+        "core/standing.py",
+        'member is not None and member.store_id not in ("", raft.store_id)',
+        "False",
+        "the leader has not confirmed",
+        24,
+    ),
+    Mutation(
+        "an older image is not recognised",
+        "core/standing.py",
+        "    if raft.lost_data and ",
+        "    if False and ",
+        "has lost data",
+        38,
+    ),
+    Mutation(
+        "a copy under another name is not recognised",
+        "core/standing.py",
+        "answer.store_id == store_id or is_replaced",
+        "False",
+        "the store belongs to node",
+        21,
+    ),
+    Mutation(
+        "a copy at another address is not recognised",
+        "core/standing.py",
+        "answer.run_id != run_id",
+        "False",
+        "runs beside its original",
+        9,
+    ),
+    Mutation(
+        "an earlier configuration makes a current store outdated",
+        "core/standing.py",
+        "answer.committed_index <= raft.log.configuration_index",
+        "False",
+        "the current store of",
+        7,
+    ),
+    Mutation(
+        "a member that was away refuses the present leader",
+        "core/admission.py",
+        "        if contact is not Contact.REPLY:",
+        "        if False:",
+        "no leader is known",
+        38,
+    ),
+    # Ready is confirmed.
+    Mutation(
+        "a node is ready without its vote",
+        "runtime/reports/readiness.py",
+        "        if reason := self.vote_error:",
+        '        if reason := "":',
+        "loses the majority",
+        0,
+    ),
+    # An only voter asks before it acknowledges.
+    Mutation(
+        "an only voter ignores a rival that contacts it",
+        "core/admission.py",
+        "    if raft.is_only_voter:",
+        "    if False:",
+        "although another leader contacts it",
+        10,
+    ),
+    Mutation(
+        "an only voter does not ask at its start",
+        "runtime/startup/standing_watch.py",
+        "(self._may_have_rival() or (has_moved",
+        "((has_moved",
+        "acknowledges a write, although n",
+        39,
+    ),
+)
+
+
+def search(mutation: Mutation) -> tuple[int | None, str]:
+    """Break geraft in this process. Return the first seed that gives the expected violation, and its message."""
+    importlib.import_module("broken_package").break_in_one_place(mutation.file, mutation.old, mutation.new)
+    machines = importlib.import_module("listed_machines")
+    for seed in (mutation.likely_seed, *SEEDS):
+        try:
+            machines.Run(seed).run()
+        except machines.InvariantBroken as error:
+            if mutation.violation in str(error):
+                return seed, str(error)
+    return None, ""
+
+
+if __name__ == "__main__":
+    sys.path.insert(1, str(Path(__file__).resolve().parent.parent))
+    import listed_machines  # noqa: F401  (loaded once, for every fork)
+    from broken_package import in_a_fork, may_be_broken
+
+    may_be_broken()
+    for each in MUTATIONS:
+        print(json.dumps([each.name, in_a_fork(search, each)]), flush=True)
