@@ -323,10 +323,7 @@ def serve(
     from geraft.kv import KeyValueApp
     from geraft.node.raft_node import RaftNode
     from geraft.storage.set_aside import mark_as_outdated, set_aside_if_marked
-    from geraft.transport.protocol.groups import check_group
 
-    for group in groups:
-        check_group(group)
     if factory is None:
         factory = partial(KeyValueApp, snapshot_every=snapshot_every)
     config = Config.of(
@@ -343,7 +340,7 @@ def serve(
         at = listen or advertise or (bootstrap or {}).get(node_id, "")
         with RaftHost(
             at, id=node_id, advertise=advertise or "", config=config, dial=dial, tls=tls, insecure=insecure
-        ) as host:
+        ).start(groups=groups) as host:
             for group in groups:
                 at_group = f"{snapshots.rstrip('/')}/{group}" if snapshots else ""
                 group_dir = data_dir / group if data_dir else None

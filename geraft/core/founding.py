@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 
 UNNAMED = "existing"
 """Stands in a secret for the identity of an existing cluster that has none yet."""
+SECRET_ADVICE = "make a new secret there, with geraft secret --data-dir DIR"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -104,11 +105,13 @@ def next_move(own: Applicant, answers: Mapping[str, Standing], entered_id: str =
         members = {id: answer for id, answer in decided.items() if answer.cluster_id == entered_id}
         return _join(own, entered_id, members, is_unused=False)
     if own.identity_in_secret:
+        strangers = "".join(f"; {id} belongs to {answer.identity}" for id, answer in decided.items() if answer.identity)
         decided = {id: answer for id, answer in decided.items() if own.identity_in_secret in (UNNAMED, answer.identity)}
         if not decided:
             return Wait(
-                "the secret was made for an existing cluster, and no listed server answers as its member: start the"
-                " machine that has the data, with its directory. For a new cluster, make a secret with geraft secret"
+                f"the secret was made for an existing cluster, {own.identity_in_secret}, and no listed server answers"
+                f" as its member{strangers}. Start the machine that has the data, with its directory. If it runs,"
+                f" {SECRET_ADVICE}. For a new cluster, make a secret with geraft secret"
             )
     if not decided:
         return _found(own, answers)

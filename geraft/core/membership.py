@@ -63,14 +63,18 @@ class Configuration:
 
     outgoing: in a joint configuration, the voters of the old configuration; otherwise empty. A joint configuration
     needs a majority of both the old and the new voters.
-    birth: None below feature level 4, and in the first configurations of a cluster. Configurations with the same
-    members are equal, whatever their births.
+    birth: None below feature level 4, and in the first configurations of a cluster.
+    lossy_stores: the stores of members that were demoted because they had lost acknowledged data. Every other copy of
+    such a store must not pass for a learner on purpose. It is empty without a birth.
+
+    Configurations with the same members are equal, whatever these last two fields are.
     """
 
     voters: tuple[Member, ...]
     learners: tuple[Member, ...] = ()
     outgoing: tuple[Member, ...] = ()
     birth: Birth | None = field(default=None, compare=False)
+    lossy_stores: tuple[str, ...] = field(default=(), compare=False)
 
     def birth_in(self, cluster_id: str) -> Birth | None:
         """Return the birth, unless it belongs to the part of the log from before a recovery."""

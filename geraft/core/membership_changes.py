@@ -144,7 +144,14 @@ def _demote_lossy_voter(raft: RaftState, leader: Leadership) -> bool:
 
 def _append(raft: RaftState, leader: Leadership, configuration: Configuration) -> None:
     newcomers = configuration.members.keys() - leader.progress.keys() - {raft.id}
-    configuration = replace(configuration, birth=raft.configuration.birth)
+    before = raft.configuration
+    lossy_stores = tuple(
+        member.store_id
+        for member in configuration.learners
+        if member.store_id in before.lossy_stores
+        or (before.birth is not None and member.id in raft.members_with_lost_data & before.voter_ids)
+    )
+    configuration = replace(configuration, birth=before.birth, lossy_stores=lossy_stores)
     raft.append_own(EntryKind.CONFIGURATION, (b"",), configuration.with_store_ids(raft.store_ids))
     for id in leader.progress:
         if id in newcomers:

@@ -69,6 +69,13 @@ class Conflict:
     reason: str
 
 
+@dataclass(frozen=True, slots=True)
+class Doubt:
+    """The server waits, and reports the reason. If it is the only voter, it must not lead."""
+
+    reason: str
+
+
 def has_minority_of(listed: Mapping[str, str], raft: RaftState) -> bool:
     """Return whether the listed servers that are no voters make up half of the list, and so may be another cluster."""
     return bool(listed) and 2 * len(listed.keys() - raft.configuration.voter_ids - {raft.id}) >= len(listed)
@@ -85,7 +92,7 @@ def committed_configuration_index(raft: RaftState) -> int:
 
 def objection_to(
     raft: RaftState, cluster_id: str, listed: Mapping[str, str], answers: Iterable[Standing]
-) -> Outdated | Conflict | None:
+) -> Outdated | Conflict | Doubt | None:
     """Return why the server must not continue with its store; None if it may.
 
     Call this after the answers have arrived, so that the server's own log is not older than they are.
@@ -93,18 +100,19 @@ def objection_to(
     member = raft.configuration.members.get(raft.id)
     if member is None or not raft.was_member:
         return None
-    conflict = None
+    found: Conflict | Doubt | None = None
     for answer in answers:
         if answer.is_undecided or answer.store_id == raft.store_id:
             continue
-        if reason := why_outdated(raft, cluster_id, answer):
+        if reason := _why_outdated(raft, cluster_id, answer):
             if answer.shows_leader:
                 return Outdated(reason)
-            if raft.is_only_voter:
-                conflict = Conflict(f"{reason}, and that cluster has no leader: start its other members first")
+            advice = "start the other members with the directories that they had last, or see geraft recover"
+            found = found or Doubt(f"{reason}. This node needs a leader to admit it again: {advice}")
         elif answer.shows_leader and _expects(answer, raft.id, listed.get(raft.id, member.address)):
-            conflict = conflict or _conflict_with(answer, raft, cluster_id, listed)
-    return conflict
+            conflict = _conflict_with(answer, raft, cluster_id, listed)
+            found = conflict if isinstance(conflict, Conflict) else found or conflict
+    return found
 
 
 def _is_of_own_cluster(answer: Standing, raft: RaftState, cluster_id: str) -> bool:
@@ -118,9 +126,9 @@ def _is_of_own_cluster(answer: Standing, raft: RaftState, cluster_id: str) -> bo
     return answer.cluster_id == cluster_id and any(member.store_id in stores for member in theirs)
 
 
-def why_outdated(raft: RaftState, cluster_id: str, answer: Standing) -> str:
+def _why_outdated(raft: RaftState, cluster_id: str, answer: Standing) -> str:
     """Return how the answer proves that our store is outdated; "" if it does not."""
-    if answer.is_undecided or not _is_of_own_cluster(answer, raft, cluster_id):
+    if not _is_of_own_cluster(answer, raft, cluster_id):
         return ""
     if raft.lost_data and raft.id not in answer.configuration.voter_ids and raft.id in answer.configuration.members:
         return f"the store of {raft.id} has lost data that it had acknowledged, as an older copy does"
@@ -140,7 +148,9 @@ def _expects(answer: Standing, id: str, address: str) -> bool:
     return not answer.has_other_name and address in (answer.listed.get(id), voters.get(id))
 
 
-def _conflict_with(answer: Standing, raft: RaftState, cluster_id: str, listed: Mapping[str, str]) -> Conflict | None:
+def _conflict_with(
+    answer: Standing, raft: RaftState, cluster_id: str, listed: Mapping[str, str]
+) -> Conflict | Doubt | None:
     """Return the conflict with a cluster that has a leader and expects this server, if it is another cluster.
 
     Only the smaller of two unrelated clusters stops, so a stray server can't stop a whole cluster.
@@ -158,6 +168,16 @@ def _conflict_with(answer: Standing, raft: RaftState, cluster_id: str, listed: M
     is_as_large = len(answer.configuration.voters) >= len(raft.configuration.voters)
     if (is_other or is_beside) and is_as_large and has_minority_of(listed, raft):
         return Conflict(conflict_of_clusters(ours.name if ours else cluster_id, answer))
+    if raft.log.base.term == raft.log.last_entry.term == 1 and raft.configuration.voter_ids != {raft.id}:
+        reason = (
+            f"this store was restored, but {answer.node_id} runs in a cluster without it. To join that cluster, move"
+            " this directory away, and start without the restore. To go back to the backup, stop all its members"
+        )
+        member = answer.configuration.members.get(raft.id)
+        if answer.cluster_id != cluster_id:
+            return Doubt(reason)  # the operator may be restoring one machine after the other
+        if member is None or member.store_id not in ("", raft.store_id):
+            return Conflict(reason)  # a second restore of the same backup
     return None
 
 
@@ -166,8 +186,8 @@ def conflict_of_clusters(own_name: str, answer: Standing) -> str:
     return (
         f"the store holds the state of cluster {own_name}, but a member of another cluster,"
         f" {answer.birth.name if answer.birth else answer.cluster_id}, answers at the addresses of the list: correct"
-        " the list or the directory. If both clusters are yours, make a backup of each. Then stop the one whose data"
-        " you do not need, and move its directories away"
+        " the list or the directory. If both clusters are yours, each may have writes that the other lacks: stop one,"
+        " move its directories away, and keep them"
     )
 
 

@@ -525,6 +525,8 @@ class RaftState:
         """Adopt the configuration now in force, after an append or after a truncation that rolled one back."""
         configuration = self.log.configuration
         self.emit(ConfigurationChanged(configuration=configuration, index=self.log.configuration_index))
+        if self.store_id in configuration.lossy_stores:
+            self.disable_voting("entries in another copy of its directory")
         for id, store_id in list(self.store_ids.items()):
             member = configuration.members.get(id)
             if id != self.id and (member is None or member.store_id not in ("", store_id)):

@@ -131,13 +131,19 @@ class RaftHost(ProcessBound):
     def __repr__(self) -> str:
         return f"<RaftHost at {self.address} with {len(self._nodes)} nodes, {self._shared.state}>"
 
-    def start(self, timeout_seconds: float = 30.0) -> Self:
+    def start(self, timeout_seconds: float = 30.0, *, groups: Iterable[str] = ()) -> Self:
         """Listen on the port. Blocks until the port is open. Start each node by its own start().
+
+        groups: the groups that the host will run. /ready answers 503 until these are ready too, not only those that
+        have been started so far.
 
         Raises AddressInUse, ConfigError and GrpcHubTaken. The host then releases its port and can't be started again.
         """
         check_timeout(timeout_seconds)
-        self._shared.start(timeout_seconds)
+        groups = tuple(groups)
+        for group in groups:
+            check_group(group)
+        self._shared.start(timeout_seconds, groups)
         _running.add(self)
         return self
 

@@ -973,6 +973,7 @@ class Configuration(_message.Message):
     LEARNERS_FIELD_NUMBER: _builtins.int
     OUTGOING_FIELD_NUMBER: _builtins.int
     BIRTH_FIELD_NUMBER: _builtins.int
+    LOSSY_STORES_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def voters(self) -> _containers.RepeatedCompositeFieldContainer[Global___Member]: ...
     @_builtins.property
@@ -987,6 +988,10 @@ class Configuration(_message.Message):
     def birth(self) -> Global___Birth:
         """From feature level 4 on, once the leader has applied the cluster's identity."""
 
+    @_builtins.property
+    def lossy_stores(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """With a birth: the stores of members that the leader has demoted because they had lost acknowledged data."""
+
     def __init__(
         self,
         *,
@@ -994,10 +999,11 @@ class Configuration(_message.Message):
         learners: _abc.Iterable[Global___Member] | None = ...,
         outgoing: _abc.Iterable[Global___Member] | None = ...,
         birth: Global___Birth | None = ...,
+        lossy_stores: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["birth", b"birth"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["birth", b"birth", "learners", b"learners", "outgoing", b"outgoing", "voters", b"voters"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["birth", b"birth", "learners", b"learners", "lossy_stores", b"lossy_stores", "outgoing", b"outgoing", "voters", b"voters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

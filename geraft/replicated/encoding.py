@@ -372,6 +372,7 @@ def encode_configuration(configuration: Configuration) -> pb.Configuration:
         learners=map(_encode_member, configuration.learners),
         outgoing=map(_encode_member, configuration.outgoing),
         birth=pb.Birth(**asdict(birth)) if birth is not None else None,
+        lossy_stores=configuration.lossy_stores,
     )
 
 
@@ -383,6 +384,7 @@ def decode_configuration(record: pb.Configuration) -> Configuration:
         learners=_decode_members(record.learners),
         outgoing=_decode_members(record.outgoing),
         birth=Birth(birth.cluster_id, birth.identity, birth.generation) if birth.identity else None,
+        lossy_stores=tuple(record.lossy_stores),
     )
     if not configuration.voters:
         raise BadRecord("a configuration without voters")

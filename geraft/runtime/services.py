@@ -159,10 +159,10 @@ class NodeServices(Services):
         raft = self._parts.raft
         return admission.refusal_of(raft, self.birth, header.sender, header.sender_store, header.birth, contact)
 
-    def meet_rival(self, leader: str) -> None:
+    def meet_rival(self, header: pb.Header) -> None:
         # Without credentials, the other cluster may be that of any program which has used this address.
-        if self._spec.tls is not None and self._parts.raft.is_only_voter:
-            self._parts.events.put(RivalMet(leader=leader))
+        if self._spec.tls is not None and not self._spec.has_other_name(header.sender_store):
+            self._parts.events.put(RivalMet(leader=header.sender))
 
     def store_of(self, id: str) -> str:
         return self._parts.raft.store_ids.get(id, "")

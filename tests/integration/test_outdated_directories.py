@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Iterator
+from contextlib import closing
+from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
 
@@ -11,7 +13,7 @@ import pytest
 
 import geraft
 from geraft import Config, kv
-from geraft.errors import BootstrapRefused, NodeStopped, NoLeader, StorageForeign, StoreOutdated
+from geraft.errors import BootstrapRefused, NodeStopped, NoLeader, OutcomeUnknown, StorageForeign, StoreOutdated
 from geraft.security.secret import new_secret
 from geraft.testing.cluster import free_addresses
 from geraft.testing.cluster import wait_until as wait_for
@@ -20,6 +22,8 @@ pytestmark = pytest.mark.slow
 
 CONFIG = Config(heartbeat_interval_seconds=0.05, election_timeout_seconds=0.5, acceptable_pause_seconds=2.0)
 """No leader changes by itself, even on a busy machine."""
+UNANSWERED = NoLeader, OutcomeUnknown
+"""On a busy machine the caller's time ends before the node refuses the write."""
 
 
 def wait_until(what: str, condition: Any) -> Any:
@@ -129,7 +133,10 @@ def test_replaced_directory_waits_for_a_leader_and_says_why(machines: Machines) 
     machines.wait_until_ready()
 
 
-def test_rule_21_older_image_of_a_follower_is_not_ready_until_it_has_joined_again(machines: Machines) -> None:
+@pytest.mark.parametrize("is_noticed", [False, True], ids=["the image stays", "the volume returns"])
+def test_rule_21_older_image_of_a_follower_is_not_ready_until_it_has_joined_again(
+    machines: Machines, is_noticed: bool
+) -> None:
     machines.found()
     machines.nodes["n1"].transfer_leadership("n1", 20)
     machines.stop("n3")
@@ -138,7 +145,13 @@ def test_rule_21_older_image_of_a_follower_is_not_ready_until_it_has_joined_agai
     index = machines.nodes["n1"].commit(kv.put("later", b"1"), 20)
     wait_until("n3 has acknowledged", lambda: machines.nodes["n1"].status().peers[1].match_index >= index)
     machines.stop("n3")
+    machines.copy("n3", "volume")
     machines.copy("image", "n3")
+    if is_noticed:  # without a list the node can't join again, and stops
+        machines.start("n3", members=None)
+        wait_until("n3 stops", lambda: not machines.nodes["n3"].running)
+        machines.stop("n3")
+        machines.copy("volume", "n3")
     machines.start("n3")
     machines.wait_until_ready()
     assert machines.set_aside() == ["n3"]
@@ -161,6 +174,24 @@ def test_rule_21_clones_of_the_first_machine_join_it_and_so_does_its_image(machi
     machines.start("n1")
     assert machines.set_aside() == ["n1", "n2", "n3"], "before it accepts any call"
     machines.wait_until_ready()
+
+
+def test_rule_21_image_of_the_first_machine_acknowledges_nothing_until_its_cluster_has_a_leader(
+    machines: Machines,
+) -> None:
+    machines.run_alone()
+    machines.stop("n1")
+    machines.copy("n1", "image")
+    machines.start("n1", "n2", "n3")
+    machines.wait_until_ready()
+    machines.stop("n3", "n2", "n1")
+    machines.copy("image", "n1")
+    machines.start("n2", "n1")
+    with pytest.raises(UNANSWERED, match="is a copy from the time when it was the only voter"):
+        machines.nodes["n1"].apply(kv.put("lost", b"1"), 1.5)
+    machines.start("n3")
+    machines.wait_until_ready()
+    assert machines.set_aside() == ["n1"]
 
 
 def test_rule_21_swapped_directories_are_not_set_aside(machines: Machines) -> None:
@@ -190,6 +221,20 @@ def test_rule_21_clone_with_the_id_of_its_running_original_does_not_start(machin
         machines.start("n2", id="n1", listen=machines.listed["n2"])
 
 
+def test_rule_21_clone_that_started_first_stops_once_its_original_runs(machines: Machines) -> None:
+    machines.run_alone()
+    machines.stop("n1")
+    machines.copy("n1", "n2")
+    machines.start("n2", id="n1", advertise=machines.listed["n2"])
+    clone = machines.nodes["n2"]
+    clone.apply(kv.put("later", b"1"), 20)
+    log = clone.raft_node._runtime.parts.raft.log
+    wait_until("the log has the new address", lambda: log.configuration.voters[0].address == machines.listed["n2"])
+    machines.start("n1")
+    wait_until("the clone stops", lambda: not clone.running)
+    machines.nodes["n1"].apply(kv.put("later", b"1"), 20)
+
+
 def test_rule_21_first_machine_with_a_short_list_stops_acknowledging(machines: Machines) -> None:
     machines.run_alone()
     machines.start("n2", "n3")  # their list extends that of n1
@@ -211,12 +256,41 @@ def test_rule_21_secret_that_names_a_cluster_founds_none(machines: Machines) -> 
     with pytest.raises(BootstrapRefused, match="made for an existing cluster"):
         machines.start("n1", members={"n1": machines.listed["n1"]})
     machines.start("n1", "n2", "n3")
-    with pytest.raises(NoLeader, match="made for an existing cluster"):
+    with pytest.raises(UNANSWERED, match="made for an existing cluster"):
         machines.nodes["n3"].apply(kv.put("lost", b"1"), 1)
     machines.stop("n1")
     machines.copy("volume", "n1")
     machines.start("n1")
     machines.wait_until_ready()
+
+
+def test_secret_of_another_cluster_stops_only_a_sole_voter(
+    machines: Machines, caplog: pytest.LogCaptureFixture
+) -> None:
+    machines.run_alone()
     machines.stop("n1")
     with pytest.raises(BootstrapRefused, match="the secret was made for cluster other"):
         machines.start("n1", secret=new_secret("other"))
+    machines.start("n1", "n2", "n3")
+    machines.wait_until_ready()
+    machines.stop("n3")
+    machines.start("n3", secret=f"{new_secret('other')},{machines.secret}")
+    machines.wait_until_ready()
+    wait_until("the mismatch is logged", lambda: "the secret was made for cluster other" in caplog.text)
+
+
+def test_rule_21_host_is_not_ready_before_its_last_group() -> None:
+    (address,) = free_addresses(1)
+
+    def status_of_ready() -> int:
+        with closing(HTTPConnection(address, timeout=30)) as connection:
+            connection.request("GET", "/ready")
+            return connection.getresponse().status
+
+    with geraft.RaftHost(address).start(groups=["a", "b"]) as host:
+        for group in ("a", "b"):
+            assert status_of_ready() == 503
+            app = geraft.to_raft_app(kv.KeyValueApp())
+            node = host.node(group, app, geraft.MemoryStorage(), id="n1", bootstrap={"n1": address}).start()
+            node.apply(kv.put("order", b"1"), 20)
+        wait_until("the host is ready", lambda: status_of_ready() == 200)

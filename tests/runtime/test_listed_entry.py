@@ -143,12 +143,12 @@ def test_machine_with_data_does_not_run_beside_a_cluster_founded_without_it(make
     machines.run_alone()
     machines.start("n2", "n3")
     machines.write("n2")
-    with pytest.raises(BootstrapRefused, match="make a backup of each"):
+    with pytest.raises(BootstrapRefused, match="each may have writes that the other lacks"):
         machines.start("n1")
     machines.stop("n2", "n3")
     machines.start("n1", "n2", "n3")
     wait_until(lambda: not machines.nodes["n1"].running)
-    with pytest.raises(NodeStopped, match="make a backup of each"):
+    with pytest.raises(NodeStopped, match="each may have writes that the other lacks"):
         machines.write("n1")
 
 

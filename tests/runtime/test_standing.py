@@ -10,9 +10,17 @@ import pytest
 
 from geraft.core.entries import VOTING_DISABLED, Ballot, EntryId
 from geraft.core.log import Log
-from geraft.core.membership import Birth, Configuration, Member
+from geraft.core.membership import Birth, Configuration, Member, initial_configuration
 from geraft.core.raft import Raft, Settings
-from geraft.core.standing import Conflict, Outdated, Standing, committed_configuration_index, is_spare, objection_to
+from geraft.core.standing import (
+    Conflict,
+    Doubt,
+    Outdated,
+    Standing,
+    committed_configuration_index,
+    is_spare,
+    objection_to,
+)
 
 LISTED = {f"n{number}": f"host{number}:7001" for number in range(1, 6)}
 BIRTH = Birth("own", "ours", 0)
@@ -42,6 +50,22 @@ def server(configuration: Configuration, voted_for: str = "", leader_id: str = "
     )
     raft.leader_id = leader_id
     return raft
+
+
+def restored() -> Raft:
+    """n1 of three after a restore, before any election."""
+    voters = initial_configuration({id: LISTED[id] for id in ("n1", "n4", "n5")})
+    log = Log(base=EntryId(1, 20), last_entry=EntryId(1, 20), configurations=[(20, voters)])
+    return Raft(
+        id="n1",
+        store_id="n1",
+        ballot=Ballot(0),
+        log=log,
+        settings=Settings(),
+        rng=random.Random(0),
+        now_seconds=0,
+        applied_index=20,
+    )
 
 
 def answer(configuration: Configuration, **changes: Any) -> Standing:
@@ -80,13 +104,21 @@ CONFLICTS = {
     "of an earlier release": (server(members("n1")), stranger(listed={}, node_id="", store_id="")),
     "with the same cluster id": (server(members("n1 n2")), stranger(birth=Birth("own", "theirs", 0))),
     "with the same cluster id and no birth": (server(members("n1")), answer(members("n1' n4' n5'", birth=None))),
-    "the grown cluster without its leader": (server(members("n1")), answer(THREE, leader_id="")),
+    "an earlier restore of its backup": (restored(), stranger(birth=Birth("own", "ours", 7))),
     "a later generation": (server(THREE), stranger("n5'", Birth("other", "ours", 7))),
+}
+DOUBTS = {
+    "the grown cluster without its leader": (server(members("n1")), answer(THREE, leader_id="")),
+    "a replacement without a leader": (server(THREE), answer(members("n1' n4 n5"), leader_id="")),
+    "the cluster from before its restore": (restored(), stranger()),
 }
 HARMLESS = {
     "a later configuration with this store": (server(THREE), answer(members("n1 n2 n4 n5"))),
     "an earlier store of this name": (server(THREE), answer(members("n1' n4 n5"), committed_index=10)),
-    "a replacement without a leader": (server(THREE), answer(members("n1' n4 n5"), leader_id="")),
+    "the machines of its restore": (
+        restored(),
+        answer(replace(THREE, voters=(Member("n1", LISTED["n1"]), *THREE.voters[1:]))),
+    ),
     "a removal": (server(THREE), answer(members("n4 n5"))),
     "lost data before the demotion": (server(THREE, VOTING_DISABLED), answer(THREE)),
     "a removed leader that was suspended": (server(members("n1")), answer(THREE, term=2, committed_index=4)),
@@ -108,7 +140,7 @@ HARMLESS = {
 }
 
 
-def objection(raft: Raft, standing: Standing) -> Outdated | Conflict | None:
+def objection(raft: Raft, standing: Standing) -> Outdated | Conflict | Doubt | None:
     return objection_to(raft, "own", LISTED, [standing])
 
 
@@ -120,6 +152,11 @@ def test_rule_21_store_is_outdated(case: str) -> None:
 @pytest.mark.parametrize("case", CONFLICTS)
 def test_rule_21_node_does_not_run_beside_a_cluster(case: str) -> None:
     assert isinstance(objection(*CONFLICTS[case]), Conflict)
+
+
+@pytest.mark.parametrize("case", DOUBTS)
+def test_rule_21_node_waits_beside(case: str) -> None:
+    assert isinstance(objection(*DOUBTS[case]), Doubt)
 
 
 @pytest.mark.parametrize("case", HARMLESS)

@@ -28,7 +28,7 @@ import gevent
 
 from geraft.common.logs import Logger
 from geraft.core.entries import Ballot, EntryBatch
-from geraft.core.founding import UNNAMED, first_entry
+from geraft.core.founding import SECRET_ADVICE, UNNAMED, first_entry
 from geraft.core.membership import (
     Configuration,
     initial_cluster_id,
@@ -95,8 +95,8 @@ def prepare_store(spec: NodeSpec, storage: RaftStorage, state: StoredState, join
         )
     if identity.node_id != id:
         raise StorageForeign(
-            f"the store belongs to node {identity.node_id!r}, not to {id!r}: give each node a store of its own."
-            f" If it is a copy, move it away, or start {identity.node_id} first, with the list and a secret"
+            f"the store belongs to node {identity.node_id!r}, not to {id!r}: give each node a store of its own, or pass"
+            f" that id. If it is a copy, move it away, or start {identity.node_id} first, with list and secret"
         )
     return state
 
@@ -146,10 +146,13 @@ def check_member_list(spec: NodeSpec, state: StoredState) -> None:
         return
     known = _known(state)
     if len(listed) > 1 and known.birth and spec.identity_in_secret not in ("", UNNAMED, known.birth.identity):
-        raise BootstrapRefused(
+        mismatch = (
             f"the store belongs to cluster {known.birth.identity}, but the secret was made for cluster"
-            f" {spec.identity_in_secret}: correct the directory or the secret. To join, move this directory away"
+            f" {spec.identity_in_secret}, so no empty node joins. If this is the right directory, {SECRET_ADVICE}"
         )
+        if len(known.voters) == 1:  # only such a cluster can have been founded by a slip
+            raise BootstrapRefused(mismatch)
+        log.error("%s: %s", spec.label, mismatch)
     if is_founded_by(identity.cluster_id, listed, spec.cluster_name):
         return
     if not _has_name(state, identity, spec.cluster_name):

@@ -108,7 +108,7 @@ class NodeComponents:
         self.is_undecided = False
         """Whether the node has an empty log, and has neither founded nor joined a cluster (core/founding.py)."""
         self.entry_wait: Wait | None = None
-        """The reason why a node with an empty store and a list of members has not entered a cluster yet."""
+        """The reason why a node with an empty or an outdated store has not entered a cluster yet."""
         self.quiescence: Quiescence | None = None
         self._settings = settings
         self.clock = clock

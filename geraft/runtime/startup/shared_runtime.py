@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 
 import gevent
 from gevent import monkey
@@ -23,7 +23,7 @@ from geraft.transport.members.multiplexer import Multiplexer
 from geraft.transport.protocol.grpc_mode import mode_for
 from geraft.transport.serving import port
 from geraft.transport.serving.http_server import HttpServer, WsgiApplication
-from geraft.transport.serving.server import HostedHandler, HostedServer, RaftServer
+from geraft.transport.serving.server import SERVICE, HostedHandler, HostedServer, RaftServer
 
 log = Logger(__name__)
 
@@ -75,7 +75,7 @@ class SharedRuntime:
         """The pool for the threads of this log store."""
         return self.storage_pool if storage.native or not monkey.is_module_patched("threading") else self.app_pool
 
-    def start(self, timeout_seconds: float) -> None:
+    def start(self, timeout_seconds: float, groups: Iterable[str] = ()) -> None:
         """Start the shared resources and listen.
 
         Raises AddressInUse, ConfigError or GrpcHubTaken, after releasing everything again.
@@ -94,6 +94,7 @@ class SharedRuntime:
             multiplexer = self._multiplexer = Multiplexer(
                 hub, self.config, self._tls, hosted=self._hosted_handler is not None
             )
+            multiplexer.health.update({f"{SERVICE}/{group}": False for group in groups})
             if self._hosted_handler is None:
                 self._server = RaftServer(
                     multiplexer.handlers,

@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from geraft.core import standing
+from geraft.core.events import RivalMet
 from geraft.core.founding import Wait
 from geraft.core.membership import is_founded_by
-from geraft.core.standing import Outdated, Standing
+from geraft.core.standing import Conflict, Doubt, Outdated, Standing
 from geraft.errors import BootstrapRefused, GeraftError, StoreOutdated
+from geraft.runtime.startup.member_list import is_undecided
 from geraft.runtime.startup.node_components import NodeComponents
 from geraft.runtime.startup.settings import NodeSpec
 from geraft.storage.base import StoredState
@@ -38,12 +40,13 @@ class StandingWatch:
         self._parts = parts
         self._run_id = run_id
         self._seeds = seeds
+        self._doubt = ""
         self._joins_by_itself = spec.has_secret and len(self._listed) > 1
 
     def check_name(self, state: StoredState, deadline: float) -> None:
         """Raise StoreOutdated if the store belongs to another member, and the cluster can do without it."""
         identity, id = state.identity, self._spec.id
-        if identity is None or identity.node_id == id or state.took_no_part or not self._joins_by_itself:
+        if identity is None or identity.node_id == id or is_undecided(self._spec, state) or not self._joins_by_itself:
             return
         index, configuration = state.configurations[-1] if state.configurations else (0, None)
         birth = configuration.birth_in(identity.cluster_id) if configuration is not None else None
@@ -79,6 +82,10 @@ class StandingWatch:
         """
         raft = self._parts.raft
         while not self._spec.group or self._may_have_rival():
+            if self._doubt and raft.is_only_voter:
+                self._parts.events.put(RivalMet(leader="another server"))
+            if raft.was_member:
+                self._parts.entry_wait = Wait(self._doubt) if self._doubt and not raft.leader_id else None
             is_unconfirmed = not (raft.leader_id and raft.is_counted) or raft.lost_data
             if (self._may_have_rival() or (is_unconfirmed and raft.peer_ids)) and (error := self._objection(advertise)):
                 return error
@@ -95,7 +102,7 @@ class StandingWatch:
         members = raft.configuration.members
         if id not in members or not raft.was_member:
             return None
-        homes = {members[id].address, advertise or self._listed.get(id, members[id].address)}
+        homes = {members[id].address, advertise, self._listed.get(id, "")} - {""}
         answers = self._ask({*homes, *self._listed.values(), *(member.address for member in members.values())})
         for home in sorted(homes & answers.keys()):
             if standing.is_copy(cluster_id, store_id, self._run_id, answers[home]):
@@ -107,10 +114,9 @@ class StandingWatch:
         objection = standing.objection_to(raft, cluster_id, self._listed, answers.values())
         if isinstance(objection, Outdated):
             return self._outdated(objection.reason, f"run geraft remove-server {id} on another machine, ")
-        if reason := max((standing.why_outdated(raft, cluster_id, each) for each in answers.values()), default=""):
-            advice = "start the other members with the directories that they had last, or see geraft recover"
-            self._parts.entry_wait = Wait(f"{reason}, and needs a leader to admit this node again: {advice}")
-        return BootstrapRefused(objection.reason) if objection is not None else None
+        if isinstance(objection, Doubt) or not raft.is_only_voter:  # for the only voter, a proof lasts
+            self._doubt = objection.reason if objection is not None else ""
+        return BootstrapRefused(objection.reason) if isinstance(objection, Conflict) else None
 
     def _ask(self, addresses: Iterable[str]) -> dict[str, Standing]:
         answers = self._seeds().standings(sorted(addresses), self._spec.has_other_name, ANSWER_SECONDS)

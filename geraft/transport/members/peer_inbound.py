@@ -89,7 +89,7 @@ def admission_refusal(header: pb.Header, services: Services, contact: Contact = 
     else:
         refusal = services.admit(header, contact)
     if refusal is PeerRefusal.FOREIGN_CLUSTER and header.leads and header.receiver == services.node_id:
-        services.meet_rival(header.sender)
+        services.meet_rival(header)
     return "" if refusal is None else explain_refusal(refusal, header, services)
 
 

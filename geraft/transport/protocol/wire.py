@@ -301,7 +301,7 @@ def _make_printable(record: Record) -> None:
             escaped = {printable(key): each for key, each in value.items()}  # a map of numbers by name
             value.clear()
             value.update(escaped)
-        elif field.message_type is not None:  # repeated fields of answers contain no text
+        elif field.message_type is not None:  # no repeated text of an answer is printed
             for each in value:
                 _make_printable(each)
 
