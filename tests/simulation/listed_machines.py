@@ -378,9 +378,8 @@ class Run:
         for id in self.listed:
             directory = self.mounted[id]
             is_foreign = directory.cluster_id != history.configuration.birth.cluster_id
-            if directory.configuration.voters and (
-                is_foreign or self.checks.history_of(directory) not in (None, history)
-            ):
+            has_entered = directory.configuration.voters or directory.state.ballot.term
+            if has_entered and (is_foreign or self.checks.history_of(directory) not in (None, history)):
                 self._empty(id)
             elif is_foreign:
                 self._stop(id)  # it may wait for entries of the other cluster
