@@ -209,6 +209,16 @@ def _join(own: Applicant, cluster_id: str, answers: Mapping[str, Standing], *, i
     )
 
 
+def secret_mismatch(identity_in_secret: str, configuration: Configuration) -> str:
+    """Return a message if the secret names another cluster than that of the configuration; else ""."""
+    if configuration.birth is None or identity_in_secret in ("", UNNAMED, configuration.birth.identity):
+        return ""
+    return (
+        f"the store belongs to cluster {configuration.birth.identity}, but the secret was made for cluster"
+        f" {identity_in_secret}, so no empty node joins. If this is the right directory, {SECRET_ADVICE}"
+    )
+
+
 def first_entry(configuration: Configuration) -> EntryBatch:
     """Return the entry with which every log of a cluster begins."""
     return EntryBatch(term=1, first_index=1, kind=EntryKind.CONFIGURATION, commands=(b"",), configuration=configuration)

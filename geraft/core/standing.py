@@ -191,9 +191,23 @@ def conflict_of_clusters(own_name: str, answer: Standing) -> str:
     )
 
 
-def is_copy(cluster_id: str, store_id: str, run_id: str, answer: Standing) -> bool:
-    """Return whether the answer comes from another process that runs the same store."""
-    return answer.cluster_id == cluster_id and answer.store_id in ("", store_id) and answer.run_id != run_id
+def conflict_with_original(
+    identity: tuple[str, str, str], run_id: str, at_homes: Mapping[str, Standing]
+) -> Conflict | None:
+    """Return a conflict if another process runs our store at one of our own addresses.
+
+    identity: our cluster id, node id and store id.
+    at_homes: the answers from the addresses that the log, the list and the settings have for this server.
+    """
+    cluster_id, id, store_id = identity
+    for address, answer in sorted(at_homes.items()):
+        if answer.cluster_id == cluster_id and answer.store_id in ("", store_id) and answer.run_id != run_id:
+            return Conflict(
+                f"node {id!r} of cluster {cluster_id} still runs at {address}, so this store is a copy of its store. To"
+                " move that node here, stop it first. To add a member, give this node its own id and an empty"
+                " directory. To make a second cluster, use geraft backup and geraft restore"
+            )
+    return None
 
 
 def is_spare(store_id: str, birth: Birth | None, configuration_index: int, answers: Iterable[Standing]) -> bool:

@@ -266,7 +266,7 @@ def test_newcomer_becomes_a_voter_after_a_restart_and_a_demoted_member_does_not(
     machines = make("")
     machines.run_alone()
     with monkeypatch.context() as patch:
-        patch.setattr("geraft.runtime.startup.joining._needs_promotion", lambda raft: False)
+        patch.setattr("geraft.core.state.RaftState.was_promoted_by", lambda raft, index: True)
         patch.setattr("geraft.storage.newcomer_mark.NewcomerMark.clear", lambda mark: None)
         machines.start("n1", "n2", "n3")
         wait_until(lambda: all(machines.nodes[id].status().membership == "learner" for id in ("n2", "n3")))

@@ -11,7 +11,6 @@ from geraft.common.logs import Logger
 from geraft.core.effects import Role
 from geraft.core.founding import UNNAMED
 from geraft.core.membership import AddServer, Member
-from geraft.core.raft import Raft
 from geraft.errors import (
     AccessDenied,
     GeraftError,
@@ -172,12 +171,13 @@ class ClusterJoin:
             raft = self._parts.raft
             member = raft.configuration.members.get(self._id)
             try:
+                was_voter = raft.was_promoted_by(raft.log.last_entry.index)  # a demoted voter stays a learner
                 is_current = raft.commit_index >= max(raft.log.configuration_index, raft.catch_up_index)
                 if raft.is_newcomer and not (raft.was_member and is_current):
                     sleep(CATCH_UP_POLL_SECONDS)
                 elif member is not None and self._spec.advertise not in ("", member.address):
                     self._report_address(member)
-                elif (self._spec.join or raft.is_newcomer) and not self._spec.learner and _needs_promotion(raft):
+                elif (self._spec.join or raft.is_newcomer) and not self._spec.learner and not was_voter:
                     address = member.address if member is not None else self._spec.advertise or self._life.address
                     change = AddServer(id=self._id, address=address, store_id=self._parts.identity.store_id)
                     admin_request = MembershipRequest(change, monotonic() + SETTLE_SECONDS)
@@ -257,12 +257,3 @@ def _foreign(identity: Identity, cluster_id: str) -> JoinRefused:
         f"the store holds the state of cluster {identity.cluster_id}, and the seeds belong to {cluster_id}: start this"
         " node over an empty store to join that one"
     )
-
-
-def _needs_promotion(raft: Raft) -> bool:
-    """Whether this node still has to be promoted to a voter.
-
-    That is the case only if it has never been a voter, so a demoted voter stays a learner. Earlier servers with the
-    same id and another store do not count.
-    """
-    return not raft.was_promoted_by(raft.log.last_entry.index)

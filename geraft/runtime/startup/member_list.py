@@ -28,7 +28,7 @@ import gevent
 
 from geraft.common.logs import Logger
 from geraft.core.entries import Ballot, EntryBatch
-from geraft.core.founding import SECRET_ADVICE, UNNAMED, first_entry
+from geraft.core.founding import first_entry, secret_mismatch
 from geraft.core.membership import (
     Configuration,
     initial_cluster_id,
@@ -145,11 +145,7 @@ def check_member_list(spec: NodeSpec, state: StoredState) -> None:
     if listed is None or identity is None:
         return
     known = _known(state)
-    if len(listed) > 1 and known.birth and spec.identity_in_secret not in ("", UNNAMED, known.birth.identity):
-        mismatch = (
-            f"the store belongs to cluster {known.birth.identity}, but the secret was made for cluster"
-            f" {spec.identity_in_secret}, so no empty node joins. If this is the right directory, {SECRET_ADVICE}"
-        )
+    if len(listed) > 1 and (mismatch := secret_mismatch(spec.identity_in_secret, known)):
         if len(known.voters) == 1:  # only such a cluster can have been founded by a slip
             raise BootstrapRefused(mismatch)
         log.error("%s: %s", spec.label, mismatch)

@@ -82,15 +82,20 @@ class StandingWatch:
         """
         raft = self._parts.raft
         while not self._spec.group or self._may_have_rival():
-            if self._doubt and raft.is_only_voter:
-                self._parts.events.put(RivalMet(leader="another server"))
-            if raft.was_member:
-                self._parts.entry_wait = Wait(self._doubt) if self._doubt and not raft.leader_id else None
+            self._heed_doubt()  # of the start, before the node can be elected
             is_unconfirmed = not (raft.leader_id and raft.is_counted) or raft.lost_data
             if (self._may_have_rival() or (is_unconfirmed and raft.peer_ids)) and (error := self._objection(advertise)):
                 return error
+            self._heed_doubt()
             sleep(PAUSE_SECONDS)
         return None
+
+    def _heed_doubt(self) -> None:
+        parts, raft = self._parts, self._parts.raft
+        if self._doubt and raft.is_only_voter:
+            parts.events.put(RivalMet(leader="another server"))
+        if raft.was_member:
+            parts.entry_wait = Wait(self._doubt) if self._doubt and not raft.leader_id else None
 
     def _may_have_rival(self) -> bool:
         spec, parts = self._spec, self._parts
@@ -98,20 +103,15 @@ class StandingWatch:
         return not is_founded_group and standing.has_minority_of(self._listed, parts.raft)
 
     def _objection(self, advertise: str) -> GeraftError | None:
-        raft, (cluster_id, id, store_id) = self._parts.raft, self._parts.identity
+        raft, identity, id = self._parts.raft, self._parts.identity, self._spec.id
         members = raft.configuration.members
         if id not in members or not raft.was_member:
             return None
         homes = {members[id].address, advertise, self._listed.get(id, "")} - {""}
         answers = self._ask({*homes, *self._listed.values(), *(member.address for member in members.values())})
-        for home in sorted(homes & answers.keys()):
-            if standing.is_copy(cluster_id, store_id, self._run_id, answers[home]):
-                return BootstrapRefused(
-                    f"node {id!r} of cluster {cluster_id} still runs at {home}, so this store is a copy of its store."
-                    " To move that node here, stop it first. To add a member, give this node its own id and an empty"
-                    " directory. To make a second cluster, use geraft backup and geraft restore"
-                )
-        objection = standing.objection_to(raft, cluster_id, self._listed, answers.values())
+        at_homes = {address: answers[address] for address in homes & answers.keys()}
+        copy = standing.conflict_with_original(identity, self._run_id, at_homes)
+        objection = copy or standing.objection_to(raft, identity.cluster_id, self._listed, answers.values())
         if isinstance(objection, Outdated):
             return self._outdated(objection.reason, f"run geraft remove-server {id} on another machine, ")
         if isinstance(objection, Doubt) or not raft.is_only_voter:  # for the only voter, a proof lasts
