@@ -7,7 +7,7 @@ committed entries, which stay true.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Set
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -79,6 +79,16 @@ class Doubt:
 def has_minority_of(listed: Mapping[str, str], raft: RaftState) -> bool:
     """Return whether the listed servers that are no voters make up half of the list, and so may be another cluster."""
     return bool(listed) and 2 * len(listed.keys() - raft.configuration.voter_ids - {raft.id}) >= len(listed)
+
+
+def has_moved(raft: RaftState, listed: Mapping[str, str], advertise: str) -> bool:
+    """Return whether the server has a new address, so that its original may still run at the old one.
+
+    A server without peers whose list lacks the new address does not count: `any_port` moves a copy on purpose.
+    """
+    member = raft.configuration.members.get(raft.id)
+    is_new = member is not None and advertise not in ("", member.address)
+    return is_new and (bool(raft.peer_ids) or advertise == listed.get(raft.id))
 
 
 def committed_configuration_index(raft: RaftState) -> int:
@@ -192,15 +202,17 @@ def conflict_of_clusters(own_name: str, answer: Standing) -> str:
 
 
 def conflict_with_original(
-    identity: tuple[str, str, str], run_id: str, at_homes: Mapping[str, Standing]
+    identity: tuple[str, str, str], run_id: str, homes: Set[str], answers: Mapping[str, Standing]
 ) -> Conflict | None:
     """Return a conflict if another process runs our store at one of our own addresses.
 
     identity: our cluster id, node id and store id.
-    at_homes: the answers from the addresses that the log, the list and the settings have for this server.
+    homes: the addresses that the log, the list and the settings have for this server.
+    answers: the answers by address.
     """
     cluster_id, id, store_id = identity
-    for address, answer in sorted(at_homes.items()):
+    for address in sorted(homes & answers.keys()):
+        answer = answers[address]
         if answer.cluster_id == cluster_id and answer.store_id in ("", store_id) and answer.run_id != run_id:
             return Conflict(
                 f"node {id!r} of cluster {cluster_id} still runs at {address}, so this store is a copy of its store. To"

@@ -167,6 +167,10 @@ class NodeServices(Services):
     def store_of(self, id: str) -> str:
         return self._parts.raft.store_ids.get(id, "")
 
+    def recorded_store_of(self, id: str) -> str:
+        member = self._parts.raft.configuration.members.get(id)
+        return member.store_id if member is not None else ""
+
     def is_member(self, id: str) -> bool:
         return id in self._parts.raft.configuration.members
 

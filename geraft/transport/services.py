@@ -60,6 +60,10 @@ class Services(Protocol):
     def store_of(self, id: str) -> str:
         """Return the id of the store that the member's messages have come from; "" if none has arrived."""
 
+    def recorded_store_of(self, id: str) -> str:
+        """Return the id of the member's store in the newest configuration; "" if it has none."""
+        return ""
+
     def is_member(self, id: str) -> bool:
         """Whether the newest configuration includes this server."""
 

@@ -1665,8 +1665,8 @@ MUTATIONS = (
     Mutation(
         "a membership change drops the birth",
         "membership_changes.py",
-        "birth=raft.configuration.birth)",
-        "birth=None)",
+        "birth=before.birth,",
+        "birth=None,",
         ("test_rule_21_birth_survives_each_step_of_a_membership_change",),
     ),
     Mutation(

@@ -22,6 +22,7 @@ from cluster_stories import (
     wait_until_voters,
 )
 
+from geraft.client import Client
 from geraft.errors import CatchUpFailed, MembershipRefused
 from geraft.kv import decode_value, get, put
 from geraft.pb import geraft_pb2 as pb
@@ -231,6 +232,8 @@ def test_cluster_without_quorum_is_recovered_from_one_store(tmp_path: Path, stor
         address = cluster.address("n1")
         old = {node: cluster.members.pop(node) for node in ("n2", "n3")}
         cluster.start(*old)
+        with Client(list(old.values()), 30) as client:
+            client.wait_for_leader(30)
         with pytest.raises(DidNotStart, match="answers at the addresses of the list"):
             cluster.start("n1")  # its bootstrap list names the old cluster
         for node in old:

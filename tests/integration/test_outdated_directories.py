@@ -55,7 +55,7 @@ class Machines:
         self.start("n1", "n2", "n3")
         self.nodes["n1"].apply(kv.put("order", b"1"), 20)
         for node in self.nodes.values():
-            node.read(kv.get("order"), None, 20)
+            wait_until("the node has the write", lambda node=node: node.read(kv.get("order"), consistency="stale"))
         self.wait_until_ready()
 
     def run_alone(self) -> None:
@@ -273,8 +273,8 @@ def test_secret_of_another_cluster_stops_only_a_sole_voter(
         machines.start("n1", secret=new_secret("other"))
     machines.start("n1", "n2", "n3")
     machines.wait_until_ready()
-    machines.stop("n3")
-    machines.start("n3", secret=f"{new_secret('other')},{machines.secret}")
+    machines.stop("n1")
+    machines.start("n1", secret=f"{new_secret('other')},{machines.secret}")
     machines.wait_until_ready()
     wait_until("the mismatch is logged", lambda: "the secret was made for cluster other" in caplog.text)
 

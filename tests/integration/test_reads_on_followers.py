@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -76,9 +77,12 @@ def test_rule_24_follower_with_a_waiting_read_asks_for_the_commit_index(monkeypa
 
 
 def test_rule_24_follower_ignores_the_commit_index_of_another_store() -> None:
-    """The founder returns with an empty store, and leads a second cluster with the same id, in the same term."""
+    """The founder returns with an empty store, and leads a second cluster with the same id, in the same term.
+
+    From feature level 4 on, the births would keep the two from connecting at all.
+    """
     first, second, third = free_addresses(3)
-    with running(members={"n1": first}, config=PATIENT) as nodes:
+    with running(members={"n1": first}, config=dataclasses.replace(PATIENT, feature_level_max=3)) as nodes:
         leader = nodes.leader()
         learner = nodes.make("n2", bootstrap=None, join=[first], listen=second, learner=True)
         learner.start()

@@ -31,6 +31,7 @@ from geraft.runtime.loop.loop_events import TICK_DUE, WAKE_UP
 from geraft.runtime.loop.quiescence import QuiescenceState
 from geraft.runtime.startup.node_components import NodeComponents
 from geraft.runtime.startup.settings import ComponentSettings
+from geraft.storage.base import Identity
 from geraft.testing.simulation.parts import unexpected
 from geraft.testing.virtual import bootstrap_batch, configuration_of
 from geraft.transport.members.keepalive import ProcessKeepalive, QuiesceAnswer, QuiesceOffer
@@ -122,6 +123,7 @@ class HandParts(NodeComponents):
         )
         self.log_writer.queue = self.applier.queue = node.queue
         self.readers = node
+        self.identity = Identity("cluster", node.id, node.raft.store_id)
         self.raft, self.inbox = node.raft, node.inbox
         self.events.connect(node.inbox, node.raft)
 

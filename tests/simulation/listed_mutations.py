@@ -124,8 +124,8 @@ MUTATIONS = (
     Mutation(
         "an only voter does not ask at its start",
         "runtime/startup/standing_watch.py",
-        "(self._may_have_rival() or (has_moved",
-        "((has_moved",
+        "(self._may_have_rival() or has_moved",
+        "(has_moved",
         "acknowledges a write, although n",
         39,
     ),

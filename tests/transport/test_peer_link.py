@@ -13,7 +13,9 @@ from geraft.core.messages import AppendEntries
 from geraft.transport.members import peer
 
 
-def test_pauses_after_rejections_outgrow_any_election_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pauses_after_rejections_outgrow_any_election_timeout_and_end_with_a_replacement(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """Otherwise the member would follow this leader for ever, and never learn why it gets no entries."""
     now, sent = [100.0], list[float]()
     services = SimpleNamespace(
@@ -21,6 +23,7 @@ def test_pauses_after_rejections_outgrow_any_election_timeout(monkeypatch: pytes
         node_id="n1",
         store_id="s1",
         birth="",
+        recorded_store_of=lambda id: "s2",
         cluster_id="c",
         peer_refused=lambda *refusal, passing: None,
         deliver_note=None,
@@ -39,3 +42,8 @@ def test_pauses_after_rejections_outgrow_any_election_timeout(monkeypatch: pytes
             link.send(message)
         silences.append(sent.pop() - before)
     assert silences == [5, 10, 20, 40]
+
+    link.sender_rejected("another store")
+    services.recorded_store_of = lambda id: "the store that has replaced it"
+    link.send(message)
+    assert sent == now

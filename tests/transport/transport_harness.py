@@ -133,6 +133,8 @@ class Peer:
     def store_of(self, id: str) -> str:
         return ""
 
+    recorded_store_of = store_of
+
     def is_member(self, id: str) -> bool:
         return id in self.member_ids
 

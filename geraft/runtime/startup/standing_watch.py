@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from geraft.core import standing
 from geraft.core.events import RivalMet
 from geraft.core.founding import Wait
-from geraft.core.membership import is_founded_by
+from geraft.core.membership import NO_MEMBERS, is_founded_by
 from geraft.core.standing import Conflict, Doubt, Outdated, Standing
 from geraft.errors import BootstrapRefused, GeraftError, StoreOutdated
 from geraft.runtime.startup.member_list import is_undecided
@@ -48,8 +48,8 @@ class StandingWatch:
         identity, id = state.identity, self._spec.id
         if identity is None or identity.node_id == id or is_undecided(self._spec, state) or not self._joins_by_itself:
             return
-        index, configuration = state.configurations[-1] if state.configurations else (0, None)
-        birth = configuration.birth_in(identity.cluster_id) if configuration is not None else None
+        index, configuration = state.configurations[-1] if state.configurations else (0, NO_MEMBERS)
+        birth = configuration.birth_in(identity.cluster_id)
         until = min(monotonic() + ORIGINAL_SECONDS, deadline - 2 * PAUSE_SECONDS)
         while not standing.is_spare(identity.store_id, birth, index, self._ask(self._listed.values()).values()):
             if monotonic() > until:
@@ -68,11 +68,8 @@ class StandingWatch:
 
         Call this before the node accepts calls. Raises BootstrapRefused and StoreOutdated.
         """
-        raft = self._parts.raft
-        member = raft.configuration.members.get(raft.id)
-        has_moved = member is not None and advertise not in ("", member.address)
-        is_known_there = bool(raft.peer_ids) or advertise == self._listed.get(raft.id)  # unlike with any_port
-        if (self._may_have_rival() or (has_moved and is_known_there)) and (error := self._objection(advertise)):
+        has_moved = standing.has_moved(self._parts.raft, self._listed, advertise)
+        if (self._may_have_rival() or has_moved) and (error := self._objection(advertise)):
             raise error
 
     def wait_for_objection(self, advertise: str) -> GeraftError | None:
@@ -109,8 +106,7 @@ class StandingWatch:
             return None
         homes = {members[id].address, advertise, self._listed.get(id, "")} - {""}
         answers = self._ask({*homes, *self._listed.values(), *(member.address for member in members.values())})
-        at_homes = {address: answers[address] for address in homes & answers.keys()}
-        copy = standing.conflict_with_original(identity, self._run_id, at_homes)
+        copy = standing.conflict_with_original(identity, self._run_id, homes, answers)
         objection = copy or standing.objection_to(raft, identity.cluster_id, self._listed, answers.values())
         if isinstance(objection, Outdated):
             return self._outdated(objection.reason, f"run geraft remove-server {id} on another machine, ")

@@ -91,6 +91,7 @@ class PeerLink:
         self._closed = False
         self._refused_until = 0.0
         self._refused_seconds = REFUSED_PAUSE_SECONDS  # the next pause
+        self._refused_for = ""  # the store that the configuration had for the peer at the last rejection
         self._admin_requests: set[AdminRequest] = set()
         self._questions: set[UnaryCall] = set()  # unanswered Raft requests that were sent as unary calls
         self._over_tls = " over TLS" if dialer.encrypts else ""
@@ -157,7 +158,9 @@ class PeerLink:
     def send(self, message: PeerMessage) -> None:
         """Send a request, which may be lost. Safe in any thread; never blocks."""
         if self._refused_until and isinstance(message, AppendEntries | Heartbeat) and monotonic() < self._refused_until:
-            return
+            if self._refused_for == self._services.recorded_store_of(self.peer):
+                return
+            self._end_pause()
         services = self._services
         encoded = wire.encode_in_pieces(message, services.cluster_id, self.peer, services.group, birth=services.birth)
         self._connection.put(wire.ITEM_KINDS[type(message)], encoded)
@@ -349,10 +352,12 @@ class PeerLink:
 
     def disconnected(self, reason: str) -> None:
         log.debug("disconnected from %s at %s: %s", self.peer, self.address, reason)
-        self._refused_until = 0.0  # the next process at the address may be another one
-        self._refused_seconds = REFUSED_PAUSE_SECONDS
+        self._end_pause()  # the next process at the address may be another one
         if not self._closed:
             self._services.peer_disconnected(self.peer, reason)
+
+    def _end_pause(self) -> None:
+        self._refused_until, self._refused_seconds = 0.0, REFUSED_PAUSE_SECONDS
 
     def failed(self, error: Any) -> None:
         """Report a failed RPC if the peer rejected it because of this node's identity or settings. Network errors
@@ -399,5 +404,6 @@ class PeerLink:
             if not passing:
                 pause_seconds = self._refused_seconds
                 self._refused_seconds = min(2 * pause_seconds, REFUSED_PAUSE_SECONDS_MAX)
+            self._refused_for = self._services.recorded_store_of(self.peer)
             self._refused_until = monotonic() + pause_seconds
             self._services.peer_refused(self.peer, reason, passing=passing)
