@@ -73,8 +73,8 @@ class Configuration:
     voters: tuple[Member, ...]
     learners: tuple[Member, ...] = ()
     outgoing: tuple[Member, ...] = ()
-    birth: Birth | None = field(default=None, compare=False)
-    lossy_stores: tuple[str, ...] = field(default=(), compare=False)
+    birth: Birth | None = field(default=None, compare=False, repr=False)
+    lossy_stores: tuple[str, ...] = field(default=(), compare=False, repr=False)
 
     def birth_in(self, cluster_id: str) -> Birth | None:
         """Return the birth, unless it belongs to the part of the log from before a recovery."""
