@@ -305,6 +305,8 @@ def test_a_page_of_large_values_has_fewer_of_them(page: Any) -> None:
 
 
 def test_events_are_sent_as_they_occur(nodes: dict[str, RaftNode], page: Any) -> None:
+    # A stream begins with the latest summary, which may be from the moment when an earlier test let n2 lead.
+    page._watcher.next(page._watcher.next().number + 1)
     stream = ask(page, "GET", "/v1/events")
     assert stream.headers["Content-Type"] == "text/event-stream"
     events = (piece.decode() for piece in stream.pieces)
