@@ -14,9 +14,11 @@ from geraft.names import check_id, checked_addresses, checked_members, is_loopba
 from geraft.node.opened_node import AppUsed, OpenedNode
 from geraft.node.own_id import own_id
 from geraft.node.raft_node import RaftNode
+from geraft.node.spawning import PREPARATIONS, Launcher, Step, own_launch
 from geraft.node.url_marker import remove_url_marker
 from geraft.objects.abilities import abilities_of
 from geraft.objects.factory import app_from_factory, object_on_node
+from geraft.objects.registry import by_name, observers, register_again
 from geraft.objects.replicated import ReplicatedObject
 from geraft.plugins import STORES, names
 from geraft.security.secret import credentials_from
@@ -47,7 +49,7 @@ def open(
     tls: Tls | str | os.PathLike[str] | None = None,
     insecure: bool = False,
     any_port: bool = False,
-    role: Literal["", "own", "attach"] = "",
+    role: Literal["", "own", "attach", "spawn"] = "",
     timeout_seconds: float = 30.0,
 ) -> Object: ...
 @overload
@@ -65,7 +67,7 @@ def open(
     tls: Tls | str | os.PathLike[str] | None = None,
     insecure: bool = False,
     any_port: bool = False,
-    role: Literal["", "own", "attach"] = "",
+    role: Literal["", "own", "attach", "spawn"] = "",
     timeout_seconds: float = 30.0,
 ) -> Handle: ...
 @overload
@@ -83,7 +85,7 @@ def open(
     tls: Tls | str | os.PathLike[str] | None = None,
     insecure: bool = False,
     any_port: bool = False,
-    role: Literal["", "own", "attach"] = "",
+    role: Literal["", "own", "attach", "spawn"] = "",
     timeout_seconds: float = 30.0,
 ) -> OpenedNode: ...
 def open(
@@ -100,7 +102,7 @@ def open(
     tls: Tls | str | os.PathLike[str] | None = None,
     insecure: bool = False,
     any_port: bool = False,
-    role: Literal["", "own", "attach"] = "",
+    role: Literal["", "own", "attach", "spawn"] = "",
     timeout_seconds: float = 30.0,
 ) -> Any:
     """Open the directory of a node, and create it if necessary: run the node, or attach to the process that does.
@@ -126,7 +128,8 @@ def open(
     any_port: if the node's port is in use, move to a free port instead of raising AddressInUse. This applies only to
     the sole member of a cluster, on a loopback address. Other processes find the node through the directory alone.
     role: "own" insists on running the node, and raises StorageLocked if another process runs it. "attach" never runs
-    the node.
+    the node. "spawn" starts a process for the node instead of running it (docs/web.md); that process must be able to
+    import the app.
 
     Blocks until the node runs here or the process that runs it is found. Does not wait for a leader. Raises the errors
     of RaftNode and RaftNode.start.
@@ -167,6 +170,18 @@ def open(
     if founders and check_id(id) not in founders and role != "attach":
         raise ConfigError(f"members must include this node, {id!r}, not only {sorted(founders)}")
     join = tuple(join) if join is not None and not isinstance(join, str) else join
+    launcher = None
+    if role == "spawn" and not own_launch:  # the modules that a node process imports may make the same call
+        places = {
+            "id": id,
+            "members": members and dict(members),
+            "join": join,
+            "listen": listen,
+            "advertise": advertise,
+        }
+        options = {"config": config, "secret": "", "tls": tls, "insecure": insecure, "any_port": any_port}
+        start = partial(open, directory, app, **places, **options, timeout_seconds=timeout_seconds)
+        launcher = Launcher(storage_in(directory), start, partial(_preparations, app))
     node = OpenedNode(
         lambda: storage_in(directory),
         make_node,
@@ -179,13 +194,24 @@ def open(
         timeout_seconds=timeout_seconds,
         app=f"object {apps.kind._geraft_name}" if apps.kind is not None else "",
         abilities=partial(abilities_of, apps.kind),
+        launcher=launcher,
     ).start()
+    if launcher is not None:
+        observers.add(node)
     is_alone = len(founders) <= 1 and not join
     if role != "attach" and not (is_alone and getattr(apps.kind, "_geraft_name", "") == "Structures"):
         remove_url_marker(node, directory, is_joining=bool(join))
     if handle is not None:
         return handle.of_node(node)
     return node if apps.kind is None else object_on_node(node, apps.kind)
+
+
+def _preparations(app: Any) -> list[Step]:
+    """Return the functions that a node process calls before it loads the app."""
+    types = list(by_name.values())
+    modules = {getattr(one, "__module__", "") for one in (app, *(each.kind for each in types))}
+    has_site_code = any(not module.startswith("geraft.") for module in modules)
+    return [*(PREPARATIONS if has_site_code else ()), *(partial(register_again, one) for one in types)]
 
 
 class _AppSource:

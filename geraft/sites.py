@@ -419,7 +419,7 @@ _READERS: dict[str, Callable[[Any], Any]] = {
     "SECRET": _secret,
     "TLS_DIR": _tls,
     "INSECURE": _boolean,
-    "ROLE": _one_of("own", "attach"),
+    "ROLE": _one_of("own", "attach", "spawn"),
     "CONFIG": _config,
     "OPEN_TIMEOUT_SECONDS": _seconds,
     "TIMEOUT_SECONDS": _seconds,

@@ -140,5 +140,10 @@ def run_for_site(site: Site, arguments: Sequence[str], **options: Any) -> None:
         defaults["restore"] |= {"data_dir": site.directory, "node_id": site.node_id, "voters": voters}
         defaults["replay"]["place"] = defaults["doctor"]["directory"] = site.directory
         defaults |= {"recover": {"data_dir": site.directory}, "log": {"dump": {"place": site.directory}}}
+    if site.role == "spawn" and site.directory and set(arguments[:1]) & {"restore", "recover", "log", "replay"}:
+        from geraft.node.spawning import wait_until_unused_process_ends
+        from geraft.opening import storage_in
+
+        wait_until_unused_process_ends(storage_in(site.directory))  # these verbs need a stopped node
     call = SiteCall(site, has_other_seeds="GERAFT_SEEDS" in os.environ)
     run_for(site.seeds(), arguments, tls_dir=str(site.tls_dir), obj=call, default_map=defaults, **options)

@@ -172,7 +172,7 @@ def _opened(
     is_running = is_held(storage.lock_path)
     with explain_state_errors(directory):
         if site is not None:
-            role = "attach" if is_running else site.role
+            role = "attach" if is_running and site.role != "spawn" else site.role  # a node process needs a user
             _make_structures(site.app)
             store = replace(site, role=role, timeout_seconds=timeout_seconds).open()
         elif is_running:

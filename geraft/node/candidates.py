@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any, NamedTuple
 
-from geraft.common.this_process import describe_this_process
+from geraft.common.this_process import describe_this_process, is_shell_or_command
 from geraft.files import DIRECTORY_MODE, FILE_MODE, close_now, give_to_owner, open_file, pass_on, write_all
 from geraft.names import printable
 from geraft.storage.disk import DiskStorage
@@ -55,6 +55,8 @@ class Candidate(NamedTuple):
     the app is not a replicated object.
     is_stuck: whether the process's class could not apply the log when the process last ran the node.
     failure: why the process last failed to take the node over.
+    is_command: whether the process is a shell or a management command, which its user may suspend or forget.
+    launch: the digest of the node process that the process would start, or that it is (see spawning.py); else "".
     """
 
     token: str
@@ -67,6 +69,8 @@ class Candidate(NamedTuple):
     is_running: bool = False
     is_stuck: bool = False
     failure: str = ""
+    is_command: bool = False
+    launch: str = ""
 
     def methods(self) -> tuple[set[str], set[str]]:
         """Return two sets: the commands and the queries that the process supports.
@@ -98,12 +102,13 @@ def fittest(candidates: Sequence[Candidate]) -> list[Candidate]:
     best = methods[0] if methods else (set(), set())
     for other in methods:
         best = max(best, other)  # changes only to a strict superset
-    return [one for one, its in zip(fit, methods, strict=True) if its == best]
+    fit = [one for one, its in zip(fit, methods, strict=True) if its == best]
+    return [one for one in fit if not one.is_command] or fit
 
 
 def why_none_runs(storage: DiskStorage) -> str:
     """Return why no process runs the node, if a process has failed to take it over; else ""."""
-    candidates = _read_all(storage)
+    candidates = read_candidates(storage)
     failed = [one for one in candidates if one.failure]
     if not failed or any(one.is_running and not one.failure for one in candidates):
         return ""
@@ -118,12 +123,15 @@ class Candidacy:
     The record is not written before the first call of update().
 
     abilities: a function that returns the commands, queries and types that this process supports.
+    launch: the value of Candidate.launch.
     """
 
-    def __init__(self, storage: DiskStorage, abilities: Callable[[], Iterable[str]]) -> None:
+    def __init__(self, storage: DiskStorage, abilities: Callable[[], Iterable[str]], launch: str = "") -> None:
         self._storage = storage
         self._abilities = abilities
-        self.own = Candidate(f"{os.getpid()}-{os.urandom(4).hex()}", describe_this_process(), time.time())
+        token, process = f"{os.getpid()}-{os.urandom(4).hex()}", describe_this_process()
+        is_command = is_shell_or_command() and any(abilities())  # other apps may be unable to start a second node
+        self.own = Candidate(token, process, time.time(), is_command=is_command, launch=launch)
         self._guard = native_rlock()
         self._lock: FileLock | None = None
         self._is_withdrawn = False
@@ -154,7 +162,7 @@ class Candidacy:
 
     def all(self) -> list[Candidate]:
         """Return the records of all running processes, and delete the records of processes that have ended."""
-        return _read_all(self._storage)
+        return read_candidates(self._storage)
 
     # While attached
 
@@ -169,6 +177,21 @@ class Candidacy:
                 return True
         self._deferred = None
         return False
+
+    def ask_if_preferred(self, timeout_seconds: float) -> None:
+        """Block, at most for timeout_seconds, if the process that runs the node is about to give it up for this one.
+
+        That holds for a process of another user than the store's owner, for a command, and for a node process that has
+        no users. The first calls of this process would otherwise meet the hand-over.
+        """
+        own, launches = self.own, [one.launch for one in self.all()]
+
+        def is_enough(one: Candidate) -> bool:
+            is_unused = one.is_running and one.launch not in ("", own.launch) and launches.count(one.launch) == 1
+            return one.owns_store and one.is_command <= own.is_command and not is_unused
+
+        if own.owns_store:
+            self.ask_for(is_enough, timeout_seconds)
 
     def ask_for(self, is_enough: Callable[[Candidate], bool], timeout_seconds: float) -> None:
         """Request a hand-over of the node to a process that meets a requirement.
@@ -205,17 +228,18 @@ class Candidacy:
         """Return a more suitable process to which the node should be handed over now; None if there is no reason for
         a hand-over, or no such process.
 
-        An explicit request from another process always leads to a hand-over. The two other reasons are
-        needs_newer_class, and that this process's user does not own the store. These reasons persist, so they select
-        the same process at most once in AGAIN_SECONDS.
+        An explicit request from another process always leads to a hand-over. The other reasons are needs_newer_class,
+        that this process's user does not own the store, and that this process is a command. These reasons persist, so
+        they select the same process at most once in AGAIN_SECONDS.
         """
         is_asked = _remove(self._storage, REQUEST)
-        if not is_asked and not needs_newer_class and self.own.owns_store:
+        if not is_asked and not needs_newer_class and self.own.owns_store and not self.own.is_command:
             return None
         fitter = self._fitter_among(self.all())
         if fitter is None:
             return None
-        if is_asked or ((needs_newer_class or fitter.owns_store) and _is_due(self._given_at.get(fitter.token))):
+        is_preferred = fitter.owns_store > self.own.owns_store or fitter.is_command < self.own.is_command
+        if is_asked or ((needs_newer_class or is_preferred) and _is_due(self._given_at.get(fitter.token))):
             self._given_at[fitter.token] = monotonic()
             return fitter
         return None
@@ -282,14 +306,16 @@ def _write(storage: DiskStorage, candidate: Candidate) -> FileLock:
     return lock
 
 
-def _read_all(storage: DiskStorage) -> list[Candidate]:
+def read_candidates(storage: DiskStorage) -> list[Candidate]:
+    """Return the records of all running processes, and delete the records of processes that have ended."""
     found = []
     with suppress(OSError), _directory_of(storage) as directory:
         for name in filter(TOKEN.fullmatch, os.listdir(directory)):
             with suppress(OSError, ValueError, TypeError, KeyError):
                 fields = json.loads(_read_if_locked(directory, name))
                 fields["abilities"] = frozenset(map(str, fields["abilities"]))
-                found.append(Candidate(*(fields[field] for field in Candidate._fields)))  # later releases may add some
+                known = fields.keys() & Candidate._fields  # other releases have more or fewer fields
+                found.append(Candidate(**{name: fields[name] for name in known}))
     return found
 
 

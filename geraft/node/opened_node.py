@@ -33,13 +33,14 @@ from geraft.node.directory_client import directory_client, seeds_of
 from geraft.node.node_methods import NodeMethods
 from geraft.node.raft_node import RaftNode
 from geraft.node.signal_listener import SignalListener
+from geraft.node.spawning import Launcher, own_launch
 from geraft.node.takeover import OfferResult, cancel_takeover, wait_to_take_over
 from geraft.pb import geraft_pb2 as pb
 from geraft.plugins import load_plugins_once
 from geraft.security.tls import Tls
 from geraft.storage.disk import DiskStorage
 from geraft.storage.set_aside import mark_as_outdated, set_aside_if_marked
-from geraft.storage.store_lock import FileLock, claim_with_lock, drop_claim, holder_of
+from geraft.storage.store_lock import FileLock, claim_with_lock, drop_claim, holder_of, take_claim
 from geraft.threads.backends import ThreadBackend, user_code_backend
 from geraft.threads.native import fork_generation, monotonic, native_lock, start_native_thread
 from geraft.threads.waiters import check_timeout, sleep
@@ -49,7 +50,7 @@ log = Logger(__name__)
 OpenedSession = Session
 """Alias of Session, under which earlier releases exported the class."""
 
-ROLES = ("", "own", "attach")
+ROLES = ("", "own", "attach", "spawn")
 POLL_SECONDS = 0.02
 """Interval at which an attaching process checks whether the starting node can be reached."""
 WATCH_SECONDS = 0.25
@@ -57,7 +58,7 @@ WATCH_SECONDS = 0.25
 GRACE_SECONDS = 0.1
 """Time that calls in progress have to finish before a process stops the node for a hand-over."""
 HAND_OVER_SECONDS = 5.0
-"""How long geraft.open waits for a process that runs as another user to hand the node over."""
+"""How long geraft.open waits for a less suitable process to hand the node over."""
 
 
 class AppUsed(ConfigError):
@@ -77,13 +78,14 @@ class OpenedNode(NodeMethods):
     directory again at its first call. If the parent ran the node at the fork, the child is attached and never takes the
     node over.
 
-    Hand-over: in three cases the process that runs the node hands it over to a more suitable process, and stays
+    Hand-over: in four cases the process that runs the node hands it over to a more suitable process, and stays
     attached.
 
     1. Another process calls a command, version, parameter or query that the class in the running process lacks.
     2. The running class can't apply a log entry, and another process has a method or registered type that this class
     lacks.
     3. The node runs as a user who does not own the store, and a process of the store's owner opens the directory.
+    4. The node runs in a shell or a management command, and another kind of process opens the directory.
 
     A caller that has opened the same directory waits for the hand-over. Other callers get Refused or ReadFailed until
     the hand-over is done. A failed hand-over is tried again at the next call that needs it, but to the same process
@@ -95,8 +97,11 @@ class OpenedNode(NodeMethods):
     2. Processes of the store's owner come before those of other users, such as root.
     3. A process comes first if its class has a strict superset of the other's commands. If the commands are equal, the
     queries are compared in the same way.
-    4. The process that ran the node last comes first.
-    5. The process that opened the directory first comes first.
+    4. Shells and management commands come after other processes.
+    5. The process that ran the node last comes first.
+    6. The process that opened the directory first comes first.
+
+    With role="spawn", the best-ranked process starts a process of its own for the node, and stays attached.
 
     At a takeover the other processes wait up to two seconds for the best-ranked process to start the node.
 
@@ -125,6 +130,7 @@ class OpenedNode(NodeMethods):
         timeout_seconds: float,
         app: str = "",
         abilities: Callable[[], Iterable[str]] = tuple,
+        launcher: Launcher | None = None,
     ) -> None:
         """Create the object without starting the node.
 
@@ -134,11 +140,12 @@ class OpenedNode(NodeMethods):
         app: the required value of NodeStatus.app; "" accepts any app.
         abilities: a function that returns the commands, queries and types of this process's class (see
         objects/abilities.py).
+        launcher: an object that starts the node in another process, whenever this process would run it.
 
         The other arguments are the same as for geraft.open.
         """
         if role not in ROLES:
-            raise ConfigError(f'role must be "own", "attach", or "" for either, not {role!r}')
+            raise ConfigError(f'role must be "own", "attach", "" for either, or "spawn", not {role!r}')
         check_timeout(timeout_seconds)
         super().__init__()
         self.id = id
@@ -153,6 +160,7 @@ class OpenedNode(NodeMethods):
         self._tls = tls
         self._app = app
         self._abilities = abilities
+        self._launcher = launcher
         self.timeout_seconds = timeout_seconds
         self._generation = fork_generation()
         self._stopped = False
@@ -245,6 +253,11 @@ class OpenedNode(NodeMethods):
         access.candidacy.ask_for(lambda one: ability in one.abilities, timeout_seconds)
         return any(ability not in one.abilities for one in access.candidacy.all())
 
+    def on_type_registered(self) -> None:
+        """Record the new type, so that a node process that lacks it gives way to this process. For internal use."""
+        if access := self._made_access():
+            access.candidacy.update()
+
     def _made_access(self) -> _NodeAccess | None:
         return cast("_NodeAccess | None", self._slots.made())
 
@@ -280,7 +293,10 @@ class OpenedNode(NodeMethods):
                 except NodeForked as error:
                     nobody, node = error, None
                 else:
-                    return _NodeAccess(self, node).own(max(deadline - monotonic(), 0.0))
+                    seconds = max(deadline - monotonic(), 0.0)
+                    if self._launcher is None:
+                        return _NodeAccess(self, node).own(seconds)
+                    self._launcher.launch(take_claim(storage.lock_path), seconds)
                 if self._role == "own":
                     raise nobody
             if self.seeds():
@@ -395,7 +411,8 @@ class _NodeAccess(RouteSlot):
         self._owned = native_lock()
         """Locked while this process starts the node."""
         self.attached_at: float | None = None
-        self.candidacy = Candidacy(opened._storage, opened._abilities)
+        launch = opened._launcher.digest if opened._launcher else own_launch.get(opened.lock_path, "")
+        self.candidacy = Candidacy(opened._storage, opened._abilities, launch)
 
     def own(self, timeout_seconds: float) -> Self:
         """Run the node in this process, which must already hold the lock of the store. Releases the lock after any
@@ -484,11 +501,11 @@ class _NodeAccess(RouteSlot):
             if lacked_a_method := getattr(app, "_geraft_lacked_a_method", False):  # for a caller on any machine
                 app._geraft_lacked_a_method = False
             if fitter := candidacy.choose_successor(needs_newer_class=is_stuck or lacked_a_method):
-                reason = (
-                    "has a newer class"
-                    if fitter.owns_store == candidacy.own.owns_store
-                    else "runs as the store's owner"
-                )
+                reason = "has a newer class"
+                if fitter.owns_store != candidacy.own.owns_store:
+                    reason = "runs as the store's owner"
+                elif fitter.is_command < candidacy.own.is_command:
+                    reason = "is no shell or management command"
                 log.warning("%s gives %s up to %s, which %s", candidacy.own.process, node.id, fitter.process, reason)
                 with suppress(NodeStopped):  # the interpreter is ending
                     self.threads.start(partial(self._give_up, node), name="geraft hand-over")
@@ -533,9 +550,7 @@ class _NodeAccess(RouteSlot):
             self._listener = SignalListener(self._opened, partial(_ask_signals, route), self._is_attached, threads)
             if self._unstarted_node is not None:
                 self._become_candidate()
-                if self.candidacy.own.owns_store:
-                    seconds = min(HAND_OVER_SECONDS, self._opened.timeout_seconds)
-                    self.candidacy.ask_for(lambda one: one.owns_store, seconds)
+                self.candidacy.ask_if_preferred(min(HAND_OVER_SECONDS, self._opened.timeout_seconds))
         return self
 
     def _is_attached(self) -> bool:
@@ -549,15 +564,26 @@ class _NodeAccess(RouteSlot):
         if self.candidacy.should_defer():
             lock.release()
             return OfferResult.DEFERRED
-        claim_with_lock(opened.lock_path, lock)
         log.info("%s: the process that ran the node has ended, and process %d takes over", opened.id, os.getpid())
         try:
+            if opened._launcher is not None:
+                self._launch(opened._launcher, lock)
+                return OfferResult.SPAWNED
+            claim_with_lock(opened.lock_path, lock)
             self.own(opened.timeout_seconds)
         except Exception as error:
             if not self._stopped:
                 log.error("process %d can't take over %s: %s", os.getpid(), opened.id, error)
             return OfferResult.DONE if self._stopped or isinstance(error, AppUsed) else OfferResult.FAILED
         return OfferResult.DONE
+
+    def _launch(self, launcher: Launcher, lock: FileLock) -> None:
+        try:
+            launcher.launch(lock, self._opened.timeout_seconds)
+        except Exception as error:
+            self.candidacy.update(ran_at=0.0, failure=f"{type(error).__name__}: {error}")
+            raise
+        self.candidacy.update(ran_at=time.time(), failure="")
 
     def stop(self, timeout_seconds: float | None) -> None:
         self._stopped = True

@@ -40,6 +40,8 @@ class OfferResult(Enum):
     DONE = auto()
     FAILED = auto()
     DEFERRED = auto()
+    SPAWNED = auto()
+    """A new process has the lock, and runs the node."""
 
 
 class Successor(Protocol):
@@ -126,6 +128,8 @@ def _wait(lock_path: str) -> None:
         outcome = _offer(lock, successor)
         if outcome is OfferResult.DONE:
             cancel_takeover(lock_path, successor)
+            failures = 0
+        elif outcome is OfferResult.SPAWNED:
             failures = 0
         elif outcome is OfferResult.DEFERRED:
             with fork_lock():  # the fitter one may be the next in this process

@@ -6,6 +6,7 @@ import dataclasses
 from collections.abc import Callable
 from enum import Enum
 from typing import Any, NamedTuple, TypeVar, overload
+from weakref import WeakSet
 
 from geraft.errors import ConfigError
 
@@ -26,6 +27,8 @@ class Registered(NamedTuple):
 
 by_kind: dict[type, Registered] = {}
 by_name: dict[str, Registered] = {}
+observers: WeakSet[Any] = WeakSet()
+"""Objects whose method on_type_registered() is called after each registration."""
 
 decoded_schemas: dict[bytes, tuple[type[Any], tuple[str, ...]]] = {}
 """A cache for the decoder. Maps an encoded dataclass schema to the dataclass and the names of the stored fields."""
@@ -57,6 +60,11 @@ def register_type(kind: Any = None, /, *, name: str = "") -> Any:
     return _register(kind, name)
 
 
+def register_again(registered: Registered) -> None:
+    """Register a class under the name that it has in another process."""
+    _register(registered.kind, registered.name)
+
+
 def _register(kind: Any, name: str) -> Any:
     if not isinstance(kind, type) or not (issubclass(kind, Enum) or dataclasses.is_dataclass(kind)):
         raise ConfigError(
@@ -80,6 +88,8 @@ def _register(kind: Any, name: str) -> Any:
     if taken is not None:  # values of the earlier class equal none of this one
         decoded_schemas.clear()
         decoded_members.clear()
+    for observer in list(observers):
+        observer.on_type_registered()
     return kind
 
 

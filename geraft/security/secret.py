@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import copy
 import os
 import re
 import secrets
-from typing import Self
+from functools import partial
+from typing import Self, cast
 
 from geraft.errors import ConfigError
 from geraft.names import check_id
@@ -65,9 +65,7 @@ class SecretTls(Tls):
         self.authority = CertificateAuthority.derived(CLUSTER, *parts)
         named = re.search(rb"\bgeraft_[0-9a-f]{64}_of_(\w+)", b",".join(parts))
         self.identity_in_secret = named[1].decode() if named else ""
-        self._issue(member)
-
-    def _issue(self, member: str) -> None:
+        self._make = partial(SecretTls, secret, member=member)
         self._member = member
         role, name = (SecurityRole.MEMBER, check_id(member)) if member else (SecurityRole.ADMIN, _client_name())
         trusted = self.authority.pem
@@ -79,11 +77,7 @@ class SecretTls(Tls):
 
     def of_member(self, id: str) -> Self:
         """Return credentials for the member with this id, derived from the same secret."""
-        if id == self._member:
-            return self
-        other = copy.copy(self)
-        other._issue(id)
-        return other
+        return self if id == self._member else cast(Self, self._make(member=id, plain=self.plain))
 
     @property
     def certificate_path(self) -> str:

@@ -10,9 +10,9 @@ import os
 import ssl
 import time
 import weakref
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any, Literal, cast, get_args
 
 from geraft.common.logs import Logger
@@ -232,6 +232,8 @@ class Tls:
         self._paths = path(certificate, CERTIFICATE), path(key, KEY), path(authorities, AUTHORITIES)
         self._client_authorities = path(client_authorities, CLIENT_AUTHORITIES) if client_authorities or place else ""
         self._must_have_them = bool(client_authorities)
+        files: dict[str, Any] = {"certificate": certificate, "key": key, "authorities": authorities}
+        self._make: Callable[..., Tls] = partial(Tls, place, client_authorities=client_authorities, **files)
         self._watched = -1  # fork generation in which a thread watches the files
         self._tokens = (os.path.join(place, TOKENS), os.path.join(place, TOKEN)) if place else ()
         self._complaint = ""
@@ -241,6 +243,10 @@ class Tls:
 
     def __repr__(self) -> str:
         return f"<Tls of {self._paths[0]}>"
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Pickle the arguments, so that a node process can load the same credentials."""
+        return partial(self._make, plain=self.plain), ()
 
     @property
     def certificate_path(self) -> str:

@@ -32,6 +32,10 @@ class FileLock:
         self._shared = FileLock(os.dup(self._descriptor))
         return self._shared
 
+    def fileno(self) -> int:
+        """Return the descriptor, through which a child process can inherit the lock; -1 after the release."""
+        return -1 if self._descriptor is None else self._descriptor
+
     def announce(self, address: str) -> None:
         """Write the address of this process's node into the lock file, for processes that find the store locked."""
         descriptor = self._descriptor
@@ -172,6 +176,10 @@ _claims: dict[str, FileLock] = {}
 """Locks that this process has acquired in advance, by the path of the lock file. The next open of the store uses the
 lock."""
 
+_inherited: dict[str, FileLock] = {}
+"""Locks that the parent process has passed on, by the path of the lock file. The first claim of the store uses the
+lock."""
+
 _locks_without_store: weakref.WeakSet[FileLock] = weakref.WeakSet()
 """Locks that belong to no store. A forked child must release them, or it would hold them for its whole life. Stores
 release their own locks."""
@@ -188,6 +196,7 @@ def _release_after_fork() -> None:
         lock.release()
     _locks_without_store.clear()
     _claims.clear()
+    _inherited.clear()
 
 
 os.register_at_fork(after_in_child=_release_after_fork)
@@ -200,7 +209,19 @@ def claim(name: str, path: str) -> None:
 
     Raises the errors of lock_store().
     """
-    claim_with_lock(name, lock_ignoring_claims(name, path))
+    claim_with_lock(name, _inherited.pop(name) if name in _inherited else lock_ignoring_claims(name, path))
+
+
+def inherit_lock(name: str, descriptor: int) -> None:
+    """Adopt the lock that the parent process has passed on through this descriptor, for the next claim()."""
+    os.set_inheritable(descriptor, False)
+    _write_holder(descriptor)
+    _inherited[name] = release_in_children(FileLock(descriptor))
+
+
+def take_claim(name: str) -> FileLock:
+    """End the claim, and return its lock, which stays held."""
+    return _claims.pop(name)
 
 
 def claim_with_lock(name: str, lock: FileLock) -> None:

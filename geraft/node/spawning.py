@@ -1,0 +1,225 @@
+"""The role "spawn": the node of a directory runs in a process of its own, called the node process (docs/web.md).
+
+Processes with this role compete for the lock of the store like any others (takeover.py). The winner does not run the
+node: it passes the lock to a new interpreter, and attaches. So at most one node process exists, or is starting.
+
+The node process lives as long as one of its users does. A user is a process that would start the same node: it has the
+same launch digest, and the source files of the node had not changed when it opened the directory. So a deploy replaces
+the node once the old workers have ended, as it does when one of them runs the node.
+"""
+
+from __future__ import annotations
+
+import atexit
+import hashlib
+import io
+import logging
+import os
+import pickle
+import signal
+import socket
+import sys
+import time
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from typing import Any, BinaryIO, NoReturn
+
+from geraft.common.logs import Logger
+from geraft.errors import ConfigError, GeraftError, NodeStopped
+from geraft.files import open_file, unpatched
+from geraft.node.candidates import Candidate, read_candidates
+from geraft.storage.disk import DiskStorage
+from geraft.storage.store_lock import FileLock, holder_of, inherit_lock, is_held
+from geraft.threads.native import monotonic
+from geraft.threads.waiters import sleep
+
+log = Logger(__name__)
+
+LOG_NAME = "node.log"
+LOG_BYTES_MAX = 10 * 2**20
+"""Size at which the log is renamed to LOG_NAME.1, which replaces the previous file of that name."""
+LINGER_SECONDS = 5.0
+"""How long the node process waits for a new user after the last process has left."""
+WATCH_SECONDS = 0.25
+LOAD_SECONDS = 30.0
+"""Time that the node process has for its imports, in addition to the time limit of the node's start."""
+LOCK_DESCRIPTOR = 3
+SCRIPT = os.path.join(os.path.dirname(__file__), "node_process.py")
+
+Step = Callable[[], Any]
+
+PREPARATIONS: list[Step] = []
+"""Functions that framework plugins register. The node process calls them before it imports the classes of a site."""
+own_launch: dict[str, str] = {}
+"""In a node process, its launch digest by the path of its lock file. In other processes the dict is empty."""
+
+
+class Launcher:
+    """Starts node processes for one directory.
+
+    start: a function that opens the directory. The node process calls it last.
+    preparations: a function that returns the functions which the node process calls first.
+
+    All these functions are pickled, and travel through a private socket. Raises ConfigError if that is impossible.
+    """
+
+    def __init__(self, storage: DiskStorage, start: Step, preparations: Callable[[], Iterable[Step]]) -> None:
+        self._storage, self._start, self._preparations = storage, start, preparations
+        self._directory = os.path.dirname(storage.path)
+        surroundings = sys.executable, [os.path.realpath(path) for path in sys.path], sorted(os.environ.items())
+        self.digest = hashlib.sha256(_pickled([start]) + ascii(surroundings).encode()).hexdigest()
+
+    def launch(self, lock: FileLock, timeout_seconds: float) -> None:
+        """Pass the lock of the store to a new node process, and block until its node runs.
+
+        Releases this process's share of the lock. Raises the error of the node's start, or NodeStopped.
+        """
+        log_path = os.path.join(self._directory, LOG_NAME)
+        ours, theirs = socket.socketpair()
+        with ours:
+            try:
+                with theirs:
+                    self._spawn(theirs.fileno(), lock.fileno())
+                ours.settimeout(timeout_seconds + LOAD_SECONDS)
+                header = sys.path, sys.argv, self._storage.lock_path, self.digest
+                ours.sendall(_pickled([header, *self._preparations(), self._start, None]))
+                with ours.makefile("rb") as replies:
+                    error = pickle.load(replies)
+            except (OSError, EOFError) as cause:
+                raise NodeStopped(f"the node process did not start ({cause}): see {log_path}") from cause
+            finally:
+                lock.release()
+        if error is not None:
+            raise error
+
+    def _spawn(self, channel: int, lock: int) -> None:
+        """Start the interpreter. The subprocess module is avoided, as gevent's version works in one thread only."""
+        python = sys.executable or ""
+        if "python" not in os.path.basename(python).lower():  # uWSGI and mod_wsgi name their own program
+            python = os.path.join(sys.prefix, "bin", "python{}.{}".format(*sys.version_info))
+        with _open_log(self._directory) as output:
+            places = enumerate((channel, output.fileno(), output.fileno(), lock))
+            actions = [(os.POSIX_SPAWN_DUP2, descriptor, place) for place, descriptor in places]
+            command = [python, "-P", SCRIPT, self._directory]
+            child = unpatched("os", "posix_spawn")(python, command, os.environ, file_actions=actions, setsigmask=())
+        with suppress(ChildProcessError):  # the host reaps all its children
+            unpatched("os", "waitpid")(child, 0)  # it forks the node process at once, and ends
+
+
+def wait_until_unused_process_ends(storage: DiskStorage) -> None:
+    """Block while a node process without users holds the store, at most a little longer than it lingers."""
+    deadline = monotonic() + 3 * LINGER_SECONDS
+    while is_held(storage.lock_path) and monotonic() < deadline:
+        if not all(one.is_running and one.launch for one in read_candidates(storage)):
+            return
+        sleep(WATCH_SECONDS)
+
+
+def _pickled(values: Iterable[object]) -> bytes:
+    pickler = pickle.Pickler(output := io.BytesIO())
+    pickler.fast = True  # equal values give equal bytes, whether or not they are the same objects
+    try:
+        for value in values:
+            pickler.dump(value)
+    except (pickle.PicklingError, AttributeError, TypeError, ValueError) as error:
+        raise ConfigError(f'with the role "spawn", a new process must be able to import the class: {error}') from None
+    return output.getvalue()
+
+
+def _open_log(directory: str) -> BinaryIO:
+    return open(open_file(os.path.join(directory, LOG_NAME), os.O_WRONLY | os.O_CREAT | os.O_APPEND), "ab")
+
+
+# The node process -----------------------------------------------------------------------------------------------------
+
+
+def serve(lock_path: str, digest: str) -> NoReturn:
+    """Call the functions that arrive on standard input, report the outcome there, and run the node until it is to
+    end."""
+    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(process)d %(levelname)s %(name)s: %(message)s")
+    lock_inode = os.fstat(LOCK_DESCRIPTOR).st_ino
+    inherit_lock(lock_path, LOCK_DESCRIPTOR)
+    own_launch[lock_path] = digest
+    try:
+        while (step := pickle.load(sys.stdin.buffer)) is not None:
+            opened = step()
+    except Exception as error:
+        logging.exception("the node did not start")
+        advice = f"the node process can't load the class, which must be in a module other than __main__: {error!r}"
+        _report(error if isinstance(error, GeraftError) else ConfigError(advice))
+        os._exit(1)
+    node, signals = getattr(opened, "node", opened), []
+    try:
+        signal.signal(signal.SIGTERM, lambda number, _: signals.append(number))
+        users = _Users(node._storage, digest)
+        log.info("the node process has started")
+        _report(None)
+        while not (reason := "it got SIGTERM" if signals else users.why_unneeded()):
+            time.sleep(WATCH_SECONDS)
+            if _version_of(lock_path)[:1] != (lock_inode,):  # a clean stop would write into the new directory
+                logging.error("the node process ends, as its directory was moved or deleted")
+                os._exit(1)
+            _rotate_log(os.path.dirname(node._storage.path))
+        log.info("the node process ends, as %s", reason)
+        node.stop()
+    except Exception:
+        logging.exception("the node process has failed")
+    atexit._run_exitfuncs()
+    os._exit(0)  # a thread that the site's modules have started must not keep the process
+
+
+class _Users:
+    """The node process's view of the other processes that have opened its directory."""
+
+    def __init__(self, storage: DiskStorage, digest: str) -> None:
+        self._storage, self._digest = storage, digest
+        paths = {getattr(module, "__dict__", {}).get("__file__") for module in list(sys.modules.values())}
+        self._sources = {path: _version_of(path) for path in paths if isinstance(path, str)}
+        self._is_user: dict[str, bool] = {}
+        """Whether each process is a user, by its token. The answer is decided when the process is first seen."""
+        self._needed_at = monotonic()
+
+    def why_unneeded(self) -> str:
+        """Return why the node process should end; "" if it should go on."""
+        lock_path = self._storage.lock_path
+        if holder_of(lock_path)[0] != os.getpid() or not is_held(lock_path):
+            return "its node has stopped"
+        others = [one for one in read_candidates(self._storage) if not one.token.startswith(f"{os.getpid()}-")]
+        known, self._is_user = self._is_user, {}
+        for one in others:
+            is_new = one.token not in known
+            self._is_user[one.token] = self._would_start_the_same(one) if is_new else known[one.token]
+        if any(self._is_user.values()):
+            self._needed_at = monotonic()
+        elif others:
+            return "the remaining processes have other code or settings"
+        return "no process uses it" if monotonic() > self._needed_at + LINGER_SECONDS else ""
+
+    def _would_start_the_same(self, process: Candidate) -> bool:
+        if process.launch != self._digest:
+            return False
+        changed = [path for path, version in self._sources.items() if _version_of(path) != version]
+        with suppress(OSError):
+            return all(os.stat(path).st_ctime > process.opened_at for path in changed)
+        return False
+
+
+def _version_of(path: str) -> tuple[int, ...]:
+    with suppress(OSError):
+        found = os.stat(path)
+        return found.st_ino, found.st_mtime_ns, found.st_size
+    return ()
+
+
+def _report(error: GeraftError | None) -> None:
+    with suppress(OSError), open(0, "wb", closefd=False) as channel:  # the launching process may have ended
+        pickle.dump(error, channel)
+
+
+def _rotate_log(directory: str) -> None:
+    if os.fstat(2).st_size > LOG_BYTES_MAX:
+        with suppress(FileNotFoundError):
+            os.replace(os.path.join(directory, LOG_NAME), os.path.join(directory, f"{LOG_NAME}.1"))
+        with suppress(OSError), _open_log(directory) as output:
+            os.dup2(output.fileno(), 1)
+            os.dup2(output.fileno(), 2)

@@ -1,0 +1,215 @@
+"""The role "spawn": the node has a process of its own. And a command leaves the node to other processes."""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import geraft
+from geraft.errors import AddressInUse, ConfigError
+from geraft.node import spawning
+from geraft.opening import storage_in
+from geraft.security.secret import new_secret
+from geraft.storage.store_lock import holder_of, is_held
+from geraft.structures import Structures
+from geraft.testing.cluster import free_addresses, wait_until
+
+pytestmark = pytest.mark.slow
+
+BANK = """
+import dataclasses, os, sys
+import geraft
+
+@dataclasses.dataclass
+class Cheque:
+    cents: int
+
+class Bank(geraft.ReplicatedObject):
+    def __init__(self):
+        self.cheques = []
+
+    @geraft.command
+    def deposit(self, cheque):
+        self.cheques.append(cheque)
+        return sum(one.cents for one in self.cheques)
+
+    @geraft.query
+    def motto(self):
+        return "old"
+
+def open_bank():
+    options = {"role": os.environ["ROLE"], "secret": os.getenv("SECRET"), "members": {"n1": os.environ["ADDRESS"]}}
+    return geraft.open("n1", Bank, **options).with_options(exactly_once=True, timeout_seconds=60)
+
+opened_at_import = open_bank() if os.getenv("AT_IMPORT") else None
+"""
+WORKER = """
+import os, sys
+if os.getenv("PATCHED"):
+    from gevent import monkey, fileobject
+    monkey.patch_all()
+    sys.stdin = fileobject.FileObjectPosix(0, "r")
+from bank import *
+geraft.register_type(name="cheque")(Cheque)
+bank = opened_at_import or open_bank()
+while line := sys.stdin.readline():
+    print(eval(line), flush=True)
+"""
+
+
+class Worker:
+    """A process that has opened the bank, and evaluates expressions."""
+
+    def __init__(self, program: str, variables: dict[str, str], descriptors: list[int]) -> None:
+        pipes: dict[str, Any] = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+        command = [sys.executable, "-B", program]
+        self.child = subprocess.Popen(command, env=os.environ | variables, pass_fds=descriptors, **pipes)
+        assert self("'opened'") == "opened"
+
+    def __call__(self, expression: str) -> str:
+        assert self.child.stdout is not None
+        print(expression, file=self.child.stdin, flush=True)
+        return self.child.stdout.readline().strip()
+
+    def stop(self) -> None:
+        self.child.communicate(timeout=30)  # it would block if the node process had kept the pipe
+
+
+Start = Callable[..., Worker]
+
+
+@pytest.fixture
+def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("ADDRESS", free_addresses(1)[0])
+    monkeypatch.setenv("ROLE", "spawn")
+    for name, text in {"bank.py": BANK, "worker.py": WORKER, "manage.py": WORKER}.items():
+        Path(name).write_text(text)
+    started: list[Worker] = []
+
+    def start(program: str = "worker.py", descriptors: tuple[int, ...] = (), **variables: str) -> Worker:
+        started.append(Worker(program, variables, list(descriptors)))
+        return started[-1]
+
+    yield start
+    for worker in started:
+        with worker.child:
+            worker.child.kill()
+    with suppress(ProcessLookupError):
+        if owner():
+            os.kill(owner(), signal.SIGKILL)
+
+
+def owner() -> int:
+    """Return the id of the process that runs the node; 0 if none does."""
+    path = storage_in(Path("n1").absolute()).lock_path
+    holder, address = holder_of(path)
+    return holder if address and is_held(path) else 0
+
+
+def log() -> str:
+    return Path("n1", spawning.LOG_NAME).read_text()
+
+
+@pytest.mark.parametrize("variables", [{}, {"PATCHED": "1", "AT_IMPORT": "1", "SECRET": new_secret()}], ids=["a", "b"])
+def test_node_process_outlives_its_launcher_and_is_started_again(start: Start, variables: dict[str, str]) -> None:
+    first, second = start(**variables), start(**variables)
+    assert first("bank.deposit(Cheque(1))") == "1"  # with AT_IMPORT, the first node process lacks this type
+    node = owner()
+    assert node not in (0, first.child.pid, second.child.pid)
+    first.child.kill()
+    assert (second("bank.deposit(Cheque(2))"), owner()) == ("3", node)
+    for total, number in (7, signal.SIGKILL), (11, signal.SIGTERM):
+        wait_until("it has started", lambda pid=node: f"{pid} INFO {spawning.__name__}: the node process has" in log())
+        os.kill(node, number)
+        node = wait_until("another process runs the node", lambda old=node: owner() != old and owner(), 60)
+        assert (second("bank.deposit(Cheque(4))"), second("bank.node.running")) == (str(total), "False")
+    assert "the node process ends, as it got SIGTERM" in log()
+
+
+def test_node_process_keeps_no_socket_of_its_launcher_and_ends_after_its_last_user(start: Start) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        worker, address = start(descriptors=(server.fileno(),)), server.getsockname()
+    assert worker("bank.deposit(Cheque(1))") == "1"
+    worker.stop()
+    socket.create_server(address).close()
+    assert owner()
+    spawning.wait_until_unused_process_ends(storage_in(Path("n1").absolute()))
+    assert not owner()
+    assert "the node process ends, as no process uses it" in log()
+    assert list(Path("n1/snapshots").glob("snapshot-*")), "a clean stop makes a snapshot"
+
+
+def test_restart_replaces_the_node_process_only_for_other_code_or_settings(start: Start) -> None:
+    old = start()
+    node = owner()
+    same = start()
+    old.stop()
+    Path("bank.py").write_text(BANK.replace('"old"', '"newer"'))
+    new = start()
+    assert (new("bank.motto()"), owner()) == ("old", node), "an old worker still uses the node"
+    same.stop()
+    wait_until("the node has the new code", lambda: new("bank.motto()") == "newer", 60)
+    node = owner()
+    new.stop()
+    assert start(SECRET=new_secret())("bank.motto()") == "newer"
+    assert owner() not in (0, node)
+
+
+def test_node_process_gives_way_to_a_class_with_a_new_command(start: Start) -> None:
+    old = start()
+    assert old("bank.deposit(Cheque(1))") == "1"
+    added = "    @geraft.command\n    def count(self):\n        return len(self.cheques)\n\n    @geraft.query\n"
+    Path("bank.py").write_text(BANK.replace("    @geraft.query\n", added))
+    assert start()("bank.count()") == "1"
+    assert old("bank.deposit(Cheque(2))") == "3"
+
+
+def test_node_process_writes_nothing_into_a_directory_that_has_replaced_its_own(start: Start) -> None:
+    worker = start()
+    assert worker("bank.deposit(Cheque(1))") == "1"
+    worker.stop()
+    Path("n1").rename("old")
+    Path("n1/snapshots").mkdir(parents=True)
+    wait_until("the node process ends", lambda: not is_held(storage_in(Path("old").absolute()).lock_path))
+    assert "its directory was moved or deleted" in Path("old", spawning.LOG_NAME).read_text()
+    assert list(Path("n1").rglob("*")) == [Path("n1/snapshots")]
+
+
+def test_long_log_is_renamed(start: Start) -> None:
+    start()
+    os.truncate(Path("n1", spawning.LOG_NAME), spawning.LOG_BYTES_MAX + 1)
+    wait_until("the log is renamed", Path("n1", f"{spawning.LOG_NAME}.1").exists)
+    os.kill(owner(), signal.SIGTERM)
+    wait_until("the new file is used", lambda: Path("n1", spawning.LOG_NAME).exists() and "SIGTERM" in log())
+
+
+def test_error_of_the_start_is_raised_in_the_launcher(tmp_path: Path) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as taken, pytest.raises(AddressInUse):
+        geraft.open(tmp_path, Structures, members={"n1": f"127.0.0.1:{taken.getsockname()[1]}"}, role="spawn")
+
+
+def test_class_that_can_not_be_imported_is_rejected_before_anything_is_written(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="must be able to import the class"):
+        geraft.open(tmp_path / "n1", lambda: Structures(), members={"n1": "127.0.0.1:0"}, role="spawn")
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_command_leaves_the_node_to_other_processes(start: Start) -> None:
+    command = start("manage.py", ROLE="")
+    assert (command("bank.deposit(Cheque(1))"), owner()) == ("1", command.child.pid)
+    first, second = start(ROLE=""), start(ROLE="")
+    assert (first("bank.deposit(Cheque(1))"), owner()) == ("2", first.child.pid)
+    first.stop()
+    assert (command("bank.deposit(Cheque(1))"), owner()) == ("3", second.child.pid)
+    second.stop()
+    assert (command("bank.deposit(Cheque(1))"), owner()) == ("4", command.child.pid)
