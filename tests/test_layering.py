@@ -193,7 +193,7 @@ MAY_IMPORT: dict[str, set[str]] = {
     },
     "db": {
         *("db", "errors", "files", "node", "objects", "pages", "storage.node_files", "structures", "threads"),
-        *("common.forks", "watches.notifications"),
+        *("common.forks", "common.logs", "watches.notifications"),
     },
     "db.dialect": {"db", "errors", "sites"},
     "db.url_nodes": {

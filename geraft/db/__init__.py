@@ -15,9 +15,10 @@ vfs         the file on which the caller's SQLite works
 spill       the pages and the journal of a transaction, in memory or on disk
 errors      the errors that sqlite3 does not have
 files       import_file and export_file: a whole database from and to a plain SQLite file
+migrations  migration_lock: one process at a time migrates a database
 adapter/    the interface of sqlite3 over APSW
 
-dialect         the dialect of SQLAlchemy, the only user of url_nodes and repeated_reads
+dialect         the dialects of SQLAlchemy, the only user of url_nodes and repeated_reads
 url_nodes       the node that a geraft:// URL names
 repeated_reads  connections that repeat outdated reads instead of failing
 """
@@ -36,6 +37,7 @@ from geraft.db.adapter import LEGACY_TRANSACTION_CONTROL, Cursor, Row
 from geraft.db.connection import Connection
 from geraft.db.errors import ClusterError, CommitUnknown, Locked, TransactionAborted, Unavailable
 from geraft.db.files import export_file, import_file
+from geraft.db.migrations import migration_lock
 from geraft.pages.requests import begin_request, end_request
 
 __all__ = [
@@ -53,6 +55,7 @@ __all__ = [
     "end_request",
     "export_file",
     "import_file",
+    "migration_lock",
 ]
 
 sqlite_version = apsw.sqlite_lib_version()

@@ -311,7 +311,7 @@ class Connection(SqliteConnection):
             if len(self._turns) > 1 or not self._is_idle():
                 return False
             if self._file.head is not None:
-                message = f"the transaction was ended, as it was idle for {self._idle_seconds:g} s"
+                message = f"the transaction was ended, as it was idle for {self._idle_seconds:g} s (idle_seconds)"
                 self._failure = TransactionAborted, message
                 self._state, self._lease = ABORTED, None
                 with contextlib.suppress(StorageError):

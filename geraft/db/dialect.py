@@ -1,6 +1,6 @@
-"""The dialect of SQLAlchemy for geraft:// URLs (docs/sqlalchemy.md).
+"""The dialects of SQLAlchemy for the URLs sqlite+geraft:// and geraft:// (docs/sqlalchemy.md).
 
-Its name stays "sqlite", so that SQLite's options of tables, `@compiles` rules and Alembic's batch operations apply.
+Their name stays "sqlite", so that SQLite's options of tables, `@compiles` rules and Alembic's batch operations apply.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from sqlalchemy.exc import ArgumentError
 from sqlalchemy.pool import Pool, QueuePool
 
 import geraft.db
+from geraft.db.adapter.statements import parse_statement
 from geraft.db.link import ReadConsistency
 from geraft.db.repeated_reads import RepeatingConnection
 from geraft.db.url_nodes import UrlNode
@@ -54,6 +55,7 @@ PARAMETERS: dict[str, Callable[[str], Any]] = {
     "idle_seconds": _seconds,
     "consistency": _one_of(*get_args(ReadConsistency)),
     "transaction_mode": _one_of("deferred", "immediate"),
+    "role": _one_of("own", "attach", "spawn"),
     **dict.fromkeys(("app", "id", "members", "tls"), str),
 }
 """Functions that convert each parameter of a URL. They raise ValueError."""
@@ -74,7 +76,7 @@ def _directory_of(url: URL) -> str:
     """Return the absolute path in the URL; "" if it has none. SQLAlchemy has removed the first slash of the path."""
     if url.username or url.password or url.port or url.host not in (None, "localhost"):
         raise ArgumentError(
-            f"{url} must name the directory of this machine's node with three slashes, as in geraft:///srv/shop/n1"
+            f"{url} must name the directory of this machine's node with three slashes, as in {url.drivername}:///srv/n1"
         )
     path = url.database or ""
     if make_url("geraft:///%20").database != " ":  # SQLAlchemy decodes the path only from 2.1 on
@@ -88,6 +90,13 @@ class LocalPool(QueuePool):
 
     def __init__(self, creator: Any, pool_size: int = 10, max_overflow: int = 90, **options: Any) -> None:
         super().__init__(creator, pool_size, max_overflow, **options)
+
+
+class _Connection(RepeatingConnection, sqlite3.Connection):  # type: ignore[misc]
+    """A connection that passes the test with which listeners recognise SQLite, for example to turn foreign keys on.
+
+    It uses no code of sqlite3.Connection.
+    """
 
 
 class _Compiler(SQLiteCompiler):
@@ -161,7 +170,7 @@ class Dialect(SQLiteDialect_pysqlite):
             options.setdefault("consistency", consistency_of_databases(consistency))
         elif callable(store):
             store = store()
-        return RepeatingConnection(store, **options)
+        return _Connection(store, **options)
 
     def stop_node(self) -> None:
         """Stop using the node directory of the URL in this process, unless a Flask site has opened that directory.
@@ -202,7 +211,7 @@ class Dialect(SQLiteDialect_pysqlite):
 
     def do_execute(self, cursor: Any, statement: str, parameters: Any, context: Any = None) -> None:
         connection = cursor.connection
-        if getattr(getattr(context, "compiled", None), "locks_rows", False) and connection.in_transaction:
+        if _locks_rows(context) and connection.in_transaction:
             connection.execute(TAKE_LEASE).close()
         found = _NEEDS_NO_TRANSACTION.match(statement)
         if found and getattr(connection, "is_transaction_empty", False):
@@ -223,3 +232,30 @@ class Dialect(SQLiteDialect_pysqlite):
 
     def do_execute_no_params(self, cursor: Any, statement: str, context: Any = None) -> None:
         self.do_execute(cursor, statement, (), context)
+
+
+class SqliteDialect(Dialect):
+    """The dialect for sqlite+geraft://, whose transactions begin where those of sqlite:// do: at the first write.
+
+    Reads before it hold nothing, and each of them sees the newest commit. SAVEPOINT and with_for_update() count as
+    writes, because a transaction that has read an older version could not write any more.
+    """
+
+    supports_statement_cache = True
+
+    def do_begin(self, dbapi_connection: Any) -> None:
+        if self._mode_of.get(dbapi_connection.dbapi_connection) or self._mode:
+            super().do_begin(dbapi_connection)
+
+    def do_execute(self, cursor: Any, statement: str, parameters: Any, context: Any = None) -> None:
+        connection = cursor.connection
+        is_outside = connection.isolation_level is not None and not connection.in_transaction
+        if is_outside and _locks_rows(context):
+            connection.execute("BEGIN IMMEDIATE")
+        super().do_execute(cursor, statement, parameters, context)
+        if is_outside and parse_statement(statement).keyword == "SAVEPOINT":
+            connection.execute(TAKE_LEASE).close()
+
+
+def _locks_rows(context: Any) -> bool:
+    return getattr(getattr(context, "compiled", None), "locks_rows", False)

@@ -6,6 +6,7 @@ import contextlib
 import os
 import sqlite3
 from collections.abc import Callable, Iterator
+from functools import cached_property
 from itertools import islice
 from typing import Any, Literal
 
@@ -85,6 +86,8 @@ class DatabaseLink:
         self.directory = _directory_of(node)
         self.generation = fork_generation()
         self.keeper = Keeper(node.apply_many, node.commit)
+        self.fences: list[Callable[[], None]] = []
+        """Functions that are called before each commit of this process, and prevent it by raising an error."""
         self._session = node.session()
         self._structures = Structures.over(node)
         self._seen = 0, 0, 0
@@ -119,6 +122,13 @@ class DatabaseLink:
                     link = links[name] = made
         return link
 
+    @cached_property
+    def structures(self) -> Structures:
+        """The structures of the cluster. A call names the class of the nodes, so a placeholder takes that name."""
+        name = self.node.status(timeout_seconds=CALL_SECONDS).app.removeprefix("object ")
+        kind: type[Structures] = type(name, (Structures,), {})
+        return kind.over(self.node).with_options(timeout_seconds=CALL_SECONDS)
+
     # Reading
 
     @property
@@ -131,7 +141,7 @@ class DatabaseLink:
             return
         asked = present_request().asked if consistency == "request" else set()
         if self not in asked:
-            with _translating_errors():
+            with translating_errors():
                 self._query()
             asked.add(self)
 
@@ -169,7 +179,7 @@ class DatabaseLink:
         if not has_asked and not self.seen_version:
             if file.begin(1):
                 return
-            with _translating_errors():
+            with translating_errors():
                 self._query()
         generation, version, entry_index = self._seen
         attempts = 0
@@ -178,12 +188,12 @@ class DatabaseLink:
                 raise Unavailable(f"the node of this machine has not reached version {version} of the database in time")
             if attempts:  # another node has answered, or the cluster was restored and has lower versions
                 Waiter().wait(min(POLL_SECONDS * attempts, CATCH_UP_SECONDS / 4))
-                with _translating_errors():
+                with translating_errors():
                     self._query()
                 if self._seen[0] > generation:
                     generation, version, entry_index = self._seen
             attempts += 1
-            with _translating_errors(), contextlib.suppress(ReadTimeout):
+            with translating_errors(), contextlib.suppress(ReadTimeout):
                 self._query(seconds=CATCH_UP_SECONDS, consistency="stale", min_index=entry_index)
 
     # Writing
@@ -208,7 +218,7 @@ class DatabaseLink:
                 reply = self._write(Kind.ACQUIRE, lease, self._description)
             return if_final(reply)
 
-        with _translating_errors():
+        with translating_errors():
             reply, until = if_final(self._write(Kind.ACQUIRE, lease, self._description)), 0.0
             while reply is None and timeout_seconds and until < deadline:
                 until = deadline if read_version is None else min(deadline, monotonic() + OUTDATED_SECONDS)
@@ -225,7 +235,7 @@ class DatabaseLink:
         """
         deadline = monotonic() + FIRST_LEVEL_SECONDS
         while self._feature_level < DATABASES_LEVEL:
-            with _translating_errors():
+            with translating_errors():
                 self._query()
             if self._feature_level > 1 or monotonic() > deadline:
                 break
@@ -265,6 +275,8 @@ class DatabaseLink:
 
         def send(staged_count: int, deltas: bytes) -> Reply:
             body = COMMIT_HEAD.pack(base.version, base.token, file.page_count, staged_count) + deltas
+            for fence in self.fences.copy():
+                fence()
             commits = present_request().commits
             commits.add(lease.token)
             try:
@@ -278,7 +290,7 @@ class DatabaseLink:
                 commits.discard(lease.token)
             return reply
 
-        with _translating_errors():
+        with translating_errors():
             reply = None
             if is_small:
                 with contextlib.suppress(CommandTooLarge):
@@ -322,7 +334,7 @@ def _lease_lost() -> TransactionAborted:
 
 
 @contextlib.contextmanager
-def _translating_errors() -> Iterator[None]:
+def translating_errors() -> Iterator[None]:
     """Convert geraft's errors to those of sqlite3. Use it only for calls that commit nothing, so that an unknown
     outcome does not matter.
     """

@@ -20,7 +20,7 @@ from geraft.names import check_id
 from geraft.node.opened_node import OpenedNode
 from geraft.node.url_marker import URL_MARKER, create_url_marker
 from geraft.simple import SimpleRaftApp
-from geraft.sites import NODE_FINDERS, Site, SiteNode, members_in
+from geraft.sites import NODE_FINDERS, Site, SiteNode, members_in, read_setting
 from geraft.storage.identity_file import read_identity
 from geraft.storage.store_lock import is_held
 from geraft.structures import Structures
@@ -50,6 +50,7 @@ class UrlNode(NamedTuple):
     id: str = ""
     members: str = ""
     tls: str = ""
+    role: str = ""
 
     def get(self) -> SiteNode:
         """Return the node, which is opened once per process. If a web site in this process uses the directory, that
@@ -94,6 +95,7 @@ class UrlNode(NamedTuple):
             self.id or os.environ.get("GERAFT_ID", ""),
             members_in(listed) if listed else None,
             tls_dir=self.tls or os.environ.get("GERAFT_TLS_DIR", ""),
+            role=self.role or read_setting("ROLE", os.environ.get("GERAFT_ROLE")) or "",
             setting_format="the URL parameter id",
         )
         names = self._file_names()
@@ -117,8 +119,8 @@ class UrlNode(NamedTuple):
         if site.members or read_identity(storage.path) is None:
             return _node_of(site.open())
         # Without a list the stored members apply. A list of this node alone could replace them.
-        options: dict[str, Any] = {"id": site.node_id(), "tls": site.tls_dir or None, "any_port": True}
-        return _node_of(opening.open(self.directory, site.app, **options))
+        options: dict[str, Any] = {"id": site.node_id(), "tls": site.tls_dir or None, "role": site.role}
+        return _node_of(opening.open(self.directory, site.app, any_port=True, **options))
 
     def _class(self) -> Any:
         if not self.app:

@@ -12,6 +12,7 @@ from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
+import apsw
 import pytest
 
 from geraft.db.adapter import Cursor, Row, SqliteConnection
@@ -401,7 +402,37 @@ def test_invalid_argument_creates_no_file(options: dict[str, Any], tmp_path: Pat
     assert list(tmp_path.iterdir()) == []
 
 
-@pytest.mark.parametrize("method", ["blobopen", "deserialize", "load_extension", "enable_load_extension"])
+@pytest.mark.parametrize("method", ["blobopen", "deserialize"])
 def test_missing_feature_raises_not_supported(method: str) -> None:
     with closing(SqliteConnection(":memory:")) as db, pytest.raises(sqlite3.NotSupportedError):
         getattr(db, method)("x")
+
+
+def test_extension_is_loaded_only_while_that_is_enabled() -> None:
+    path = str(next(Path(apsw.__file__).parent.rglob("rot13.*")))
+    with closing(SqliteConnection(":memory:")) as db:
+        with pytest.raises(sqlite3.OperationalError, match="not authorized"):
+            db.load_extension(path)
+        db.enable_load_extension(True)
+        db.load_extension(path)
+        assert db.execute("SELECT rot13('abc')").fetchall() == [("nop",)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("declared", ["", "TEXT", "NUMERIC"])
+def test_lists_beyond_the_limit_of_parameters_mean_the_same_as_short_ones(declared: str) -> None:
+    stored = [1, "2", 2.5, 0.1 + 0.2, 1e-300, float("inf"), -(2**63), "it's", "') OR 1 --", "?", "ü", b"\0?", 9, None]
+    wanted = ["1", 2, True, *stored[2:-2], None]
+    with closing(SqliteConnection(":memory:")) as db:
+        db.execute(f"CREATE TABLE t (v {declared})")
+        db.executemany("INSERT INTO t VALUES (?)", [[value] for value in stored])
+
+        def found(values: list[Any]) -> list[Any]:
+            marks = ", ".join("?" * len(values))
+            sql = f"SELECT ?, '(?, ?)', v FROM t /* ? */ WHERE v IN ({marks}) OR v IN (?, ?) ORDER BY ?, rowid LIMIT ?"
+            return db.execute(sql, ["first", *values, "a\0b", 7, 3, 99]).fetchall()
+
+        assert len(found(wanted)) >= 10
+        assert found([*wanted, *range(100, 250_000)]) == found(wanted)
+        with pytest.raises(sqlite3.OperationalError, match="too many SQL variables"):
+            db.execute(f"SELECT 1 IN ({','.join('?' * 40_001)})", [1] * 40_000)

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import itertools
 import sqlite3
+import subprocess
+import sys
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -60,8 +63,9 @@ def make_engine(store: Structures) -> Iterator[MakeEngine]:
     """Makes engines for the database of this test, in which the accounts 1 and 2 have 100 cents."""
     name, engines = f"test{next(NUMBERS)}", []
 
-    def make(query: str = "", **options: Any) -> sa.Engine:
-        engines.append(sa.create_engine(f"geraft://?database={name}&{query}", connect_args={"store": store}, **options))
+    def make(query: str = "", scheme: str = "geraft", **options: Any) -> sa.Engine:
+        url = f"{scheme}://?database={name}&{query}"
+        engines.append(sa.create_engine(url, connect_args={"store": store}, **options))
         return engines[-1]
 
     with make().begin() as connection:
@@ -341,7 +345,8 @@ def test_batch_operation_is_atomic_and_seen_by_autogenerate(engine: sa.Engine) -
 
 ENVIRONMENT = """
 from alembic import context
-with context.config.attributes["engine"].connect() as connection:
+from geraft.db import migration_lock
+with context.config.attributes["engine"].connect() as connection, migration_lock(connection):
     context.configure(connection, transactional_ddl=context.config.attributes["transactional_ddl"])
     with context.begin_transaction():
         context.run_migrations()
@@ -370,3 +375,77 @@ def test_failed_migration_leaves_nothing_behind(
     assert sorted(set(sa.inspect(engine).get_table_names()) - Base.metadata.tables.keys()) == kept
     if kept:
         assert run(engine, "SELECT * FROM alembic_version") == ["first"]
+
+
+def test_alembic_applies_each_migration_once_if_two_processes_start_together(tmp_path: Path) -> None:
+    (tmp_path / "n1").mkdir()
+    (tmp_path / "env.py").write_text(ENVIRONMENT)
+    (tmp_path / "versions").mkdir()
+    slow = MIGRATION.replace("    op.", "    import time; time.sleep(1)  # lets the other process plan\n    op.")
+    (tmp_path / "versions" / "first.py").write_text(slow.format("first", None))
+    upgrade = """
+import sys, sqlalchemy, alembic.command, alembic.config
+engine = sqlalchemy.create_engine(f"sqlite+geraft://{sys.argv[1]}/n1")
+config = alembic.config.Config(attributes={"engine": engine, "transactional_ddl": None})
+config.set_main_option("script_location", sys.argv[1])
+alembic.command.upgrade(config, "head")
+"""
+    processes = [subprocess.Popen([sys.executable, "-c", upgrade, tmp_path]) for _ in range(2)]
+    assert [process.wait(100) for process in processes] == [0, 0]
+
+
+# sqlite+geraft://
+
+
+@pytest.mark.parametrize("scheme", ["geraft", "sqlite+geraft"])
+def test_listener_that_checks_the_class_turns_foreign_keys_on(make_engine: MakeEngine, scheme: str) -> None:
+    engine = make_engine(scheme=scheme)
+
+    @sa.event.listens_for(engine, "connect")
+    def enforce(connection: Any, _: object) -> None:
+        if isinstance(connection, sqlite3.Connection):
+            connection.execute("PRAGMA foreign_keys = ON")
+
+    with pytest.raises(IntegrityError):
+        run(engine, "INSERT INTO card VALUES (1, 99)")
+
+
+def test_reads_before_the_first_write_hold_nothing_and_see_each_commit(make_engine: MakeEngine) -> None:
+    engine = make_engine("idle_seconds=0.05", "sqlite+geraft")
+    assert (engine.url.get_backend_name(), engine.name) == ("sqlite", "sqlite")
+    with Session(engine) as session:
+        account = session.get_one(Account, 1)
+        assert not session.connection().connection.dbapi_connection.in_transaction
+        run(make_engine(), "UPDATE account SET cents = 5")
+        assert session.scalar(sa.select(sa.func.sum(Account.cents))) == 10
+        account.cents = 7
+        session.commit()
+    assert balances(make_engine()) == [7, 5]
+
+
+def test_writes_of_a_session_are_one_transaction(make_engine: MakeEngine) -> None:
+    with Session(make_engine(scheme="sqlite+geraft")) as session:
+        session.execute(sa.update(Account).values(cents=1))
+        with session.begin_nested():
+            session.add(Account(id=3, cents=3))
+        assert not is_lease_free(make_engine)
+    assert balances(make_engine()) == [100, 100]
+
+
+@pytest.mark.parametrize("style", ["write", "lock", "savepoint", "open result", "immediate"])
+def test_concurrent_sessions_never_fail_for_contention(make_engine: MakeEngine, style: str) -> None:
+    engine = make_engine("transaction_mode=immediate" * (style == "immediate"), "sqlite+geraft")
+    many = sa.text("WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 999) SELECT i FROM n, account")
+
+    def deposit(_: int) -> None:
+        with Session(engine) as session, session.begin(), ExitStack() as stack:
+            if style == "savepoint":
+                stack.enter_context(session.begin_nested())
+            if style == "open result":
+                stack.enter_context(session.execute(many)).fetchone()
+            account = session.get_one(Account, 1, with_for_update=style == "lock")
+            account.cents = (Account.cents if style in ("write", "open result") else account.cents) + 1
+
+    with ThreadPoolExecutor(8) as pool:
+        list(pool.map(deposit, range(24)))
+    assert balances(engine) == [124, 100]

@@ -117,6 +117,16 @@ class SqliteConnection(BaseConnection):
         self._check_usable()
         self._trace = trace_callback
 
+    # Extensions
+
+    @in_turn
+    def enable_load_extension(self, enable: bool, /) -> None:
+        self._check_usable()
+        self._db.enable_load_extension(bool(enable))
+
+    def load_extension(self, name: str, /, *, entrypoint: str | None = None) -> None:
+        self._define(self._db.load_extension, name, entrypoint)
+
     # Settings and state
 
     @property
@@ -202,7 +212,7 @@ class SqliteConnection(BaseConnection):
         with tempfile.TemporaryDirectory(dir=self._spill_directory) as directory:
             path = os.path.join(directory, "backup.sqlite3")
             call_translating(self._run, partial(copy_to_file, self._db, name, path), "")
-            if isinstance(target, sqlite3.Connection):
+            if not isinstance(target, SqliteConnection):
                 with closing(sqlite3.connect(path)) as copy:
                     copy.backup(target, pages=pages, progress=progress, sleep=sleep)
                 return
@@ -223,13 +233,6 @@ class SqliteConnection(BaseConnection):
 
     def deserialize(self, *arguments: object, **options: object) -> NoReturn:
         raise sqlite3.NotSupportedError("deserialize() is not supported: it would detach the connection from its file")
-
-    def enable_load_extension(self, enable: bool, /) -> None:
-        if enable:
-            self.load_extension()
-
-    def load_extension(self, *arguments: object, **options: object) -> NoReturn:
-        raise sqlite3.NotSupportedError("SQLite extensions are not supported: define functions with create_function()")
 
     def __reduce__(self) -> Any:
         raise TypeError(f"cannot pickle '{type(self).__name__}' object")

@@ -19,7 +19,7 @@ from geraft.db.adapter.callbacks import Tracer
 from geraft.db.adapter.errors import copy_error, translate_error
 from geraft.db.adapter.row import standard_cursor
 from geraft.db.adapter.spill import SpilledRows
-from geraft.db.adapter.statements import ParsedStatement, parse_statement, split_script
+from geraft.db.adapter.statements import PARAMETERS_MAX, ParsedStatement, inline_lists, parse_statement, split_script
 from geraft.db.adapter.turns import Turns, in_turn
 from geraft.db.adapter.values import (
     Converters,
@@ -110,6 +110,8 @@ class Cursor:
             self._refusal = _RECURSIVE_USE
             statement = parse_statement(sql)
             bindings = adapt_parameters(parameters)
+            if len(bindings) > PARAMETERS_MAX and isinstance(bindings, list | tuple):
+                statement, bindings = inline_lists(statement, list(bindings))
             if connection._open_cursors:
                 connection._prepare_for_statement()
             if statement.is_dml and connection._needs_implicit_begin():

@@ -30,7 +30,8 @@ _CLASS_OF_CODE: dict[int, type[sqlite3.Error]] = {
     ),
 }
 _CODE_OF_CLASS: dict[type[BaseException], int] = {
-    type(apsw.exception_for(code)): code for code in range(apsw.SQLITE_ERROR, apsw.SQLITE_NOTADB + 1)
+    **{type(apsw.exception_for(code)): code for code in range(apsw.SQLITE_ERROR, apsw.SQLITE_NOTADB + 1)},
+    apsw.ExtensionLoadingError: apsw.SQLITE_ERROR,
 }
 _BINDING_COUNT = re.compile(r"  (The current statement uses \d+)( and there are \d+ supplied\.).*")
 

@@ -5,8 +5,14 @@ from __future__ import annotations
 import re
 import sqlite3
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import lru_cache
+from typing import Any
+
+import apsw
+
+PARAMETERS_MAX = 32_766
+"""The limit that is compiled into APSW's SQLite. Debian's SQLite allows 250,000 parameters."""
 
 _LONGEST_CACHED_SQL = 16_384
 
@@ -17,6 +23,10 @@ _WORD = re.compile(r"[\w$]*")
 _SEMICOLON_OR_QUOTED = re.compile(
     rf"""; | '[^']*'? | "[^"]*"? | `[^`]*`? | \[[^\]]*\]? | {_COMMENT} | (?:[@:\#]|\$(?<![\w$]\$))\w+\([^\s)]*""",
     re.DOTALL | re.VERBOSE,
+)
+# A list of two or more parameters, a single one, or a token that can contain a question mark.
+_PARAMETERS_OR_QUOTED = re.compile(
+    rf"(?P<list> \( \s*\?\s* (?: ,\s*\?\s* )++ \) ) | \?\d* | {_SEMICOLON_OR_QUOTED.pattern}", re.DOTALL | re.VERBOSE
 )
 _RETURNING = re.compile(r"\bRETURNING\b", re.IGNORECASE)
 _BEFORE_TRIGGER = {"EXPLAIN", "QUERY", "PLAN", "CREATE", "TEMP", "TEMPORARY"}
@@ -42,6 +52,35 @@ def parse_statement(sql: str) -> ParsedStatement:
     if not isinstance(sql, str):
         raise TypeError(f"the SQL statement must be str, not {type(sql).__name__}")
     return _parse_cached(sql) if len(sql) <= _LONGEST_CACHED_SQL else _parse(sql)
+
+
+def inline_lists(statement: ParsedStatement, values: list[Any]) -> tuple[ParsedStatement, list[Any]]:
+    """Replace the parameters in lists such as `(?, ?)` by literals. Return the statement and the remaining values.
+
+    A literal in a list means the same as a parameter, which does not hold everywhere: consider `ORDER BY 1`. If the
+    question marks do not match the values one by one, both are returned unchanged, for SQLite to reject.
+    """
+    parts: list[str] = []
+    bound: list[Any] = []
+    end = used = 0
+    for token in _PARAMETERS_OR_QUOTED.finditer(statement.sql):
+        if token["list"] or token[0] == "?":
+            count = token[0].count("?")
+            taken, used = values[used : used + count], used + count
+            if token["list"] and all(map(_has_literal, taken)):
+                parts += statement.sql[end : token.start()], f"({','.join(map(apsw.format_sql_value, taken))})"
+                end = token.end()
+            else:
+                bound += taken
+    if used != len(values):
+        return statement, values
+    return replace(statement, sql="".join(parts) + statement.sql[end:]), bound
+
+
+def _has_literal(value: object) -> bool:
+    if isinstance(value, int):
+        return type(value) in (int, bool) and -(2**63) <= value < 2**63
+    return value is None or type(value) in (float, bytes) or (isinstance(value, str) and "\0" not in value)
 
 
 def split_script(script: str) -> Iterator[ParsedStatement]:

@@ -1,0 +1,92 @@
+"""migration_lock: one process at a time migrates, and an earlier holder commits nothing more (rule 28)."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from typing import Any
+
+import pytest
+
+from geraft.db import Connection, Locked, TransactionAborted, migration_lock
+from geraft.db.link import DatabaseLink
+from geraft.errors import ConfigError
+from geraft.pages.commands import Kind
+
+pytestmark = pytest.mark.slow  # the first test starts a node
+
+Connect = Callable[..., Connection]
+
+
+def lose_lock(link: DatabaseLink) -> None:
+    """End the claim in the cluster, as the expiry of its lease does."""
+    lease = link.structures.rlock(f"geraft migrations of {link.name}")._lease()
+    link.structures.claim_end(lease.name, lease.claim, False)
+
+
+def value_under_lock(connection: Connection, timeout: float = 30.0) -> Any:
+    with migration_lock(connection, timeout):
+        return connection.execute("SELECT v FROM t").fetchone()[0]
+
+
+def test_rule_28_second_holder_reads_only_after_the_first_has_ended(connect: Connect) -> None:
+    first = connect()
+    first.execute("PRAGMA user_version = 7")
+    with ThreadPoolExecutor(1) as pool:
+        with migration_lock(first), migration_lock(first):
+            with pytest.raises(Locked, match="another process has been migrating"):
+                pool.submit(value_under_lock, connect(), 0.1).result()
+            second = pool.submit(value_under_lock, connect())
+            first.execute("UPDATE t SET v = 1")
+        assert second.result() == 1
+    assert first.execute("PRAGMA user_version").fetchall() == [(7,)]
+
+
+def test_rule_28_process_that_has_lost_the_lock_commits_nothing_more(connect: Connect) -> None:
+    first = connect()
+    with migration_lock(first):
+        first.execute("UPDATE t SET v = 1")
+        lose_lock(first._link)
+        for connection in first, connect():
+            with pytest.raises(TransactionAborted, match="lost the lock for migrations"):
+                connection.execute("UPDATE t SET v = 2")
+    first.execute("UPDATE t SET v = v + 10")
+    assert first.execute("SELECT v FROM t").fetchall() == [(11,)]
+
+
+def test_rule_28_commit_that_was_delayed_past_the_next_holders_plan_is_rejected(
+    connect: Connect, store: Any, name: str
+) -> None:
+    first, second, planned = connect(), connect(), []
+    second._link = DatabaseLink(store.node, name)  # as in another process
+
+    def suspend() -> None:
+        """Let lock and write lease expire after the check, and let the next holder read."""
+        first._link.fences.clear()
+        lose_lock(first._link)
+        assert first._lease is not None
+        first._link.keeper.forget(first._lease)
+        first._link._write(Kind.RELEASE, first._lease)
+        with ThreadPoolExecutor(1) as pool:
+            planned.append(pool.submit(value_under_lock, second).result())
+        first._link.fences.extend(checks)
+
+    with migration_lock(first):
+        checks = first._link.fences.copy()
+        first._link.fences.append(suspend)
+        with pytest.raises(TransactionAborted):
+            first.execute("UPDATE t SET v = 1")
+    assert planned == [0]
+    assert second.execute("SELECT v FROM t").fetchall() == [(0,)]
+
+
+def test_lock_does_nothing_for_other_databases_and_rejects_other_objects(connect: Connect) -> None:
+    with closing(sqlite3.connect(":memory:")) as plain, migration_lock(plain):
+        assert plain.execute("SELECT 1").fetchall() == [(1,)]
+    writer = connect()
+    writer.execute("BEGIN IMMEDIATE")
+    for wrong in writer, "geraft://":
+        with pytest.raises(ConfigError, match="needs a connection"), migration_lock(wrong):
+            pass
