@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
+from contextlib import suppress
 from ipaddress import ip_address
 from typing import Any
 
@@ -21,6 +22,8 @@ BACKEND = "geraft_django.cache.GeraftCache"
 OPTIONS = ("MAX_ENTRIES", "CULL_FREQUENCY", "TIMEOUT_SECONDS", "CONSISTENCY")
 """Options of a cache."""
 SESSIONS_IN_A_CACHE = "django.contrib.sessions.backends.cache"
+LOCAL_BACKENDS = ("locmem.LocMemCache", "filebased.FileBasedCache", "backends.file", "backends.sqlite3")
+"""Endings of the names of Django's backends for caches, sessions and databases that keep their data on one machine."""
 
 
 def check_settings(app_configs: Any, **_: Any) -> list[CheckMessage]:
@@ -32,6 +35,8 @@ def check_settings(app_configs: Any, **_: Any) -> list[CheckMessage]:
     return [
         *_node(given),
         *_directory(given.directory),
+        *_variables(given),
+        *_local_state(given),
         *_caches(),
         *_databases(),
         *_sessions(),
@@ -60,7 +65,7 @@ def _node(given: SiteSettings) -> Iterator[CheckMessage]:
                 hint=f"Make it a subclass of geraft.structures.Structures: class {type(made).__name__}(Structures).",
                 id="geraft.E003",
             )
-        if not isinstance(made, Structures) and _database_entries():
+        if not isinstance(made, Structures) and database_entries():
             yield Error(options.NO_STRUCTURES.format(type(made).__name__), id="geraft.E009")
         id = site.id or next(iter(site.members or ()), "") or site.node_id()  # the settings must fit any machine
         RaftNode(
@@ -117,6 +122,34 @@ def _this_machine(site: Site) -> Iterator[CheckMessage]:
         )
 
 
+def _variables(given: SiteSettings) -> Iterator[CheckMessage]:
+    """Warn about variables that have no effect. Settings often derive DIRECTORY from its variable, so it may differ."""
+    for name, text in conf.variables().items():
+        with suppress(ConfigError):
+            if name == "DIRECTORY" or read_setting(name, text) in (None, getattr(given, name.lower())):
+                continue
+        hint = "Remove one of the two."
+        yield Warning(f"the setting GERAFT overrides the variable GERAFT_{name}", hint=hint, id="geraft.W004")
+
+
+def _local_state(given: SiteSettings) -> Iterator[CheckMessage]:
+    """Warn about data that only one machine of several would have."""
+    if len(given.members or ()) < 2 and not given.join:
+        return
+    if settings.MEDIA_ROOT and settings.STORAGES.get("default", {}).get("BACKEND", "").endswith(".FileSystemStorage"):
+        hint = 'Set the BACKEND of STORAGES["default"] to "geraft_django.storage.GeraftStorage", or use a bucket.'
+        yield Warning("files in MEDIA_ROOT stay on the machine that stored them", hint=hint, id="geraft.W005")
+    for alias, one in settings.CACHES.items():
+        if one.get("BACKEND", "").endswith(LOCAL_BACKENDS):
+            hint = f'Set its BACKEND to "{BACKEND}".'
+            yield Warning(f"each machine has its own content in the cache {alias!r}", hint=hint, id="geraft.W006")
+    default_engine = settings.DATABASES.get("default", {}).get("ENGINE", "")
+    place = default_engine if settings.SESSION_ENGINE.endswith("db") else settings.SESSION_ENGINE
+    if place.endswith(LOCAL_BACKENDS):
+        hint = 'Set SESSION_ENGINE = "geraft_django.sessions".'
+        yield Warning("each machine has its own sessions, so visitors are logged out", hint=hint, id="geraft.W007")
+
+
 def _backends() -> list[str]:
     return [one.get("BACKEND", "") for one in settings.CACHES.values()]
 
@@ -138,18 +171,24 @@ def _check_cache_option(key: str, value: Any) -> None:
         raise ConfigError(f"{value!r} applies to the whole store: set it in GERAFT")
 
 
-def _database_entries() -> dict[str, Any]:
+def database_entries() -> dict[str, Any]:
     return {alias: entry for alias, entry in settings.DATABASES.items() if entry.get("ENGINE") == options.ENGINE}
 
 
 def _databases() -> Iterator[CheckMessage]:
-    for alias, entry in _database_entries().items():
+    for alias, entry in database_entries().items():
         try:
             options.options_of(alias, entry)
             if not options.is_plain(entry):
                 options.name_of(alias, entry)
         except ImproperlyConfigured as error:
             yield Error(str(error), id="geraft.E008")
+        if entry.get("ATOMIC_REQUESTS"):
+            yield Warning(
+                f"with ATOMIC_REQUESTS for the database {alias!r}, the whole site serves one request at a time",
+                hint="Use transaction.atomic in the views that write instead.",
+                id="geraft.W008",
+            )
 
 
 def _sessions() -> Iterator[CheckMessage]:

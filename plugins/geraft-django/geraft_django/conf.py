@@ -16,19 +16,26 @@ from geraft.sites import SETTING_NAMES, HiddenText, Site, SiteSettings
 
 EXAMPLE = 'GERAFT = {"DIRECTORY": BASE_DIR / "n1"}'
 KEYS = (*SETTING_NAMES, "APP")
+ALTERNATIVES = {"MEMBERS": "JOIN", "JOIN": "MEMBERS", "TLS_DIR": "SECRET"}
 
 
 def read_settings() -> SiteSettings:
-    """Return the checked setting GERAFT. Raises ImproperlyConfigured, whose message says what to do."""
+    """Return the checked setting GERAFT, completed by the variables GERAFT_* of the environment.
+
+    Raises ImproperlyConfigured, whose message says what to do.
+    """
     given = _with_hidden_secret(getattr(settings, "GERAFT", None))
-    if not given:
+    inherited = {name: text for name, text in variables().items() if not is_overridden(name)}
+    if not given and "DIRECTORY" not in inherited:
         raise ImproperlyConfigured(f"GERAFT must be a dict in your settings, as {EXAMPLE}")
     for key in given:
         if key not in KEYS:
             near = get_close_matches(str(key).upper(), KEYS, 1)
             hint = f": did you mean {near[0]}?" if near else f"; there are {', '.join(KEYS)}"
             raise ImproperlyConfigured(f"GERAFT has no key {key!r}{hint}")
+    given |= inherited
     try:
+        SiteSettings.read(inherited)  # so that an error names the variable
         found = SiteSettings.read(given, 'GERAFT["{}"]')
     except ConfigError as error:
         raise ImproperlyConfigured(str(error)) from None
@@ -38,6 +45,18 @@ def read_settings() -> SiteSettings:
             " script that is started elsewhere would open another directory"
         )
     return found
+
+
+def variables() -> dict[str, str]:
+    """Return the settings in the environment, by their keys in GERAFT. The node itself reads the secret there."""
+    found = {name: os.environ.get(f"GERAFT_{name}", "") for name in SETTING_NAMES if name != "SECRET"}
+    return {name: text for name, text in found.items() if text}
+
+
+def is_overridden(name: str) -> bool:
+    """Return whether the setting GERAFT has a value for this key, or for the key that excludes it."""
+    given = _with_hidden_secret(getattr(settings, "GERAFT", None))
+    return any(given.get(key) not in (None, "") for key in (name, ALTERNATIVES.get(name, name)))
 
 
 def _with_hidden_secret(given: Any) -> dict[str, Any]:
@@ -67,7 +86,7 @@ def read_app() -> Callable[[], Any]:
     """
     from geraft.structures import Structures
 
-    app = settings.GERAFT.get("APP") or Structures
+    app = getattr(settings, "GERAFT", {}).get("APP") or Structures
     if isinstance(app, str):
         try:
             app = import_string(app)

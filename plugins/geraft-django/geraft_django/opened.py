@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import os
 from typing import Any, TypeVar, cast, overload
 
-from django.conf import settings
+import django
+from django.conf import ENVIRONMENT_VARIABLE, settings
 from django.core.exceptions import ImproperlyConfigured
 
 import geraft
+from geraft.node.spawning import PREPARATIONS
 from geraft.sites import OWN_WRITES, SiteSettings, consistency_of_structures
 from geraft.structures import Structures
 from geraft.web import SiteNames, Visits
 from geraft_django import conf
+from geraft_django.db import options
 
 Object = TypeVar("Object", bound=geraft.ReplicatedObject)
 
@@ -37,6 +41,8 @@ def with_call_options(given: SiteSettings, held: Any, cluster: Any) -> Any:
 
 def _open() -> Any:
     given = conf.read_settings()
+    if os.environ.get(ENVIRONMENT_VARIABLE) and django.setup not in PREPARATIONS:
+        PREPARATIONS.append(django.setup)  # the module of APP may import models
     opened = conf.site_of(given).open()
     if not isinstance(opened, geraft.ReplicatedObject):
         opened.stop()
@@ -115,6 +121,7 @@ def _program() -> str:
     Passwords are left out, because after a leak they are changed together with the key.
     """
     database = settings.DATABASES.get("default", {})
+    database = {**database, "NAME": options.given_name(database)}
     place = [str(database.get(key) or "") for key in ("ENGINE", "NAME", "HOST", "PORT", "USER")]
     place += [str((database.get("OPTIONS") or {}).get(key) or "") for key in ("options", "service")]  # select a schema
     return repr(

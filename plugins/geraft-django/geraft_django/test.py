@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import Any
 
 from geraft.testing.memory import MemoryCluster
@@ -44,5 +44,6 @@ class GeraftTestMixin:
         super().setUpClass()  # type: ignore[misc]
 
     def run(self, result: Any = None) -> Any:
-        with self.cluster.rolled_back():
+        has_cluster = hasattr(self, "cluster")  # unittest does not set a skipped class up
+        with self.cluster.rolled_back() if has_cluster else nullcontext():
             return super().run(result)  # type: ignore[misc]

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from django.conf import settings
+from django.db import transaction
 from django.http import HttpRequest, JsonResponse
 from django.urls import path
 from django.views.decorators.cache import never_cache
@@ -20,6 +22,9 @@ def ready(request: HttpRequest) -> JsonResponse:
     status, why = web.readiness(lambda: store(ReplicatedObject).node, log.warning)
     return JsonResponse(why, status=status)
 
+
+for alias in settings.DATABASES:  # with ATOMIC_REQUESTS, the page would wait for the write lease
+    transaction.non_atomic_requests(alias)(ready)
 
 app_name = "geraft"
 urlpatterns = [path("", ready, name="ready")]

@@ -13,6 +13,7 @@ from contextlib import closing, contextmanager
 from datetime import datetime
 from pathlib import Path
 from typing import Any
+from unittest import mock
 from unittest.mock import patch
 from wsgiref.util import setup_testing_defaults
 
@@ -43,7 +44,8 @@ from django.http import HttpRequest, HttpResponse
 from django.test import Client, override_settings
 from django.test.utils import CaptureQueriesContext
 from django.urls import path
-from geraft_django import store
+from geraft_django import opened, store
+from geraft_django.db import options
 
 import geraft.db
 from geraft.db.link import DatabaseLink
@@ -130,6 +132,31 @@ def test_management_commands_work_on_the_named_database(node: None, tmp_path: Pa
         call_command("inspectdb", stdout=(models := io.StringIO()))
     assert "session_key = models.CharField(primary_key=True, max_length=40)" in models.getvalue()
     assert stored("SELECT name FROM sqlite_master WHERE name = 'django_session'") == []
+
+
+@pytest.mark.parametrize("entry", [{}, {"NAME": "shop"}])
+def test_name_can_not_be_opened_as_a_file(entry: dict[str, str]) -> None:
+    with database(**entry):
+        with pytest.raises(sqlite3.OperationalError, match="unable to open"):
+            sqlite3.connect(connection.settings_dict["NAME"])
+        with pytest.raises(OSError, match="geraft db export"):
+            Path(connection.settings_dict["NAME"]).write_bytes(b"a restored backup")
+        assert connection.settings_dict["TEST"]["NAME"] == ":memory:", "pytest-django would derive a file from NAME"
+
+
+def test_identity_of_a_site_has_the_name_as_in_the_settings() -> None:
+    entry = {"ENGINE": ENGINE, "NAME": "shop"}
+    with mock.patch.dict(settings.DATABASES, default=entry):
+        before = opened._program()
+        options.prepare(entry)
+        assert opened._program() == before
+
+
+def test_health_page_does_not_wait_for_a_writer(node: None) -> None:
+    with database(ATOMIC_REQUESTS=True, OPTIONS={"timeout": 0.1}), closing(geraft.db.connect(store())) as writer:
+        writer.execute("BEGIN IMMEDIATE")
+        with override_settings(ROOT_URLCONF="geraft_django.urls"):
+            assert Client().get("/").status_code == 200
 
 
 def test_cursor_has_the_placeholders_and_types_of_django(counter: None) -> None:

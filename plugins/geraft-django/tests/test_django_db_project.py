@@ -45,6 +45,7 @@ GERAFT = {"DIRECTORY": Path(__file__).with_name("n1"), "MEMBERS": {"n1": os.envi
 DATABASES = {
     "default": {"ENGINE": "geraft_django.db", "OPTIONS": {"idle_seconds": 30}, "TEST": {"NAME": os.getenv("FILE")}},
     "reports": {"ENGINE": "geraft_django.db", "NAME": "default", "TEST": {"MIRROR": "default"}},
+    "archive": {"ENGINE": "geraft_django.db"},
 }
 """,
     "patching.py": "from gevent import monkey; monkey.patch_all()",
@@ -84,16 +85,32 @@ if os.getenv("QUERY_AT_IMPORT"):
     connections.close_all()
 """,
     "shop/tests.py": """
-import sqlite3, sys
+import sys, unittest
+from concurrent.futures import ThreadPoolExecutor
 from urllib.request import urlopen
 from django.db import connection
 from django.test import LiveServerTestCase, TestCase
+from geraft_django.test import GeraftTestMixin
 from shop.models import Order
+import apsw
+
+@unittest.skip("a skipped class is not set up")
+class Skipped(GeraftTestMixin, TestCase):
+    def test_nothing(self):
+        self.fail()
 
 class Models(TestCase):
+    databases = {"default", "archive"}
+
     def test_order(self):
         self.assertEqual(self.client.get("/order").content, b"1")
-        self.assertIs(type(connection.connection), sqlite3.Connection)
+        self.assertEqual(Order.objects.using("archive").count(), 0)
+        (version,) = connection.cursor().execute("SELECT sqlite_version()").fetchone()
+        self.assertEqual(version, apsw.sqlite_lib_version())
+        if connection.is_in_memory_db():
+            connection.close()  # has no effect, as with Django's backend
+            self.assertEqual(ThreadPoolExecutor().submit(Order.objects.count).result(), 0)
+            self.assertEqual(Order.objects.count(), 1)
 
 class Live(LiveServerTestCase):
     host = "127.0.0.1"
@@ -131,13 +148,44 @@ def manage(*arguments: str, **variables: str) -> str:
         (1, {}),
         (2, {"FILE": "tests.sqlite3"}),
         pytest.param(1, {"FILE": "tests"}, marks=pytest.mark.long),
-        pytest.param(2, {}, marks=pytest.mark.long),
+        (2, {}),
         pytest.param(2, {"START": "spawn"}, marks=pytest.mark.long),
     ],
 )
 def test_tests_of_a_project_need_no_node(project: Path, processes: int, variables: dict[str, str]) -> None:
-    assert "Ran 2 tests" in manage("test", f"--parallel={processes}", **variables)
+    (project / "temporary").mkdir()
+    output = manage("test", f"--parallel={processes}", TMPDIR=str(project / "temporary"), **variables)
+    assert "Ran 3 tests" in output
+    assert "OK (skipped=1)" in output
     assert not (project / "n1").exists()
+    assert [*project.glob("*.sqlite3*"), *project.glob("temporary/geraft-*")] == []
+
+
+SLOW_MIGRATION = """
+import time
+from django.db import migrations
+
+class Migration(migrations.Migration):
+    operations = [
+        migrations.RunSQL("CREATE TABLE once (x)"),
+        migrations.RunPython(lambda *_: time.sleep(2)),  # lets the other command plan
+    ]
+"""
+
+
+def test_migrate_runs_in_several_processes_at_once_beside_a_node_process(project: Path) -> None:
+    """The class of APP imports models, so the node process has to set Django up."""
+    (project / "shop/migrations").mkdir()
+    (project / "shop/migrations/__init__.py").touch()
+    (project / "shop/migrations/0001_initial.py").write_text(SLOW_MIGRATION)
+    state = "import shop.models\nfrom geraft.structures import Structures\nclass Shop(Structures): pass"
+    (project / "shop/state.py").write_text(state)
+    (project / "settings.py").write_text(FILES["settings.py"] + "GERAFT['APP'] = 'shop.state.Shop'")
+    with ThreadPoolExecutor(3) as pool:
+        outputs = list(pool.map(lambda _: manage("migrate", GERAFT_ROLE="spawn"), range(3)))
+    assert sorted("Applying shop.0001_initial... OK" in output for output in outputs) == [False, False, True]
+    manage("geraft", "log", "dump", GERAFT_ROLE="spawn")  # waits until the node process has ended
+    assert "no process uses it" in (project / "n1/node.log").read_text()
 
 
 @contextmanager

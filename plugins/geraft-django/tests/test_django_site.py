@@ -19,7 +19,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.management import ManagementUtility
 from django.test import Client, SimpleTestCase, override_settings
 from django.views.debug import ExceptionReporter
-from geraft_django import signals, store
+from geraft_django import conf, signals, store
 from geraft_django.test import GeraftTestMixin
 
 import geraft.signals
@@ -227,6 +227,41 @@ def test_command_uses_the_members_in_the_settings_and_reports_errors_there(
     with override_settings(GERAFT={**GOOD, **changed}), pytest.raises(SystemExit) as ended:
         ManagementUtility(["manage.py", "geraft", "status", "--check"]).execute()
     assert expected in f"{ended.value.code}\n{capfd.readouterr().err}"
+
+
+def test_variables_complete_the_settings(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, value in {"DIRECTORY": "/srv/n1", "MEMBERS": "n1=127.0.0.1:1,n2=127.0.0.1:2", "ID": "n1"}.items():
+        monkeypatch.setenv(f"GERAFT_{name}", value)
+    members = {"n1": "127.0.0.1:1", "n2": "127.0.0.1:2"}
+    for given, expected, warnings in (
+        ({}, ("/srv/n1", members), []),
+        ({"DIRECTORY": "/srv/n2", "MEMBERS": None}, ("/srv/n2", members), []),
+        ({"MEMBERS": members}, ("/srv/n1", members), []),
+        ({"MEMBERS": "n1=127.0.0.1:1"}, ("/srv/n1", {"n1": "127.0.0.1:1"}), ["geraft.W004"]),
+        ({"JOIN": "127.0.0.1:2", "LISTEN": "127.0.0.1:1"}, ("/srv/n1", None), ["geraft.W004"]),
+    ):
+        with override_settings(GERAFT=given):
+            found = conf.read_settings()
+            assert (found.directory, found.members) == expected
+            assert [one.id for one in run_checks(tags=["geraft"])] == warnings
+    monkeypatch.setenv("GERAFT_ROLE", "leader")
+    assert [one.msg.partition(":")[0] for one in run_checks(tags=["geraft"])] == ["GERAFT_ROLE"]
+
+
+@pytest.mark.filterwarnings("ignore:Overriding setting DATABASES")  # only the checks read it
+@pytest.mark.parametrize(
+    ("changed", "expected"),
+    [
+        ({"MEDIA_ROOT": "/srv/media"}, "geraft.W005"),
+        ({"CACHES": {"default": {"BACKEND": "django.core.cache.backends.locmem.LocMemCache"}}}, "geraft.W006"),
+        ({"SESSION_ENGINE": "django.contrib.sessions.backends.file"}, "geraft.W007"),
+        ({"DATABASES": {"default": {"ENGINE": "geraft_django.db", "ATOMIC_REQUESTS": True}}}, "geraft.W008"),
+    ],
+)
+def test_checks_warn_about_what_does_not_suit_several_machines(changed: dict[str, Any], expected: str) -> None:
+    for members, warnings in ("n1=127.0.0.1:1", {expected} & {"geraft.W008"}), ("n1=127.0.0.1:1,n2=n2:2", {expected}):
+        with override_settings(GERAFT={**GOOD, "MEMBERS": members}, **changed):
+            assert {one.id for one in run_checks(tags=["geraft"])} == warnings
 
 
 README = (Path(__file__).resolve().parents[1] / "README.md").read_text()

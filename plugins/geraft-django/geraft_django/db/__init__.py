@@ -2,9 +2,10 @@
 
     DATABASES = {"default": {"ENGINE": "geraft_django.db"}}
 
-base      DatabaseWrapper, which Django loads, and the scope of a request
-options   NAME and OPTIONS of an entry of DATABASES
-pool      connections that are kept for later requests
-creation  test databases, which are plain SQLite
-client    manage.py dbshell
+base       DatabaseWrapper, which Django loads, and the scope of a request
+options    NAME and OPTIONS of an entry of DATABASES
+pool       connections that are kept for later requests
+migrating  the lock around manage.py migrate
+creation   test databases, which are local files
+client     manage.py dbshell
 """

@@ -6,8 +6,7 @@ import sqlite3
 from collections.abc import Iterable
 from contextlib import closing
 from functools import cached_property, partial
-from types import ModuleType
-from typing import Any
+from typing import Any, TypeVar
 
 import django
 from django.core.exceptions import ImproperlyConfigured
@@ -34,13 +33,17 @@ except ImportError as error:
     raise ImproperlyConfigured(f"{options.ENGINE} needs APSW: install geraft-django with its extra db") from error
 
 import geraft.db
+from geraft.db.adapter import SqliteConnection
+from geraft_django.db import migrating  # noqa: F401  # wraps the command
 from geraft_django.db.pool import PooledConnection
+
+AnyConnection = TypeVar("AnyConnection", bound=SqliteConnection)
 
 
 class DatabaseFeatures(features.DatabaseFeatures):  # type: ignore[misc]
     """Feature flags for the SQLite version that geraft.db uses.
 
-    Django derives some flags from the SQLite of the standard library, which this backend uses only for test databases.
+    Django derives some flags from the SQLite of the standard library, which this backend does not use.
     """
 
     @cached_property
@@ -67,8 +70,9 @@ class DatabaseOperations(operations.DatabaseOperations):  # type: ignore[misc]
 
 
 class DatabaseWrapper(base.DatabaseWrapper):  # type: ignore[misc]
-    """Django's backend for SQLite on a database of the cluster. For a test database it behaves like its base class."""
+    """Django's backend for SQLite on a database of the cluster, or on a local test database."""
 
+    Database = geraft.db
     client_class = DatabaseClient
     creation_class = DatabaseCreation
     features_class = DatabaseFeatures
@@ -77,9 +81,17 @@ class DatabaseWrapper(base.DatabaseWrapper):  # type: ignore[misc]
     _is_request_pending = False
     """Whether a request has started in this thread, and has not used the database yet."""
 
+    def __init__(self, settings_dict: dict[str, Any], *arguments: Any, **keywords: Any) -> None:
+        options.prepare(settings_dict)
+        super().__init__(settings_dict, *arguments, **keywords)
+
     @property
-    def Database(self) -> ModuleType:
-        return sqlite3.dbapi2 if options.is_plain(self.settings_dict) else geraft.db
+    def is_replicated(self) -> bool:
+        """Whether the database is in the cluster, and not a test database."""
+        return not options.is_plain(self.settings_dict)
+
+    def is_in_memory_db(self) -> bool:
+        return bool(super().is_in_memory_db()) or options.TEMPORARY_PREFIX in str(self.settings_dict["NAME"])
 
     def get_connection_params(self) -> dict[str, Any]:
         arguments = options.options_of(self.alias, self.settings_dict)
@@ -88,15 +100,17 @@ class DatabaseWrapper(base.DatabaseWrapper):  # type: ignore[misc]
         self.init_commands = tuple(filter(None, map(str.strip, arguments.pop("init_command").split(";"))))
         # Django itself checks which threads may use a connection.
         arguments |= {"detect_types": sqlite3.PARSE_DECLTYPES | sqlite3.PARSE_COLNAMES, "check_same_thread": False}
-        if options.is_plain(self.settings_dict):
+        if not self.is_replicated:
             del arguments["idle_seconds"]
-            return {**arguments, "database": self.settings_dict["NAME"], "uri": True}
+            return {**arguments, "database": self.settings_dict["NAME"]}
         return {**arguments, "name": options.name_of(self.alias, self.settings_dict)}
 
     @async_unsafe  # type: ignore[untyped-decorator]
     def get_new_connection(self, conn_params: dict[str, Any]) -> Any:
-        if options.is_plain(self.settings_dict):
-            return super().get_new_connection(conn_params)
+        if not self.is_replicated:
+            connection = PooledConnection(None, partial(self._connect_locally, **conn_params))
+            connection.prevent_reuse()
+            return connection
         try:
             store = opened.store(ReplicatedObject)
         except GeraftError as error:  # makemigrations, for one, continues after this class of error
@@ -113,7 +127,17 @@ class DatabaseWrapper(base.DatabaseWrapper):  # type: ignore[misc]
 
     def _connect(self, store: Structures, arguments: dict[str, Any]) -> geraft.db.Connection:
         consistency = consistency_of_databases(conf.read_settings().consistency)
-        connection = geraft.db.connect(store, **arguments, consistency=consistency)
+        return self._set_up(geraft.db.connect(store, **arguments, consistency=consistency))
+
+    def _connect_locally(self, database: Any, **arguments: Any) -> Any:
+        if options.is_in_memory(database) and database != ":memory:":
+            database, arguments["vfs"] = f"/{database}", "memdb"  # which the connections of a process share
+        connection = SqliteConnection(database, **arguments)
+        if options.TEMPORARY_PREFIX in str(database):
+            connection.executescript("PRAGMA synchronous = OFF; PRAGMA journal_mode = WAL")
+        return self._set_up(connection)
+
+    def _set_up(self, connection: AnyConnection) -> AnyConnection:
         try:
             _functions.register(connection)
             for command in ("PRAGMA foreign_keys = ON", "PRAGMA legacy_alter_table = OFF", *self.init_commands):
@@ -132,15 +156,13 @@ class DatabaseWrapper(base.DatabaseWrapper):  # type: ignore[misc]
         super().ensure_connection()
 
     def create_cursor(self, name: str | None = None) -> Any:
-        if isinstance(self.connection, PooledConnection):
-            return self.connection.format_cursor()
-        return super().create_cursor(name)
+        return self.connection.format_cursor()
 
     def is_usable(self) -> bool:
         """Return False if the connection has a failed transaction and so rejects all statements. Django then closes
         the connection at the end of the request."""
         # A statement would ask the leader, and block the worker while there is none.
-        return not isinstance(self.connection, PooledConnection) or self.connection.is_usable()
+        return not self.is_replicated or bool(self.connection.is_usable())
 
 
 def _on_request_started(**_: Any) -> None:

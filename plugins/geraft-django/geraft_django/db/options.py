@@ -24,6 +24,10 @@ SECONDS_MAX = 1e8
 NAME = re.compile(r"[A-Za-z0-9_-]{1,64}")
 PLAIN = "GERAFT_PLAIN_SQLITE"
 """Key that marks the settings of a test database. Django passes the settings on to the workers of parallel tests."""
+TEMPORARY_PREFIX = "geraft-test-databases-"
+"""Begins the name of the directory whose files stand for test databases in memory."""
+NO_FILE = "/dev/null/the database is in the cluster, so use manage.py geraft db export/"
+"""Prefix of NAME while the site runs. No process can open or create such a path, not even one of root."""
 NO_STRUCTURES = "databases need an APP that is Structures or a subclass, and GERAFT has a {0}: class {0}(Structures)"
 
 
@@ -36,12 +40,30 @@ def is_in_memory(name: object) -> bool:
     return isinstance(name, str) and (name == ":memory:" or "mode=memory" in name)
 
 
+def prepare(entry: dict[str, Any]) -> None:
+    """Change the entry so that other programs do not use its NAME as a file.
+
+    A backup script would copy an empty database, and pytest-django would derive the names of test files from it.
+    """
+    name = entry.get("NAME") or ""
+    if not is_plain(entry) and isinstance(name, str) and (not name or NAME.fullmatch(name)):
+        entry["NAME"] = NO_FILE + name
+    test = entry.setdefault("TEST", {})
+    test["NAME"] = test.get("NAME") or ":memory:"
+
+
+def given_name(entry: Mapping[str, Any]) -> Any:
+    """Return NAME as the settings have it."""
+    name = entry.get("NAME")
+    return name.removeprefix(NO_FILE) if isinstance(name, str) else name
+
+
 def name_of(alias: str, entry: Mapping[str, Any]) -> str:
     """Return the name of the database in the cluster. Raises ImproperlyConfigured."""
-    name = entry.get("NAME") or alias
+    name = given_name(entry) or alias
     if isinstance(name, str) and NAME.fullmatch(name):
         return name
-    if entry.get("NAME") and (isinstance(name, os.PathLike) or re.search(r"[/\\]|\.(db|sqlite3?)$", str(name))):
+    if given_name(entry) and (isinstance(name, os.PathLike) or re.search(r"[/\\]|\.(db|sqlite3?)$", str(name))):
         option = "" if alias == "default" else f" --name {shlex.quote(alias)}"
         raise ImproperlyConfigured(
             f"DATABASES[{alias!r}]: NAME is the path {str(name)!r}, and must name a database of the cluster. Remove"

@@ -1,0 +1,35 @@
+"""Runs `migrate` under the cluster's lock for migrations.
+
+Django has no hook around that command, so this module wraps its method. A command of the same name would not do: only
+one application's command is used, and the subclasses of other packages derive from Django's own.
+"""
+
+from __future__ import annotations
+
+from functools import wraps
+from typing import Any
+
+from django.core.management.commands.migrate import Command
+from django.db import connections
+
+from geraft.db import migration_lock
+
+_unlocked_handle = Command.handle
+
+
+@wraps(_unlocked_handle)
+def _handle(command: Command, *arguments: Any, **options: Any) -> Any:
+    wrapper = connections[options["database"]]
+    # Within atomic(), the plan and the migrations are one serializable transaction, which needs no lock.
+    if not getattr(wrapper, "is_replicated", False) or wrapper.in_atomic_block or _only_reports(options):
+        return _unlocked_handle(command, *arguments, **options)
+    wrapper.ensure_connection()
+    with wrapper.wrap_database_errors, migration_lock(wrapper.connection):
+        return _unlocked_handle(command, *arguments, **options)
+
+
+def _only_reports(options: dict[str, Any]) -> bool:
+    return bool(options.get("plan") or options.get("check_unapplied")) and not options.get("prune")
+
+
+Command.handle = _handle
