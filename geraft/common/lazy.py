@@ -7,11 +7,26 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
 
+def save_c_handler(number: int) -> Callable[[], object]:
+    """Return a function that restores the signal's present handler in the operating system.
+
+    A program that embeds Python, such as uWSGI, installs handlers in C. signal.getsignal does not see them, so
+    signal.signal replaces them, and can't restore them.
+    """
+    import ctypes
+
+    sigaction = ctypes.CDLL(None).sigaction
+    saved = ctypes.create_string_buffer(512)  # larger than the struct sigaction of any system
+    sigaction(number, None, saved)
+    return lambda: sigaction(number, saved, None)
+
+
 class DelayedInterrupt:
     """Delays Ctrl-C until the end of the with block.
 
     Used around imports: an interrupted import leaves a module half loaded permanently, and a notebook could not
-    continue after that. Only the default handler of SIGINT is delayed, and no other signals.
+    continue after that. Only the default handler of SIGINT is delayed, and no other signals. The C handler of a
+    program that embeds Python stays in effect.
     """
 
     def __enter__(self) -> None:
@@ -21,9 +36,16 @@ class DelayedInterrupt:
         self._delays = signal.getsignal(signal.SIGINT) is signal.default_int_handler
         if self._delays:
             try:
-                signal.signal(signal.SIGINT, self._note)
+                self._set_python_handler(self._note)
             except ValueError:  # only the main thread may set handlers, and only it is interrupted
                 self._delays = False
+
+    def _set_python_handler(self, handler: Callable[..., object]) -> None:
+        import signal
+
+        restore_c_handler = save_c_handler(signal.SIGINT)
+        signal.signal(signal.SIGINT, handler)
+        restore_c_handler()
 
     def _note(self, *_: object) -> None:
         self._interrupted = True
@@ -32,7 +54,7 @@ class DelayedInterrupt:
         if self._delays:
             import signal
 
-            signal.signal(signal.SIGINT, signal.default_int_handler)
+            self._set_python_handler(signal.default_int_handler)
             if self._interrupted:
                 raise KeyboardInterrupt
 

@@ -329,6 +329,26 @@ LISTS_THREADS = _HAS_PROC
 """Whether the system lists the threads of a process, which thread_exists requires."""
 
 
+M_ARENA_MAX = -8
+"""The parameter of glibc's mallopt that limits the number of arenas."""
+ADDRESS_BYTES_PER_ARENA = 1024**3
+
+
+def limit_malloc_arenas() -> None:
+    """If the process has a limit of address space, let glibc create one malloc arena for each GiB of that limit.
+
+    By default each new thread gets an arena, up to eight for each core, and an arena reserves 64 MiB of addresses. The
+    threads of a node would reserve about 1 GiB. Arenas that exist already remain. Does nothing without a limit, with
+    another C library, or if the user has set MALLOC_ARENA_MAX. Source: mallopt(3).
+    """
+    limit_bytes, _ = resource.getrlimit(resource.RLIMIT_AS)
+    if limit_bytes != resource.RLIM_INFINITY and "MALLOC_ARENA_MAX" not in os.environ:
+        import ctypes
+
+        with suppress(AttributeError):
+            ctypes.CDLL(None).mallopt(M_ARENA_MAX, max(1, limit_bytes // ADDRESS_BYTES_PER_ARENA))
+
+
 def thread_exists(id: int) -> bool:
     """Return whether this process has a thread with this operating system id."""
     return os.path.exists(f"/proc/self/task/{id}")

@@ -19,6 +19,9 @@ from geraft.errors import NodeStopped
 
 log = Logger(__name__)
 
+# This runs at import, because a web server starts its own threads after it has imported the site.
+platform.limit_malloc_arenas()
+
 native_lock = monkey.get_original("_thread", "allocate_lock")
 """The original `threading.Lock`, a lock of the operating system even in a monkey-patched process."""
 

@@ -132,6 +132,38 @@ def test_uwsgi_worker_stops_its_node_when_it_exits(tmp_path: Path) -> None:
         assert not re.search("Traceback|Segmentation Fault", log.read_text())
 
 
+SITE_THAT_OPENS_LATE = """
+from functools import cache
+import geraft
+from geraft.structures import Structures
+
+@cache
+def store():
+    return geraft.open("n1", Structures, id="n1", members={{"n1": "{address}"}})
+
+def app(environ, start_response):
+    geraft.MemoryStorage  # a name that is imported at its first use
+    store().dict("notes")["text"] = bytes(1_000_000)
+    start_response("200 OK", [])
+    return [b"works"]
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.interpreter
+@pytest.mark.parametrize("options", [[], ["--limit-as", "512", "-p", "3"]], ids=["no-limit", "limit-as"])
+def test_uwsgi_workers_serve_writes_and_end_at_a_stop(tmp_path: Path, options: list[str]) -> None:
+    pytest.importorskip("pyuwsgi", reason="the test runs the real server")
+    node, site = free_addresses(2)
+    (tmp_path / "opens_late.py").write_text(SITE_THAT_OPENS_LATE.format(address=node))
+    command = [*UWSGI[:2], "--http-socket", site, "--die-on-term", "--master", "--enable-threads", "--lazy-apps"]
+    with running(tmp_path, *command, "--worker-reload-mercy", "15", "-w", "opens_late:app", *options) as log:
+        wait_until_it_serves(site, log, "/")
+        with ThreadPoolExecutor(6) as visitors:
+            assert set(visitors.map(lambda _: ask(site, "GET", "/"), range(18))) == {(200, b"works")}
+    assert not re.search("Traceback|NO MERCY", log.read_text())
+
+
 @pytest.mark.long
 @pytest.mark.parametrize(
     "kind", [["-k", "sync"], ["--threads", "4"], ["-k", "gevent"]], ids=["sync", "gthread", "gevent"]

@@ -10,6 +10,7 @@ from math import inf
 from queue import Empty
 from typing import Any, Generic, TypeVar
 
+from geraft.common.lazy import save_c_handler
 from geraft.common.logs import Logger
 from geraft.errors import AnswerLost, LeaseLost, NothingHappened, OutcomeUnknown
 from geraft.structures.queueing.postponing import Postponer
@@ -200,12 +201,14 @@ class Worker(Generic[T]):
             self.stop()
 
         ours = (signal.SIGTERM, signal.SIGINT) if threading.current_thread() is threading.main_thread() else ()
+        restore_c_handler = {number: save_c_handler(number) for number in ours}
         before = {number: signal.signal(number, end) for number in ours}
         try:
             yield
         finally:
             for number, handler in before.items():
-                signal.signal(number, handler)
+                signal.signal(number, signal.SIG_DFL if handler is None else handler)  # None stands for a C handler
+                restore_c_handler[number]()
 
 
 class _Carrier:
