@@ -195,6 +195,7 @@ MAY_IMPORT: dict[str, set[str]] = {
         *("db", "errors", "files", "node", "objects", "pages", "storage.node_files", "structures", "threads"),
         *("common.forks", "common.logs", "watches.notifications"),
     },
+    "db.decimals": {"names"},
     "db.dialect": {"db", "errors", "sites"},
     "db.url_nodes": {
         *("common.logs", "db", "errors", "names", "node", "opening", "simple", "sites", "storage"),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sqlite3
 import sys
+import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
@@ -79,6 +80,7 @@ def _database_options(verb: Verb) -> Verb:
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
 @_database_options
 @click.option("--replace", "replaces", is_flag=True, help="Replace a database that has tables.")
+@click.option("--rewrite-decimals", is_flag=True, help="Correct decimals that an older SQLite has rounded differently.")
 def import_(
     file: Path,
     name: str,
@@ -86,6 +88,7 @@ def import_(
     factory: Callable[[], Any] | None,
     timeout_seconds: float,
     replaces: bool,
+    rewrite_decimals: bool,
 ) -> None:
     """Replace the content of a database of the cluster by the SQLite file FILE, in one transaction.
 
@@ -93,6 +96,9 @@ def import_(
     writers of the database wait until the import has ended, and readers see its earlier content until then.
 
     Run the import on one machine only. Writes to FILE after it was copied are not imported.
+
+    The command warns of decimal values that queries would not find, because the SQLite that wrote FILE has rounded them
+    differently.
 
     \b
     Example
@@ -105,7 +111,11 @@ def import_(
     from geraft.db import import_file
 
     with _opened(data_dir, factory, timeout_seconds, may_create=True) as store, _progress_bar() as show:
-        size_bytes = import_file(store, file, name, replace=replaces, timeout=timeout_seconds, on_progress=show)
+        options: dict[str, Any] = {"replace": replaces, "rewrite_decimals": rewrite_decimals}
+        with warnings.catch_warnings(record=True, action="always", category=UserWarning) as caught:
+            size_bytes = import_file(store, file, name, timeout=timeout_seconds, on_progress=show, **options)
+    for warning in caught:
+        click.echo(one_line(f"geraft: warning: {warning.message}"), err=True)
     click.echo(one_line(f"database {name}: imported {size_bytes} bytes from {click.format_filename(file)}"))
 
 

@@ -17,6 +17,7 @@ from typing import Any, Literal
 import apsw
 
 from geraft.db.connection import Connection
+from geraft.db.decimals import check_decimals
 from geraft.errors import Refused
 from geraft.files import new_file, sync
 from geraft.pages.deltas import PAGE_BYTES
@@ -49,6 +50,7 @@ def import_file(
     name: str = "default",
     *,
     replace: bool = False,
+    rewrite_decimals: bool = False,
     timeout: float = 30.0,
     on_progress: OnProgress | None = None,
 ) -> int:
@@ -56,14 +58,17 @@ def import_file(
 
     store, name, timeout: the same as for connect().
     replace: allow the import to overwrite a database that already has tables.
+    rewrite_decimals: correct the values in decimal and numeric columns that an older SQLite has rounded to another
+    float than geraft's SQLite does. Queries do not find such values. Without this option they cause a UserWarning.
     on_progress: a callback that receives the stages "reading", "checking", "converting" (only if the page size is not
     4096), "preparing" and "sending".
 
     The file is not changed, and other processes may use it meanwhile. It is first copied to the temporary directory,
-    and checked there.
+    and checked there. Indexes on expressions are rebuilt in the copy if geraft's SQLite computes other values for them.
 
     Before anything is written, raises OSError if the file is missing, sqlite3.DatabaseError if the file is damaged or
-    not a database, and Refused if the target database has tables. Also raises the errors of a commit.
+    not a database or if rewritten decimals would violate a unique constraint, and Refused if the target database has
+    tables. Also raises the errors of a commit.
 
     If the schema uses functions or collations that your program defines, the check for damage is weaker, and your
     program must itself convert a page size other than 4096. A conversion needs space for a second copy in the temporary
@@ -80,6 +85,8 @@ def import_file(
         if not replace:
             _check_empty(connection._run(partial(_has_tables, connection), "SELECT"), name)  # spares the copy
         with _checked_copy(path, timeout, report) as source:
+            with _translating_errors(f"nothing was imported, because the decimals of {path} can't be corrected"):
+                check_decimals(source, rewrite=rewrite_decimals)
 
             def overwrite() -> None:
                 _check_empty(not replace and _has_tables(connection), name)
@@ -176,7 +183,8 @@ def _open_scratch(path: str) -> apsw.Connection:
     """Open a scratch database without crash safety. No other connection uses the file, and it is deleted after an
     error."""
     file = apsw.Connection(_uri_of(path), apsw.SQLITE_OPEN_READWRITE | apsw.SQLITE_OPEN_URI)
-    file.execute("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF").fetchall()
+    file.execute("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; PRAGMA foreign_keys = OFF").fetchall()
+    file.pragma("ignore_check_constraints", True)  # a row that violates one is no damage to the file
     return file
 
 
@@ -276,8 +284,12 @@ def _choose_mode(path: Path) -> str:
 
 
 def _find_damage(file: apsw.Connection) -> str:
-    """Return the first fault that the strictest possible check finds; "" if there is none."""
-    file.pragma("ignore_check_constraints", True)  # a row that violates one is no damage to the file
+    """Return the first fault that the strictest possible check finds; "" if there is none.
+
+    If only the content of indexes is wrong, the indexes on expressions are rebuilt, and the check is repeated. An older
+    SQLite computes other values for some expressions: 3.40 converts a float to a text of 15 digits, and APSW's SQLite
+    to one of up to 17.
+    """
     for check in CHECKS:
         try:
             rows = file.execute(check).fetchall()
@@ -286,4 +298,6 @@ def _find_damage(file: apsw.Connection) -> str:
                 raise
         else:
             break
+    if check is CHECKS[0] and rows != [("ok",)] and file.pragma("quick_check", 1) == "ok":
+        rows = file.execute(f"REINDEX EXPRESSIONS; {check}").fetchall()
     return "" if rows in ([], [("ok",)]) else str(rows[0][0])

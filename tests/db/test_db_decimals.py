@@ -1,0 +1,156 @@
+"""The import of files in which an older SQLite has converted between floats and text differently."""
+
+from __future__ import annotations
+
+import math
+import random
+import sqlite3
+import warnings
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+pytest.importorskip("apsw", reason="the extra db installs it")
+
+import geraft
+import geraft.db
+from geraft.db import import_file
+from geraft.structures import Structures
+from geraft.testing.ports import free_addresses
+
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("error::UserWarning")]  # a node on a real disk
+
+TEXT = "48.001417"
+OLD = 48.001417000000004
+"""The float that SQLite 3.40 stores for TEXT on x86."""
+NEW = float(TEXT)
+
+
+@pytest.fixture(scope="module")
+def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Structures]:
+    members = {"n1": free_addresses(1)[0]}
+    with geraft.open(tmp_path_factory.mktemp("n1"), Structures, id="n1", members=members) as store:
+        yield store
+
+
+@pytest.fixture
+def path(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The path of a file. Its stem is the name of a database of this test alone."""
+    directory = tmp_path_factory.mktemp("file")
+    return directory / f"{directory.name}.sqlite3"
+
+
+def make_file(path: Path, script: str) -> None:
+    """Run the script, in which old() returns OLD, and the collation `own` is defined."""
+    with closing(sqlite3.connect(path)) as file:
+        file.create_function("old", 0, lambda: OLD)
+        file.create_collation("own", lambda one, other: (one > other) - (one < other))
+        file.executescript(f"PRAGMA synchronous = OFF; {script}")
+
+
+def rows_of(store: Structures, path: Path, sql: str, *values: object) -> list[Any]:
+    with closing(geraft.db.connect(store, path.stem)) as connection:
+        return connection.execute(sql, values).fetchall()
+
+
+def test_import_warns_of_misrounded_decimals_and_keeps_them(store: Structures, path: Path) -> None:
+    make_file(
+        path,
+        """CREATE TABLE "pla\x1bces" (x decimal, y NUMERIC(9, 6), price decimal, measured real);
+        INSERT INTO "pla\x1bces" VALUES (old(), old(), 19.99, old()), (-old(), 1, 19.99 * 1.1, old())""",
+    )
+    with pytest.warns(UserWarning, match="get_or_create.*--replace --rewrite-decimals") as caught:
+        import_file(store, path, path.stem)
+    assert r': 2 in "pla\x1bces"."x", 1 in "pla\x1bces"."y". ' in str(caught[0].message)
+    assert caught[0].filename == __file__
+    assert rows_of(store, path, 'SELECT x FROM "pla\x1bces"') == [(OLD,), (-OLD,)]
+
+
+@pytest.mark.parametrize(("page_bytes", "collation"), [(1024, "nocase"), (4096, "own")])
+def test_rewrite_changes_only_the_misrounded_decimals(
+    store: Structures, path: Path, page_bytes: int, collation: str
+) -> None:
+    make_file(
+        path,
+        f"""PRAGMA page_size = {page_bytes};
+        CREATE TABLE "a ""b""?" ("c"";" decimal PRIMARY KEY, same decimal AS ("c"";") STORED) WITHOUT ROWID;
+        CREATE TABLE visits (x decimal REFERENCES "a ""b""?" ON UPDATE SET NULL, measured real, other decimal AS (x));
+        CREATE TABLE odd (x decimal COLLATE {collation});
+        CREATE TRIGGER forget AFTER UPDATE ON visits BEGIN DELETE FROM visits; END;
+        CREATE VIEW seen AS SELECT x FROM visits;
+        CREATE VIEW broken AS SELECT unknown(x) FROM visits;
+        INSERT INTO "a ""b""?" VALUES (old());
+        INSERT INTO visits VALUES (old(), old());
+        INSERT INTO odd VALUES (NULL), (7), (CAST(x'ff' AS TEXT)), (x'00'), (9e999), (0.1 + 0.2), (5e-324), (old());
+        PRAGMA writable_schema = ON;
+        INSERT INTO sqlite_master VALUES ('table', 'v', 'v', 0, 'CREATE VIRTUAL TABLE v USING unknown (x decimal)')""",
+    )
+    before = path.read_bytes()
+    import_file(store, path, path.stem, rewrite_decimals=True)
+    assert rows_of(store, path, 'SELECT * FROM "a ""b""?" WHERE "c"";" = ?', TEXT) == [(NEW, NEW)]
+    assert rows_of(store, path, "SELECT * FROM visits") == [(NEW, OLD, NEW)]
+    assert rows_of(store, path, "SELECT x FROM odd WHERE rowid IN (5, 6, 8)") == [(math.inf,), (0.1 + 0.2,), (NEW,)]
+    assert rows_of(store, path, "PRAGMA foreign_key_check(visits)") == []
+    assert path.read_bytes() == before
+
+
+@pytest.mark.parametrize("clause", ["", "ON CONFLICT REPLACE", "ON CONFLICT IGNORE"])
+def test_rewrite_that_violates_a_unique_constraint_imports_nothing(store: Structures, path: Path, clause: str) -> None:
+    make_file(path, f"CREATE TABLE places (x decimal UNIQUE {clause}); INSERT INTO places VALUES (old())")
+    with closing(sqlite3.connect(path)) as file, file:
+        file.execute("INSERT INTO places VALUES (?)", (NEW,))
+    with pytest.raises(sqlite3.DatabaseError, match=r"nothing was imported.*UNIQUE constraint failed: places\.x"):
+        import_file(store, path, path.stem, rewrite_decimals=True)
+    assert rows_of(store, path, "SELECT * FROM sqlite_schema") == []
+
+
+def test_file_that_cannot_be_searched_is_imported_with_a_warning(store: Structures, path: Path) -> None:
+    make_file(path, "CREATE TABLE places (name COLLATE own PRIMARY KEY, x decimal) WITHOUT ROWID")
+    with pytest.warns(UserWarning, match="could not be checked"):
+        assert import_file(store, path, path.stem) > 0
+
+
+def test_every_number_that_this_python_has_stored_is_found_after_a_rewrite(store: Structures, path: Path) -> None:
+    chance = random.Random(1)
+    texts = [f"{chance.uniform(-180, 180):.{places}f}" for places in (2, 6, 9, 12) for _ in range(10_000)]
+    with closing(sqlite3.connect(path)) as file, file:
+        file.execute("CREATE TABLE numbers (x decimal, text text)")
+        file.executemany("INSERT INTO numbers VALUES (?, ?)", zip(texts, texts, strict=True))
+    import_file(store, path, path.stem, rewrite_decimals=True)
+    assert rows_of(store, path, "SELECT text FROM numbers WHERE x != CAST(text AS REAL)") == []
+
+
+def test_prices_and_computed_prices_cause_no_warning(store: Structures, path: Path) -> None:
+    make_file(
+        path,
+        """CREATE TABLE goods (price decimal, raised decimal);
+        WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 10000)
+        INSERT INTO goods SELECT printf('%d.%02d', i / 100, i % 100), i / 100.0 * 1.1 FROM n""",
+    )
+    with warnings.catch_warnings(action="error", category=UserWarning):
+        import_file(store, path, path.stem)
+
+
+@pytest.mark.parametrize("indexed", ["x || ''", "text"], ids=["expression", "generated-column"])
+def test_index_on_floats_as_text_is_rebuilt(store: Structures, path: Path, indexed: str) -> None:
+    make_file(path, f"CREATE TABLE t (x real, text AS (x || '')); CREATE INDEX i ON t ({indexed})")
+    with closing(sqlite3.connect(path)) as file, file:
+        file.execute("INSERT INTO t VALUES (1.0 / 3)")
+    import_file(store, path, path.stem)
+    assert rows_of(store, path, f"SELECT x FROM t INDEXED BY i WHERE {indexed} = (1.0 / 3) || ''") == [(1 / 3,)]
+    assert rows_of(store, path, "PRAGMA integrity_check") == [("ok",)]
+
+
+def test_wrong_content_of_an_index_on_a_column_is_still_damage(store: Structures, path: Path) -> None:
+    make_file(
+        path,
+        """CREATE TABLE t (x, y); CREATE INDEX plain ON t (x); CREATE INDEX computed ON t (x || '');
+        INSERT INTO t VALUES (1.0 / 3, 2);
+        PRAGMA writable_schema = ON;
+        UPDATE sqlite_master SET sql = 'CREATE INDEX plain ON t (y)' WHERE name = 'plain'""",
+    )
+    with pytest.raises(sqlite3.DatabaseError, match="is damaged"):
+        import_file(store, path, path.stem)
