@@ -201,6 +201,7 @@ MAY_IMPORT: dict[str, set[str]] = {
         *("common.logs", "db", "errors", "names", "node", "opening", "simple", "sites", "storage"),
         *("structures", "threads"),
     },
+    "db.uploads": {"db", "errors"},
     "db.adapter": {"db.adapter", "threads.native"},
     "watches": {"errors", "threads", "watches"},
     "words": {"kv", "names", "objects", "pages.commands", "sql"},

@@ -17,6 +17,7 @@ errors      the errors that sqlite3 does not have
 files       import_file and export_file: a whole database from and to a plain SQLite file
 migrations  migration_lock: one process at a time migrates a database
 decimals    finds and rewrites the decimals of an imported file that an older SQLite has rounded differently
+uploads     files in a database of their own, for the Django and Flask plugins
 adapter/    the interface of sqlite3 over APSW
 
 dialect         the dialects of SQLAlchemy, the only user of url_nodes and repeated_reads

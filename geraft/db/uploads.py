@@ -1,0 +1,223 @@
+"""Uploads: files in a replicated database of their own, for the Django and Flask plugins (docs/uploads.md).
+
+The database has two tables:
+
+- `files` has one row for each random id. A row without a name is *loose*: its upload has not finished, or its file was
+  deleted or replaced. The time of a loose row is that of its last chunk, or 0 if it had a name.
+- `chunks` has the content, by id and position of the first byte. A chunk never changes, and an id is never used again.
+
+One transaction gives a row its name, and only the chunks of loose rows are removed. So a cleanup never damages a
+published file, even if the outcome of the publishing commit is unknown to its caller.
+"""
+
+import io
+import mimetypes
+import os
+import re
+import time
+from collections import abc, deque
+from contextlib import contextmanager, suppress
+from contextvars import Context
+from functools import lru_cache, partial
+from typing import Any
+
+from geraft import db, errors
+
+BYTES_MAX = 100 * 2**20
+"""Default size limit of a file."""
+CHUNK_BYTES = 512 * 2**10
+"""Maximum size of a chunk. Its transaction fits into one command."""
+ABANDONED_SECONDS = 3600.0
+"""Time without a new chunk after which an unfinished upload may be removed."""
+_FILES = "CREATE TABLE IF NOT EXISTS files (id TEXT PRIMARY KEY, name TEXT UNIQUE, size INTEGER, time REAL)"
+_CHUNKS = "CREATE TABLE IF NOT EXISTS chunks (id TEXT, start INTEGER, data BLOB, PRIMARY KEY (id, start))"
+_UNLINK = "UPDATE files SET name = NULL, time = 0 WHERE name = ?"
+Rename = abc.Callable[[str], str] | None
+
+
+def clean_name(name: str, error: type[Exception] = ValueError, *, is_file: bool = False) -> str:
+    """Return the normal form of a relative path. Raises `error` for any other name.
+
+    is_file: whether to reject the root directory too, whose normal form is ".".
+    """
+    cleaned = os.path.normpath(name)
+    if len(cleaned) > 1024 or re.search(r"^/|^\.\.(/|\Z)|[\0\ud800-\udfff]", cleaned) or (is_file and cleaned == "."):
+        raise error(f"the name of a file must be a relative path of at most 1024 valid characters, not {name!r}")
+    return cleaned
+
+
+class Uploads:
+    """The files of one database. Safe in any thread, and after a fork. Each read sees all earlier commits.
+
+    node: the result of geraft.open(directory, Structures), or its node. With None or a MemoryCluster, the files are in
+    the memory of this process, for tests.
+    bytes_max: the size limit of a file.
+
+    Methods raise ValueError for an invalid name, and the errors of geraft.db. Use `Upload` to read a file.
+    """
+
+    def __init__(self, node: Any, database: str = "uploads", bytes_max: int = BYTES_MAX) -> None:
+        in_memory = partial(db.adapter.SqliteConnection, f"/{id(node)}-{database}", vfs="memdb")
+        self._connect = in_memory if node is None or hasattr(node, "pass_time") else partial(db.connect, node, database)
+        self._bytes_max = bytes_max
+        self._idle: deque[db.adapter.SqliteConnection] = deque(maxlen=8)  # a connection closes when it is dropped
+
+    def exists(self, name: str) -> bool:
+        """Return whether this is the name of a file, or of a directory that has files."""
+        query = "SELECT 1 FROM files WHERE name = ?1 OR (name > ?1 || '/' AND name < ?1 || '0') LIMIT 1"  # 0 follows /
+        return bool(self._select(query, clean_name(name)))
+
+    def listdir(self, path: str) -> tuple[list[str], list[str]]:
+        """Return the sorted names of the directories and of the files in a directory. Scans all names below it."""
+        query = "SELECT substr(name, length(?1) + 1) FROM files WHERE name > ?1 AND name < ?1 || x'ff' ORDER BY name"
+        below = [name for (name,) in self._select(query, f"{clean_name(path)}/".removeprefix("./"))]
+        return sorted({name.split("/")[0] for name in below if "/" in name}), [one for one in below if "/" not in one]
+
+    def check_size(self, size: int) -> None:
+        """Raise CommandTooLarge if a file of this size exceeds the limit. The plugins answer that error with a 413."""
+        if size > self._bytes_max:
+            raise errors.CommandTooLarge(f"the file was not stored: it is larger than bytes_max, {self._bytes_max}")
+
+    def save(
+        self, name: str, parts: abc.Iterable[bytes], *, overwrite: bool = False, rename: Rename = None, mtime: float = 0
+    ) -> str:
+        """Store a file, and return its name. The file appears whole or not at all, also after CommitUnknown.
+
+        parts: the content, best in pieces of CHUNK_BYTES. It is never read while the write lease is held.
+        overwrite: whether to replace a file of this name.
+        rename: a function that returns another name for one that is taken. Without it, FileExistsError is raised.
+        mtime: the time of the file in seconds since the epoch; by default the present time.
+
+        Raises CommandTooLarge, and TransactionAborted if the upload has paused for so long that it was removed.
+        """
+        name, file_id, size = clean_name(name, is_file=True), os.urandom(16).hex(), 0
+        try:
+            for chunk in (part[at : at + CHUNK_BYTES] for part in parts for at in range(0, len(part), CHUNK_BYTES)):
+                self.check_size(size + len(chunk))
+                # Loose chunks are invisible. In an empty context their commits do not count as changes of the web
+                # request, which can therefore still be answered with a 503 and be repeated.
+                Context().run(self._add_chunk, file_id, size, chunk)
+                size += len(chunk)
+            while not self._publish(file_id, name, size, mtime or time.time(), overwrite):
+                if rename is None:
+                    raise FileExistsError(f"there is already an uploaded file {name!r}")
+                name = clean_name(rename(name))
+        finally:
+            Context().run(self._remove_loose_rows, file_id)
+        return name
+
+    def delete(self, name: str) -> None:
+        """Delete the file if it exists. Its pages are used again for later files."""
+        name = clean_name(name, is_file=True)
+        with self._transaction() as connection:
+            connection.execute(_UNLINK, (name,))
+        self._remove_loose_rows()
+
+    def _add_chunk(self, file_id: str, start: int, chunk: bytes) -> None:
+        with self._transaction() as connection:
+            connection.execute("REPLACE INTO files (id, time) VALUES (?, ?)", (file_id, time.time()))
+            connection.execute("INSERT INTO chunks VALUES (?, ?, ?)", (file_id, start, chunk))
+
+    def _publish(self, file_id: str, name: str, size: int, modified: float, overwrite: bool) -> bool:
+        """Give the loose row its name, if all of its chunks exist. Return False if the name is taken."""
+        with self._transaction() as connection:
+            if list(connection.execute("SELECT total(length(data)) FROM chunks WHERE id = ?", (file_id,))) != [(size,)]:
+                raise db.TransactionAborted(f"the upload of {name!r} paused for too long, and was removed: repeat it")
+            if overwrite:
+                connection.execute(_UNLINK, (name,))
+            if_free = "REPLACE INTO files SELECT ?1, ?2, ?3, ?4 WHERE NOT EXISTS (SELECT 1 FROM files WHERE name = ?2)"
+            return bool(connection.execute(if_free, (file_id, name, size, modified)).rowcount)
+
+    def _remove_loose_rows(self, finished_id: str = "") -> None:
+        """Remove the expired loose rows, and this one if it is loose. Each transaction removes at most 16 chunks.
+
+        An error of the cluster is ignored, so that it does not hide the caller's outcome. A later call does the rest.
+        """
+        loose = f"SELECT id FROM files WHERE name IS NULL AND (time < {time.time() - ABANDONED_SECONDS} OR id = ?1)"
+        with suppress(db.ClusterError):
+            while self._select(loose, finished_id):
+                with self._transaction() as connection:
+                    some = f"SELECT rowid FROM chunks WHERE id IN ({loose}) LIMIT 16"
+                    if not connection.execute(f"DELETE FROM chunks WHERE rowid IN ({some})", (finished_id,)).rowcount:
+                        connection.execute(f"DELETE FROM files WHERE id IN ({loose})", (finished_id,))
+
+    def _select(self, query: str, *parameters: object) -> list[Any]:
+        """Return the rows of a query. There are none before the first write has created the tables."""
+        with self._transaction("BEGIN") as connection:
+            has_tables = connection.execute("SELECT 1 FROM sqlite_master").fetchall()
+            return connection.execute(query, parameters).fetchall() if has_tables else []
+
+    @contextmanager
+    def _transaction(self, opening: str = f"BEGIN IMMEDIATE; {_FILES}; {_CHUNKS}") -> abc.Iterator[Any]:
+        """Run the block as one transaction, by default a writing one. Uses an idle connection if there is one.
+
+        After an exception the transaction is rolled back, and its connection is not used again.
+        """
+        try:
+            connection = self._idle.pop()
+        except IndexError:  # gunicorn kills a worker after 30 seconds, and the visitor should get a 503 before that
+            connection = self._connect(timeout=20.0, isolation_level=None, check_same_thread=False)
+        with connection:
+            connection.executescript(opening)
+            yield connection
+        self._idle.append(connection)
+
+
+shared_uploads = lru_cache(maxsize=100)(Uploads)
+"""Return the Uploads that this process shares for these arguments, with its idle connections."""
+
+
+class Upload(io.RawIOBase):
+    """The present version of a file, as a seekable raw stream. It holds no transaction, and need not be closed.
+
+    The attributes are `path`, `size`, `modified` in seconds since the epoch, and `id`, which differs for each save.
+    Each read fetches a chunk, so wrap the stream in io.BufferedReader(upload, CHUNK_BYTES) for small reads.
+
+    Raises FileNotFoundError if there is no such file. A read raises it if the file was deleted or replaced meanwhile.
+    """
+
+    def __init__(self, uploads: Uploads, name: str) -> None:
+        self._uploads, self.path, self._position = uploads, clean_name(name), 0
+        if not (rows := uploads._select("SELECT id, size, time FROM files WHERE name = ?", self.path)):
+            raise FileNotFoundError(f"there is no uploaded file {name!r}")
+        self.id, self.size, self.modified = rows[0]
+
+    def headers(self) -> dict[str, str]:
+        """Return the HTTP headers with which a browser displays or downloads the file, and runs no script of it."""
+        kind, encoding = mimetypes.guess_type(f"/{self.path}")  # without the slash, "data:..." would count as a URL
+        if encoding or not kind or not re.fullmatch(r"(image|audio|video)/.+|application/pdf|text/(plain|css)", kind):
+            kind = "application/octet-stream"  # browsers download it, and refuse it as a script
+        headers = {"Content-Type": kind, "X-Content-Type-Options": "nosniff", "ETag": f'"{self.id}"'}
+        if not re.fullmatch(r"(audio|video)/[^+]+|application/pdf", kind):  # the viewers of browsers fail in a sandbox
+            headers["Content-Security-Policy"] = "sandbox"
+        return headers | {"Accept-Ranges": "bytes", "Content-Length": str(self.size)}
+
+    def parts(self, start: int, stop: int) -> abc.Iterator[bytes]:
+        """Yield the bytes from `start` to before `stop`, at most one chunk at a time."""
+        query = "SELECT start, data FROM chunks WHERE id = ? AND start <= ? ORDER BY start DESC LIMIT 1"
+        while start < min(stop, self.size):
+            [(first, data)] = self._uploads._select(query, self.id, start) or [(0, b"")]
+            if first + len(data) <= start:
+                raise FileNotFoundError(f"the file {self.path!r} was deleted or replaced while it was read")
+            yield data[start - first : stop - first]
+            start = first + len(data)
+
+    def readable(self) -> bool:
+        return True
+
+    seekable = readable
+
+    def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
+        """Move to a position. As in io.BytesIO, one before the start counts as the start."""
+        self._position = max(offset + (0, self._position, self.size)[whence], 0)
+        return self._position
+
+    def readinto(self, buffer: Any) -> int:
+        part = next(self.parts(self._position, self._position + len(buffer)), b"")
+        buffer[: len(part)] = part
+        self._position += len(part)
+        return len(part)
+
+    def readall(self) -> bytes:
+        """Read the rest of the file. The method of the base class would fetch a chunk again for each 8 KiB."""
+        return b"".join(iter(partial(self.read, CHUNK_BYTES), b""))
