@@ -15,12 +15,13 @@ cache       GeraftCache
 locks       the locks of the cache, and LockError
 patterns    the glob patterns of cache.keys and cache.delete_pattern
 sessions    SessionStore, the session engine
+storage     GeraftStorage for uploaded files, and the view that serves them
 middleware  responses for errors
 signals     signals of geraft as Django signals
 urls        a health check for this node
 tasks       GeraftTasks, a backend for the tasks of Django 6
 test        GeraftTestMixin: a cluster in memory, rolled back after each test
-management  manage.py geraft, manage.py geraft_worker
+management  manage.py geraft, manage.py geraft_worker, manage.py geraft_import_media
 """
 
 from geraft_django.opened import store

@@ -1,0 +1,161 @@
+"""GeraftStorage, which keeps uploaded files in the cluster, and the view that serves them (docs/uploads.md).
+
+STORAGES = {"default": {"BACKEND": "geraft_django.storage.GeraftStorage"}, "staticfiles": ...}
+urlpatterns = [..., path("media/<path:name>", geraft_django.storage.serve)]
+"""
+
+import io
+import re
+from collections.abc import AsyncIterator, Iterator
+from contextlib import nullcontext, suppress
+from dataclasses import dataclass
+from tempfile import NamedTemporaryFile
+from typing import Any
+
+from asgiref.sync import sync_to_async
+from django import db, http, test
+from django.core import exceptions, files
+from django.core.files.storage import FileSystemStorage, Storage, storages
+from django.utils import cache, deconstruct
+from django.views.decorators.http import require_safe
+
+from geraft.db.uploads import BYTES_MAX, CHUNK_BYTES, Upload, Uploads, clean_name, shared_uploads
+from geraft_django import opened
+
+
+@deconstruct.deconstructible
+@dataclass(eq=False)
+class GeraftStorage(Storage):  # type: ignore[misc]
+    """A storage for files in the site's cluster. While the site's tests run, it keeps them in memory instead.
+
+    database: the name of the database in the cluster. Storages with the same name have the same files.
+    base_url: the URL at which `serve` is installed; by default MEDIA_URL.
+    bytes_max: the size limit of a file. A larger one raises CommandTooLarge.
+    allow_overwrite: whether `save` replaces a file of the same name, instead of choosing another name.
+    """
+
+    database: str = "uploads"
+    base_url: str | None = None
+    bytes_max: int = BYTES_MAX
+    allow_overwrite: bool = False
+
+    @property
+    def uploads(self) -> Uploads:
+        """The files of this storage. Opens the site's store at the first use, except in tests."""
+        # Django's runner and pytest-django set this attribute. mail.outbox is no proof: a mail backend creates it too.
+        has_no_cluster = hasattr(test.utils._TestState, "saved_data") and not opened._in_tests
+        return shared_uploads(None if has_no_cluster else opened.store().node, self.database, self.bytes_max)
+
+    def _open(self, name: str, mode: str = "rb") -> files.File:
+        return StoredFile(self, _cleaned(name), mode).open()
+
+    def _save(self, name: str, content: files.File) -> str:
+        return self.write(name, content, overwrite=self.allow_overwrite, rename=self.get_available_name)
+
+    def write(self, name: str, content: files.File, **options: Any) -> str:
+        """Store the content within the size limit, and return its name. The options are those of Uploads.save."""
+        with suppress(AttributeError, OSError):  # the size of a stream is not known
+            self.uploads.check_size(content.size or 0)
+        parts = (part.encode() if isinstance(part, str) else part for part in content.chunks(CHUNK_BYTES))
+        return self.uploads.save(_cleaned(name), parts, **options)
+
+    def is_name_available(self, name: str, max_length: int | None = None) -> bool:
+        return not (max_length and len(name) > max_length) and (self.allow_overwrite or not self.exists(name))
+
+    def delete(self, name: str) -> None:
+        self.uploads.delete(_cleaned(name))
+
+    def exists(self, name: str) -> bool:
+        return self.uploads.exists(_cleaned(name))
+
+    def listdir(self, path: str) -> tuple[list[str], list[str]]:
+        return self.uploads.listdir(_cleaned(path))
+
+    def size(self, name: str) -> Any:
+        return Upload(self.uploads, _cleaned(name)).size
+
+    def url(self, name: str | None) -> Any:
+        return FileSystemStorage(base_url=self.base_url).url(name)
+
+    def get_modified_time(self, name: str) -> Any:
+        """Return the time of the last save. It is also the time of creation and of access, as reads write nothing."""
+        return FileSystemStorage()._datetime_from_timestamp(Upload(self.uploads, _cleaned(name)).modified)
+
+    get_created_time = get_accessed_time = get_modified_time
+
+
+class StoredFile(files.File):  # type: ignore[misc]
+    """A file of a GeraftStorage. In a mode that writes, it works on a temporary copy, which `close` stores.
+
+    The copy is discarded if an exception ends the `with` block, or if the file is never closed. In the mode "x",
+    `close` raises the FileExistsError.
+    """
+
+    def __init__(self, storage: GeraftStorage, name: str, mode: str) -> None:
+        self._storage, self.name, self.mode = storage, name, mode
+        self.file: Any = None
+
+    def open(self, mode: str | None = None, **options: Any) -> files.File:
+        """Open the file again if it is closed, and otherwise go to its start. Raises FileNotFoundError."""
+        if not self.closed:
+            return super().open()
+        self.mode = mode = mode or self.mode
+        if set(mode) <= set("rbt"):
+            reader = io.BufferedReader(Upload(self._storage.uploads, self.name), CHUNK_BYTES)
+            self.file = reader if "b" in mode else io.TextIOWrapper(reader, **options)
+            return self
+        is_kept = "r" in mode or ("a" in mode and self._storage.exists(self.name))
+        parts, copy = self._storage.open(self.name).chunks() if is_kept else [], NamedTemporaryFile()  # noqa: SIM115
+        copy.writelines(parts)
+        copy.flush()
+        self.file, self._copy = open(copy.name, mode.replace("x", "w"), **options), copy  # noqa: SIM115
+        return self
+
+    def close(self, *, discard: bool = False) -> None:
+        self.file.close()
+        with self.__dict__.pop("_copy", nullcontext()) as copy:  # a second call finds no copy
+            if copy is not None and not discard:
+                self._storage.write(self.name, files.File(copy), overwrite="x" not in self.mode)
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        self.close(discard=kind is not None)
+
+
+@require_safe  # type: ignore[untyped-decorator]
+def serve(request: http.HttpRequest, name: str, storage: str = "default") -> http.HttpResponseBase:
+    """Respond with a file, or with one range of it. The view checks no permissions.
+
+    storage: the key of a GeraftStorage in STORAGES.
+    """
+    try:
+        file = Upload(storages[storage].uploads, clean_name(name, http.Http404))
+    except FileNotFoundError as error:
+        raise http.Http404(str(error)) from None
+    response = http.StreamingHttpResponse(headers=file.headers())
+    if (unchanged := cache.get_conditional_response(request, response["ETag"], response=response)) is not response:
+        return unchanged
+    span = range(file.size)
+    asked = re.fullmatch(r"bytes=(?:(\d{1,20})-(\d{0,20})|(-[1-9]\d{0,19}))", request.headers.get("Range", ""))
+    if asked and request.headers.get("If-Range") in (None, response["ETag"]):
+        first, last, suffix = asked.groups()
+        if not (span := span[int(first or suffix) : int(last) + 1 if last else None]):
+            return http.HttpResponse(status=416, headers={"Content-Range": f"bytes */{file.size}"})
+        response.status_code, response["Content-Length"] = 206, len(span)
+        response["Content-Range"] = f"bytes {span[0]}-{span[-1]}/{file.size}"
+    parts = file.parts(span.start, 0 if request.method == "HEAD" else span.stop)
+    response.streaming_content = _asynchronous(parts) if hasattr(request, "scope") else parts  # only ASGI has a scope
+    return response
+
+
+# This is transaction.non_atomic_requests for every alias. A download must not wait for the write lease of the models.
+serve._non_atomic_requests = db.connections
+
+
+async def _asynchronous(parts: Iterator[bytes]) -> AsyncIterator[bytes]:
+    """Yield the parts one by one. Under ASGI, Django reads an ordinary iterator into memory before it sends a byte."""
+    while part := await sync_to_async(lambda: next(parts, b""))():
+        yield part
+
+
+def _cleaned(name: str) -> str:
+    return clean_name(name, exceptions.SuspiciousFileOperation)

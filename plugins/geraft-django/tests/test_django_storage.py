@@ -1,0 +1,281 @@
+"""GeraftStorage, its view and its import command on a real node, which runs in the process of the tests."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import os
+import re
+import warnings
+from collections.abc import Iterator
+from contextlib import closing
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+
+pytest.importorskip("geraft_django", reason="make .venv/dev installs it")
+pytest.importorskip("apsw", reason="make .venv/dev installs it")
+
+from django.core import mail
+from django.core.exceptions import SuspiciousFileOperation
+from django.core.files.base import ContentFile, File
+from django.core.files.storage import FileSystemStorage, default_storage, storages
+from django.core.management import CommandError, call_command
+from django.db import connections
+from django.http import HttpRequest, HttpResponse
+from django.test import AsyncClient, Client, override_settings
+from django.test.utils import setup_test_environment, teardown_test_environment
+from django.urls import path
+from geraft_django import opened, store
+from geraft_django.storage import GeraftStorage, serve
+from geraft_django.test import GeraftTestMixin
+
+import geraft.db
+from geraft.db.link import DatabaseLink
+from geraft.db.uploads import CHUNK_BYTES
+from geraft.testing.cluster import free_addresses
+
+pytestmark = pytest.mark.slow  # the first test starts a node
+
+DIGITS = b"0123456789"
+
+
+def upload(request: HttpRequest) -> HttpResponse:
+    return HttpResponse(default_storage.save(None, request.FILES["file"]))
+
+
+urlpatterns = [path("media/<path:name>", serve), path("upload", upload)]
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    given = {"DIRECTORY": tmp_path_factory.mktemp("site") / "n1", "MEMBERS": {"n1": free_addresses(1)[0]}}
+    with override_settings(GERAFT=given, ROOT_URLCONF=__name__, MEDIA_URL="/media/"):
+        yield
+
+
+@pytest.fixture
+def storage(node: None) -> Iterator[Any]:
+    """The default storage, on a new database."""
+    options = {"database": os.urandom(4).hex(), "bytes_max": 2_000_000}
+    with override_settings(
+        STORAGES={"default": {"BACKEND": "geraft_django.storage.GeraftStorage", "OPTIONS": options}}
+    ):
+        yield storages["default"]
+
+
+def content_of(storage: Any, name: str) -> bytes:
+    with storage.open(name) as file:
+        return bytes(file.read())
+
+
+def test_files_are_saved_listed_and_deleted(storage: Any) -> None:
+    assert storage.save("a/é b.txt", ContentFile("é")) == "a/é b.txt"
+    other = storage.save("a/é b.txt", io.BytesIO(DIGITS))
+    assert re.fullmatch(r"a/é b_\w{7}\.txt", other)
+    assert (storage.listdir(""), storage.listdir("a")) == ((["a"], []), ([], ["é b.txt", other[2:]]))
+    assert (storage.size("a/é b.txt"), storage.open(other).size, content_of(storage, other)) == (2, 10, DIGITS)
+    for _ in range(2):
+        storage.delete(other)
+    assert (storage.exists(other), storage.exists("a")) == (False, True)
+    for method in (storage.open, storage.size, storage.get_created_time):
+        with pytest.raises(FileNotFoundError):
+            method(other)
+    with pytest.raises(NotImplementedError):
+        storage.path("a")
+    with pytest.raises(ValueError, match="relative path"):
+        storage.delete("")
+
+
+def test_options_are_used_and_deconstructed(storage: Any) -> None:
+    options = {"database": storage.database, "base_url": "/files", "allow_overwrite": True}
+    other = GeraftStorage(**options)
+    assert other.deconstruct() == ("geraft_django.storage.GeraftStorage", (), options)
+    assert (storage.url("a/é ?.txt"), other.url("a")) == ("/media/a/%C3%A9%20%3F.txt", "/files/a")
+    assert [other.save("a", ContentFile(text)) for text in ("old", "new")] == ["a", "a"]
+    assert content_of(storage, "a") == b"new"
+    assert len(other.save("a-long-name.txt", ContentFile(""), max_length=14)) == 14
+
+
+def test_stream_gets_another_name_if_its_name_is_taken_during_the_upload(storage: Any) -> None:
+    class Stream(io.RawIOBase):
+        def read(self, size: int = -1) -> bytes:
+            return b"" if storage.exists("a.png") else storage.save("a.png", ContentFile("fast")) and b"slow"
+
+    name = storage.save("a.png", Stream())
+    assert (content_of(storage, "a.png"), content_of(storage, name)) == (b"fast", b"slow")
+
+
+def test_times_follow_use_tz(storage: Any) -> None:
+    storage.write("a", ContentFile(""), mtime=1e9)
+    for use_tz, zone in ((True, UTC), (False, None)):
+        with override_settings(USE_TZ=use_tz):
+            times = {storage.get_modified_time("a"), storage.get_created_time("a"), storage.get_accessed_time("a")}
+            assert times == {datetime.fromtimestamp(1e9, zone)}
+
+
+@pytest.mark.parametrize("name", ["../x", "/etc/x", "a\0b", "a\udcffb"], ids=range(4))
+def test_name_that_escapes_is_suspicious(storage: Any, name: str) -> None:
+    methods = [storage.open, storage.exists, storage.delete, storage.listdir, storage.size, storage.get_modified_time]
+    for method in [*methods, lambda name: storage.save(name, ContentFile("x"))]:
+        with pytest.raises(SuspiciousFileOperation):
+            method(name)
+
+
+@pytest.mark.parametrize("exists", [False, True])
+def test_modes_behave_as_on_a_file_system(storage: Any, tmp_path: Path, exists: bool) -> None:
+    def outcome(one: Any, mode: str) -> Any:
+        if exists:
+            one.save(mode, ContentFile(b"old\r\ntext"))
+        try:
+            with one.open(mode, mode) as file:
+                seen = file.read(4) if file.readable() else None
+                if file.writable():
+                    file.write(b"new" if "b" in mode else "néw")
+            return seen, content_of(one, mode)
+        except OSError as error:
+            return type(error)
+
+    modes = ["r", "rb", "r+b", "w", "wb", "w+", "a", "ab", "a+b", "x"]
+    assert [outcome(storage, mode) for mode in modes] == [outcome(FileSystemStorage(tmp_path), mode) for mode in modes]
+
+
+def test_closed_file_is_opened_again(storage: Any) -> None:
+    file = storage.open("a", "w")
+    file.write("text")
+    file.close()
+    file.close()
+    assert (file.open("rb").read(), file.open().read()) == (b"text", b"text")
+    file.close()
+    assert file.open("r").read() == "text"
+
+
+def test_written_file_is_discarded_after_an_exception(storage: Any) -> None:
+    storage.save("a", ContentFile("old"))
+    with pytest.raises(KeyError), storage.open("a", "w") as file:
+        file.write("half")
+        raise KeyError
+    assert content_of(storage, "a") == b"old"
+
+
+def test_large_upload_gets_413_before_any_write(storage: Any) -> None:
+    assert Client().post("/upload", {"file": File(io.BytesIO(bytes(2_000_001)), "a")}).status_code == 413
+    assert DatabaseLink.of(store(), storage.database).seen_version == 0
+
+
+def test_cluster_error_gets_503_even_after_some_chunks(storage: Any) -> None:
+    acquire, calls = DatabaseLink.acquire, []
+
+    def fail_after_one(*arguments: Any) -> Any:
+        calls.append(arguments)
+        if len(calls) > 1:
+            raise geraft.db.Unavailable("no leader")
+        return acquire(*arguments)
+
+    with patch.object(DatabaseLink, "acquire", fail_after_one):
+        assert Client().post("/upload", {"file": File(io.BytesIO(bytes(CHUNK_BYTES + 1)), "a")}).status_code == 503
+    with patch.object(DatabaseLink, "ask_for_version", side_effect=geraft.db.Unavailable("no leader")):
+        assert Client().get("/media/a").status_code == 503
+
+
+def test_view_answers_ranges_and_conditions(storage: Any) -> None:
+    def get(**headers: str) -> tuple[int, str | None, bytes]:
+        response = Client().get("/media/a.svg", headers=headers)
+        body = response.getvalue()
+        assert int(response.get("Content-Length", 0)) == len(body)
+        return response.status_code, response.get("Content-Range"), body
+
+    storage.save("a.svg", ContentFile(DIGITS))
+    head = Client().head("/media/a.svg")
+    tag, whole = head["ETag"], (200, None, DIGITS)
+    assert dict(head.headers) == {
+        "Content-Type": "image/svg+xml",
+        "Content-Length": "10",
+        "Content-Security-Policy": "sandbox",
+        "X-Content-Type-Options": "nosniff",
+        "Accept-Ranges": "bytes",
+        "ETag": tag,
+    }
+    expected = {
+        "2-4": (206, "bytes 2-4/10", b"234"),
+        "0-0": (206, "bytes 0-0/10", b"0"),
+        "8-": (206, "bytes 8-9/10", b"89"),
+        "8-99999999999999999999": (206, "bytes 8-9/10", b"89"),
+        "-3": (206, "bytes 7-9/10", b"789"),
+        "-30": (206, "bytes 0-9/10", DIGITS),
+        "10-": (416, "bytes */10", b""),
+        "4-2": (416, "bytes */10", b""),
+        **dict.fromkeys(["0-1,4-5", "-", "x", "9" * 5000 + "-"], whole),
+    }
+    assert {asked: get(range=f"bytes={asked}") for asked in expected} == expected
+    assert [get(range="bytes=2-4", if_range=one) for one in (tag, '"old"')] == [expected["2-4"], whole]
+    assert [get(if_none_match=one) for one in (tag, '"old"')] == [(304, None, b""), whole]
+    assert get(if_match='"old"') == (412, None, b"")
+    assert [Client().get(f"/media/{name}").status_code for name in ("b", "../a.svg", "%00", ".")] == [404] * 4
+    assert Client().post("/media/a.svg").status_code == 405
+
+
+def test_view_streams_chunk_by_chunk_under_asgi(storage: Any) -> None:
+    async def sizes() -> list[int]:
+        response = await AsyncClient().get("/media/a")
+        return [len(part) async for part in response]
+
+    storage.save("a", ContentFile(bytes(2 * CHUNK_BYTES + 1)))
+    with warnings.catch_warnings():
+        warnings.filterwarnings("error", "StreamingHttpResponse")  # Django warns when it buffers the whole body
+        assert asyncio.run(sizes()) == [CHUNK_BYTES, CHUNK_BYTES, 1]
+
+
+def test_view_begins_no_transaction_of_the_models(storage: Any) -> None:
+    storage.save("a", ContentFile(DIGITS))
+    atomic = {**connections.settings["default"], "ATOMIC_REQUESTS": True}  # the dummy backend refuses any transaction
+    with patch.dict(connections.settings, default=atomic, other=atomic):
+        assert Client().get("/media/a").getvalue() == DIGITS
+
+
+def test_tests_of_a_site_do_not_reach_the_cluster(storage: Any) -> None:
+    with patch.object(mail, "outbox", [], create=True):  # the mail backend for memory sets it outside of tests too
+        storage.save("real", ContentFile(""))
+    with patch.object(opened, "_opened", None):
+        setup_test_environment()
+        try:
+            storage.save("of the runner", ContentFile(DIGITS))
+            assert (storage.listdir(""), content_of(storage, "of the runner")) == (([], ["of the runner"]), DIGITS)
+        finally:
+            teardown_test_environment()
+        for _ in range(2):
+            with GeraftTestMixin.cluster_in_memory():
+                storage.save("of the mixin", ContentFile(""))
+                assert storage.listdir("") == ([], ["of the mixin"])
+    with closing(geraft.db.connect(store(), storage.database)) as connection:
+        assert connection.execute("SELECT name FROM files").fetchall() == [("real",)]
+
+
+def test_import_may_be_repeated_and_reports_what_it_leaves_out(storage: Any, tmp_path: Path) -> None:
+    first = {"a/same": "same", "empty": "", "longer": "12", "other": "12", "shorter": "12"}
+    second = {"a/same": "same", "new": "new", "longer": "123", "other": "13", "shorter": "1"}
+    for machine, files in {"first": first, "second": second}.items():
+        for name, text in files.items():
+            (file := tmp_path / machine / name).parent.mkdir(parents=True, exist_ok=True)
+            file.write_text(text)
+            os.utime(file, (1e9, 1e9))
+    (tmp_path / "second" / "link").symlink_to(tmp_path / "first" / "empty")
+    (tmp_path / "second" / "linked").symlink_to(tmp_path / "first")
+    os.mkfifo(tmp_path / "second" / "pipe")
+    with override_settings(MEDIA_ROOT=tmp_path / "first"):
+        call_command("geraft_import_media")
+        call_command("geraft_import_media")
+    with override_settings(MEDIA_ROOT=tmp_path / "second"), pytest.raises(CommandError) as raised:
+        call_command("geraft_import_media")
+    assert re.findall(r"second/(.*)': ", str(raised.value)) == ["link", "linked", "longer", "other", "pipe", "shorter"]
+    assert storage.listdir("") == (["a"], ["empty", "longer", "new", "other", "shorter"])
+    assert {name: content_of(storage, name).decode() for name in second | first} == second | first
+    assert storage.get_modified_time("new").timestamp() == 1e9
+
+
+def test_import_needs_a_media_root(storage: Any) -> None:
+    with pytest.raises(CommandError, match="MEDIA_ROOT must be a directory"):
+        call_command("geraft_import_media")
