@@ -16,6 +16,7 @@ settings      GERAFT_DIRECTORY and the others
 own_writes    the cookie that lets visitors see their own writes
 answers       HTTP responses for errors of geraft
 databases     the site's node and requests, for SQLAlchemy and geraft.db
+uploads       save, open, delete and send for uploaded files
 pages         health, readiness, status and metrics
 commands      flask geraft COMMAND
 cache         for Flask-Caching, Flask-Session and other users of cachelib caches

@@ -1,0 +1,44 @@
+"""Uploaded files in the cluster of the current site (docs/uploads.md). This module needs the extra `db` of geraft.
+
+Functions raise ValueError for an invalid name, and the errors of geraft.db.
+"""
+
+import io
+from typing import IO, cast
+
+from flask import abort, request
+from werkzeug import Response, wsgi
+
+from geraft.db.uploads import BYTES_MAX, CHUNK_BYTES, Upload, Uploads, shared_uploads
+from geraft_flask.extension import current_geraft
+
+
+def files(bytes_max: int = BYTES_MAX) -> Uploads:
+    """Return the files of the current site. Within Geraft.cluster_in_memory() they are in memory too."""
+    return shared_uploads(current_geraft.node, "uploads", bytes_max)
+
+
+def save(name: str, source: IO[bytes], *, overwrite: bool = False, bytes_max: int = BYTES_MAX) -> str:
+    """Store the rest of the source, and return the normal form of the name. Raises FileExistsError, CommandTooLarge."""
+    return files(bytes_max).save(name, iter(lambda: source.read(CHUNK_BYTES), b""), overwrite=overwrite)
+
+
+def open(name: str) -> io.BufferedReader:
+    """Return a seekable reader for the file. Raises FileNotFoundError."""
+    return io.BufferedReader(Upload(files(), name), CHUNK_BYTES)
+
+
+def delete(name: str) -> None:
+    """Delete the file if it exists."""
+    files().delete(name)
+
+
+def send(name: str) -> Response:
+    """Respond with the file, or with one range of it. A missing file or an invalid name becomes a 404."""
+    try:
+        file = Upload(files(), name)
+    except (FileNotFoundError, ValueError):
+        abort(404)
+    # The wrapper of a WSGI server may be unable to seek to the start of a range.
+    response = Response(wsgi.FileWrapper(cast(IO[bytes], file), CHUNK_BYTES), headers=file.headers())
+    return response.make_conditional(request, accept_ranges=True, complete_length=file.size)

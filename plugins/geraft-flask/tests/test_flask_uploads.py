@@ -1,0 +1,97 @@
+"""Uploaded files of a Flask site, on a real node."""
+
+from __future__ import annotations
+
+import io
+import re
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+pytest.importorskip("geraft_flask", reason="make .venv/dev installs it")
+pytest.importorskip("apsw", reason="make .venv/dev installs it")
+
+from flask import Flask
+from geraft_flask import Geraft, uploads
+
+from geraft.testing.cluster import free_addresses
+
+pytestmark = pytest.mark.slow  # the first test starts a node
+
+MANUAL = Path(__file__).resolve().parents[3] / "docs" / "uploads.md"
+
+
+def new_site(directory: Path) -> tuple[Flask, Geraft[Any]]:
+    """Return a site with the views of the manual."""
+    app = Flask(__name__)
+    app.config.update(GERAFT_DIRECTORY=str(directory), GERAFT_MEMBERS={"n1": free_addresses(1)[0]})
+    (code,) = [one for one in re.findall(r"```python\n(.*?)```", MANUAL.read_text(), re.DOTALL) if "@app" in one]
+    exec(code, {"app": app})
+    return app, Geraft(app)
+
+
+@pytest.fixture(scope="module")
+def app(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Flask]:
+    app, extension = new_site(tmp_path_factory.mktemp("site") / "n1")
+    yield app
+    extension.stop()
+
+
+def post(app: Flask, name: str, content: bytes) -> Any:
+    return app.test_client().post("/media/", data={"file": (io.BytesIO(content), name)})
+
+
+def test_file_is_saved_opened_and_deleted(app: Flask) -> None:
+    with app.app_context():
+        assert uploads.save("a//b", io.BytesIO(b"old")) == "a/b"
+        with pytest.raises(FileExistsError):
+            uploads.save("a/b", io.BytesIO(b"refused"))
+        uploads.save("a/b", io.BytesIO(b"one\ntwo"), overwrite=True)
+        assert list(uploads.open("a/b")) == [b"one\n", b"two"]
+        uploads.delete("a/b")
+        with pytest.raises(FileNotFoundError):
+            uploads.open("a/b")
+
+
+def test_file_is_sent_with_ranges_conditions_and_safe_headers(app: Flask) -> None:
+    def get(**headers: str) -> tuple[int, str | None, bytes]:
+        response = app.test_client().get(url, headers={key.replace("_", "-"): one for key, one in headers.items()})
+        return response.status_code, response.headers.get("Content-Range"), response.data
+
+    content = b"0123456789" * 100_000
+    url = post(app, "a.svg", content).text
+    headers = dict(app.test_client().head(url).headers)
+    tag = headers.pop("ETag")
+    assert headers == {
+        "Content-Type": "image/svg+xml",
+        "Content-Length": "1000000",
+        "Content-Security-Policy": "sandbox",
+        "X-Content-Type-Options": "nosniff",
+        "Accept-Ranges": "bytes",
+        "Date": headers["Date"],
+    }
+    assert get() == get(range="bytes=2-4", if_range='"old"') == (200, None, content)
+    assert get(range="bytes=500002-600004") == (206, "bytes 500002-600004/1000000", content[500002:600005])
+    assert get(range="bytes=1000000-")[:2] == (416, "bytes */1000000")
+    assert get(if_none_match=tag) == (304, None, b"")
+    assert [app.test_client().get(f"/media/{name}").status_code for name in ("b", "../a", "%00")] == [404] * 3
+
+
+def test_large_file_gets_413(app: Flask) -> None:
+    assert post(app, "large", bytes(5_000_001)).status_code == 413
+
+
+def test_cluster_in_memory_has_files_of_its_own(tmp_path: Path) -> None:
+    app, extension = new_site(tmp_path / "n1")
+    for content in (b"first", b"second"):
+        with extension.cluster_in_memory(), app.app_context():
+            assert uploads.open(uploads.save("a", io.BytesIO(content))).read() == content
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_plugin_is_imported_without_apsw() -> None:
+    subprocess.run([sys.executable, "-c", "import sys; sys.modules['apsw'] = None; import geraft_flask"], check=True)
