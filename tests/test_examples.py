@@ -52,6 +52,7 @@ PLAYED = {
     "README.md": "tests/test_docs.py",
     "docs/groups.md": "tests/integration/test_groups.py",
     "docs/structures.md": "tests/test_docs.py",
+    "docs/uploads.md": "plugins/geraft-flask/tests/test_flask_uploads.py",
     "docs/web.md": "tests/integration/web_sites.py",
     "plugins/geraft-django/README.md": "plugins/geraft-django/tests/test_django_site.py",
     "plugins/geraft-flask/README.md": "plugins/geraft-flask/tests/test_flask_extension.py",

@@ -1,7 +1,7 @@
 """Three copies of this site take orders, and the leader's processes are killed: python examples/django_site/demo.py
 
-Each copy stands for a machine. It is a gunicorn with two workers, one of which runs the node. In the end the demo reads
-all orders from each copy, and exits with 1 unless every acknowledged order is there and was counted once.
+Each copy stands for a machine. It is a gunicorn with two workers, which start the node. In the end the demo reads all
+orders from each copy, and exits with 1 unless every acknowledged order is there and was counted once.
 """
 
 from __future__ import annotations
@@ -29,7 +29,9 @@ from typing import Any
 import geraft
 from geraft.admin.local_cluster import directory_on_disk
 from geraft.errors import GeraftError
+from geraft.opening import storage_in
 from geraft.security.secret import new_secret
+from geraft.storage.store_lock import holder_of, is_held
 from geraft.testing.ports import free_addresses
 
 SITE = Path(__file__).resolve().parent
@@ -46,6 +48,7 @@ class Machine:
     def __init__(self, name: str, directory: Path, variables: dict[str, str]) -> None:
         self.name = name
         (self._address,) = free_addresses(1)
+        self._lock_path = storage_in(directory / name).lock_path
         self._log = directory / f"{name}.log"
         self._environment = {**os.environ, **variables, "SHOP_DIRECTORY": str(directory / name)}
         self._server: subprocess.Popen[bytes] | None = None
@@ -64,6 +67,9 @@ class Machine:
                 os.killpg(self._server.pid, signal.SIGKILL)
             self._server.wait()
             self._server = None
+        if is_held(self._lock_path) and (node := holder_of(self._lock_path)[0]):
+            with suppress(ProcessLookupError):
+                os.kill(node, signal.SIGKILL)
 
     def migrate(self) -> None:
         command = [sys.executable, "manage.py", "migrate", "--verbosity", "0"]

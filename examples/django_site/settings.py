@@ -17,7 +17,11 @@ MIDDLEWARE.insert(0, "geraft_django.middleware.GeraftMiddleware")
 DATABASES = {"default": {"ENGINE": "geraft_django.db"}}
 CACHES = {"default": {"BACKEND": "geraft_django.cache.GeraftCache"}}
 SESSION_ENGINE = "geraft_django.sessions"
-GERAFT = {"DIRECTORY": BASE_DIR / "data" / "n1"}
+STORAGES = {
+    "default": {"BACKEND": "geraft_django.storage.GeraftStorage"},
+    "staticfiles": {"BACKEND": "django.contrib.staticfiles.storage.StaticFilesStorage"},
+}
+GERAFT = {"DIRECTORY": BASE_DIR / "data" / "n1", "ROLE": "spawn"}
 
 # demo.py runs three copies of the site on one machine, so each copy needs a directory of its own.
 if "SHOP_MEMBERS" in os.environ:

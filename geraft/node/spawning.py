@@ -79,10 +79,12 @@ class Launcher:
         with ours:
             try:
                 with theirs:
+                    # A debug page that shows local variables does not show the secret in a BytesIO.
+                    header = sys.path, sys.argv, self._storage.lock_path, self.digest
+                    message = io.BytesIO(_pickled([header, *self._preparations(), self._start, None]))
                     self._spawn(theirs.fileno(), lock.fileno())
                 ours.settimeout(timeout_seconds + LOAD_SECONDS)
-                header = sys.path, sys.argv, self._storage.lock_path, self.digest
-                ours.sendall(_pickled([header, *self._preparations(), self._start, None]))
+                ours.sendall(message.getvalue())
                 with ours.makefile("rb") as replies:
                     error = pickle.load(replies)
             except (OSError, EOFError) as cause:

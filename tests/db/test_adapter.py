@@ -9,6 +9,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from decimal import Decimal
+from http import HTTPStatus
 from pathlib import Path
 from typing import Any
 
@@ -433,6 +434,8 @@ def test_lists_beyond_the_limit_of_parameters_mean_the_same_as_short_ones(declar
             return db.execute(sql, ["first", *values, "a\0b", 7, 3, 99]).fetchall()
 
         assert len(found(wanted)) >= 10
-        assert found([*wanted, *range(100, 250_000)]) == found(wanted)
+        assert found([*wanted, "a\0b", HTTPStatus.OK, *range(100, 250_000)]) == found(wanted)
+        with pytest.raises(sqlite3.OperationalError, match="too many SQL variables"):
+            db.execute(f"SELECT max(?, ?), ?1 IN ({','.join('?' * 40_000)})", [1] * 40_002)
         with pytest.raises(sqlite3.OperationalError, match="too many SQL variables"):
             db.execute(f"SELECT 1 IN ({','.join('?' * 40_001)})", [1] * 40_000)

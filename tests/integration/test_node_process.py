@@ -193,7 +193,8 @@ def test_long_log_is_renamed(start: Start) -> None:
     wait_until("the new file is used", lambda: Path("n1", spawning.LOG_NAME).exists() and "SIGTERM" in log())
 
 
-def test_error_of_the_start_is_raised_in_the_launcher(tmp_path: Path) -> None:
+def test_error_of_the_start_is_raised_in_the_launcher(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("geraft.opening.by_name", {})  # other tests have registered local classes
     with socket.create_server(("127.0.0.1", 0)) as taken, pytest.raises(AddressInUse):
         geraft.open(tmp_path, Structures, members={"n1": f"127.0.0.1:{taken.getsockname()[1]}"}, role="spawn")
 

@@ -67,20 +67,24 @@ def inline_lists(statement: ParsedStatement, values: list[Any]) -> tuple[ParsedS
         if token["list"] or token[0] == "?":
             count = token[0].count("?")
             taken, used = values[used : used + count], used + count
-            if token["list"] and all(map(_has_literal, taken)):
-                parts += statement.sql[end : token.start()], f"({','.join(map(apsw.format_sql_value, taken))})"
-                end = token.end()
-            else:
-                bound += taken
+            texts = [_literal_of(value) if token["list"] else "?" for value in taken]
+            bound += (value for value, text in zip(taken, texts, strict=True) if text == "?")
+            parts += statement.sql[end : token.start()], f"({','.join(texts)})" if token["list"] else "?"
+            end = token.end()
+        elif token[0].startswith("?"):  # the number of this parameter would refer to another value
+            return statement, values
     if used != len(values):
         return statement, values
     return replace(statement, sql="".join(parts) + statement.sql[end:]), bound
 
 
-def _has_literal(value: object) -> bool:
+def _literal_of(value: object) -> str:
+    """Return an SQL literal with exactly this value; "?" if there is none."""
     if isinstance(value, int):
-        return type(value) in (int, bool) and -(2**63) <= value < 2**63
-    return value is None or type(value) in (float, bytes) or (isinstance(value, str) and "\0" not in value)
+        return int.__repr__(value) if -(2**63) <= value < 2**63 else "?"
+    if value is None or type(value) is bytes or (type(value) is float and value):  # the literal of -0.0 has no sign
+        return apsw.format_sql_value(value)
+    return apsw.format_sql_value(value) if isinstance(value, str) and "\0" not in value else "?"
 
 
 def split_script(script: str) -> Iterator[ParsedStatement]:

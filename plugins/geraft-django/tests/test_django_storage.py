@@ -279,3 +279,14 @@ def test_import_may_be_repeated_and_reports_what_it_leaves_out(storage: Any, tmp
 def test_import_needs_a_media_root(storage: Any) -> None:
     with pytest.raises(CommandError, match="MEDIA_ROOT must be a directory"):
         call_command("geraft_import_media")
+
+
+def test_settings_and_urls_of_the_manual_serve_a_file(node: None) -> None:
+    page = (Path(__file__).resolve().parents[3] / "docs" / "uploads.md").read_text()
+    given: dict[str, Any] = {}
+    for code in re.findall(r"```python\n(# \w+\.py\n.*?)```", page, re.DOTALL):
+        exec(code, {}, given)
+    urls = type("Urls", (), {"urlpatterns": given["urlpatterns"][1:]})
+    with override_settings(STORAGES=given["STORAGES"], MEDIA_URL=given["MEDIA_URL"], ROOT_URLCONF=urls):
+        name = storages["default"].save("manual.txt", ContentFile("text"))
+        assert Client().get(storages["default"].url(name)).getvalue() == b"text"

@@ -11,14 +11,16 @@ class Command(BaseCommand):  # type: ignore[misc]
     help = "Copy the files of MEDIA_ROOT into the default storage. It replaces no file, and may be run again."
 
     def handle(self, **_: object) -> None:
-        root, problems = Path(settings.MEDIA_ROOT), []
+        root, problems, count = Path(settings.MEDIA_ROOT), [], 0
         if not (settings.MEDIA_ROOT and root.is_dir() and hasattr(storage.default_storage, "uploads")):
             raise CommandError("MEDIA_ROOT must be a directory, and the default of STORAGES must be a GeraftStorage")
         for path in sorted(root.rglob("*")):
             try:
                 _import(path, path.relative_to(root).as_posix())
+                count += path.is_file()
             except (OSError, ValueError) as error:
                 problems.append(f"{str(path)!r}: {error}")
+        self.stdout.write(f"the cluster has {count} files of MEDIA_ROOT")
         if problems:
             raise CommandError("\n".join(["all files were imported except these:", *problems]))
 
