@@ -18,17 +18,21 @@ from typing import Any
 
 from geraft.common.logs import Logger
 from geraft.db.connection import Connection
-from geraft.db.errors import Locked, TransactionAborted
-from geraft.db.link import translating_errors
+from geraft.db.errors import Locked, TransactionAborted, Unavailable
+from geraft.db.link import DatabaseLink, translating_errors
 from geraft.errors import ConfigError, LeaseLost
 from geraft.structures.base.handle import call_store
 from geraft.structures.coordination.lease_renewer import Lease
 from geraft.structures.coordination.locks import RLock
+from geraft.threads.native import monotonic
+from geraft.threads.waiters import sleep
 
 log = Logger(__name__)
 
 LEASE_SECONDS = 15.0
 """How long the lock stays held after the death of its holder."""
+MAJORITY_SECONDS = 300.0
+"""How long to wait for the other machines, which may start their nodes only with their own migrations."""
 
 
 @contextmanager
@@ -38,6 +42,7 @@ def migration_lock(connection: Any, timeout: float = 3600.0) -> Iterator[None]:
     connection: a connection of geraft.db or SQLAlchemy that has no open write transaction. For a connection to any
     other database, the block does nothing.
     timeout: how many seconds to wait for the migrations of other processes. Locked is raised afterwards.
+    The wait for a majority of the members ends after five minutes at the latest, with Unavailable.
 
     If this process loses the lock, each of its commits to the database raises TransactionAborted until the block ends.
     Blocks of one thread may be nested.
@@ -49,6 +54,7 @@ def migration_lock(connection: Any, timeout: float = 3600.0) -> Iterator[None]:
     if link is None:
         yield
         return
+    _wait_for_majority(link, min(timeout, MAJORITY_SECONDS))
     with translating_errors():
         lock = link.structures.rlock(f"geraft migrations of {link.name}", lease_seconds=LEASE_SECONDS)
         if not lock.acquire(blocking=False):
@@ -68,6 +74,18 @@ def migration_lock(connection: Any, timeout: float = 3600.0) -> Iterator[None]:
         link.fences.remove(fence)
         with suppress(LeaseLost):  # each commit has checked the lock
             lock.release()
+
+
+def _wait_for_majority(link: DatabaseLink, timeout_seconds: float) -> None:
+    deadline = monotonic() + timeout_seconds
+    while True:
+        try:
+            return link.ask_for_version("linearizable")
+        except Unavailable as error:
+            if monotonic() > deadline:
+                raise
+            log.warning("the migrations wait for the cluster: %s", error)
+            sleep(1.0)
 
 
 def _check_held(lock: RLock, lease: Lease) -> None:

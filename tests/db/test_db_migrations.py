@@ -5,15 +5,19 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import ExitStack, closing
+from pathlib import Path
 from typing import Any
 
 import pytest
 
-from geraft.db import Connection, Locked, TransactionAborted, migration_lock
+import geraft.db
+from geraft.db import Connection, Locked, TransactionAborted, Unavailable, migration_lock
 from geraft.db.link import DatabaseLink
 from geraft.errors import ConfigError
-from geraft.pages.commands import Kind
+from geraft.pages.commands import NO_TOKEN, Kind
+from geraft.structures import Structures
+from geraft.testing.cluster import free_addresses
 
 pytestmark = pytest.mark.slow  # the first test starts a node
 
@@ -80,6 +84,23 @@ def test_rule_28_commit_that_was_delayed_past_the_next_holders_plan_is_rejected(
             first.execute("UPDATE t SET v = 1")
     assert planned == [0]
     assert second.execute("SELECT v FROM t").fetchall() == [(0,)]
+
+
+def test_lock_waits_for_machines_that_start_later(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(DatabaseLink._query, "__defaults__", (NO_TOKEN, 0.2))  # the time limit of a call
+    members = dict(zip(("n1", "n2"), free_addresses(2), strict=True))
+    with geraft.open(tmp_path / "n1", Structures, id="n1", members=members) as first, ExitStack() as later:
+        with pytest.raises(Unavailable), migration_lock(geraft.db.connect(first), timeout=0.1):
+            pass
+
+        def start_second(*_: object) -> None:
+            monkeypatch.undo()
+            later.enter_context(geraft.open(tmp_path / "n2", Structures, id="n2", members=members))
+
+        monkeypatch.setattr("geraft.db.migrations.sleep", start_second)
+        with migration_lock(connection := geraft.db.connect(first)):
+            connection.execute("CREATE TABLE t (v)")
+        assert connection.execute("SELECT name FROM sqlite_master").fetchall() == [("t",)]
 
 
 def test_lock_does_nothing_for_other_databases_and_rejects_other_objects(connect: Connect) -> None:

@@ -100,7 +100,7 @@ class Skipped(GeraftTestMixin, TestCase):
         self.fail()
 
 class Models(TestCase):
-    databases = {"default", "archive"}
+    databases = "__all__"
 
     def test_order(self):
         self.assertEqual(self.client.get("/order").content, b"1")

@@ -32,8 +32,9 @@ class DatabaseCreation(creation.DatabaseCreation):  # type: ignore[misc]
         name = super()._get_test_db_name()
         return os.path.join(_temporary_directory(), f"{self.connection.alias}.sqlite3") if is_in_memory(name) else name
 
-    def _create_test_db(self, *arguments: Any, **options: Any) -> Any:
-        name = super()._create_test_db(*arguments, **options)
+    def _create_test_db(self, verbosity: int, autoclobber: bool, keepdb: bool = False) -> Any:
+        is_temporary = TEMPORARY_PREFIX in str(self._get_test_db_name())  # it is replaced without a question
+        name = super()._create_test_db(0 if is_temporary else verbosity, autoclobber or is_temporary, keepdb)
         self._close()
         self.connection.settings_dict[PLAIN] = True
         return name
@@ -50,7 +51,10 @@ class DatabaseCreation(creation.DatabaseCreation):  # type: ignore[misc]
     def set_as_test_mirror(self, primary_settings_dict: Mapping[str, Any]) -> None:
         self._close()  # it may be connected to the cluster since a module was imported
         super().set_as_test_mirror(primary_settings_dict)
-        self.connection.settings_dict[PLAIN] = primary_settings_dict.get(PLAIN, False)
+        entry = self.connection.settings_dict
+        entry[PLAIN] = primary_settings_dict.get(PLAIN, False)
+        # TestCase begins a transaction on each alias, and the mirror's would wait for that of its primary.
+        entry["OPTIONS"] = {**entry["OPTIONS"], "transaction_mode": "DEFERRED"}
 
     def destroy_test_db(self, old_database_name: Any = None, *arguments: Any, **options: Any) -> None:
         self._close()
