@@ -11,6 +11,7 @@ from geraft.names import printable
 WORDS_MAX = 3
 CHARACTERS_MAX = 100
 COMMAND_PROGRAMS = ("manage.py", "django-admin", "django", "flask")
+SERVER_MODULES = ("gunicorn.arbiter", "uwsgi", "mod_wsgi", "uvicorn", "waitress", "daphne.cli", "hypercorn", "granian")
 
 
 def describe_this_process() -> str:
@@ -24,13 +25,20 @@ def describe_this_process() -> str:
 
 
 def is_shell_or_command() -> bool:
-    """Return whether this process is an interactive interpreter, or a command of Django or Flask that is no server.
+    """Return whether this process is an interactive interpreter, or a command of Django or Flask that is no service.
 
-    The commands that start servers are `run` and those whose names begin with `runserver`.
+    By convention the name of a service begins with "run" or ends with "worker".
     """
     program, *arguments = _command_line()
-    is_server = any(word == "run" or word.startswith("runserver") for word in arguments)
-    return hasattr(sys, "ps1") or (program in COMMAND_PROGRAMS and not is_server)
+    is_service = any(word.startswith("run") or word.endswith("worker") for word in arguments)
+    return hasattr(sys, "ps1") or (program in COMMAND_PROGRAMS and not is_service)
+
+
+def is_web_server() -> bool:
+    """Return whether this process belongs to a known web server."""
+    program, *arguments = _command_line()
+    is_for_development = program in COMMAND_PROGRAMS and not {"run", "runserver"}.isdisjoint(arguments)
+    return is_for_development or any(name in sys.modules for name in SERVER_MODULES)
 
 
 def _command_line() -> list[str]:

@@ -2,17 +2,20 @@
 
 The lock alone is not enough, because its holder may be suspended until another process has it. Two steps close the gap:
 
-1. Before each commit, when its base version is fixed, the holder asks the cluster whether it still has the lock.
-2. A new holder first makes a commit that changes no data, and only then reads which migrations are applied.
+1. A new holder raises a counter of the cluster. Then it makes a commit that changes no data, and only afterwards reads
+   which migrations are applied.
+2. Before each commit, when its base version is fixed, a process checks that the counter has not been raised again.
 
-A commit of the earlier holder has passed step 1, so its base is older than the commit of step 2. It is therefore either
-applied before that commit, where the new holder sees it, or rejected for its outdated base.
+An earlier holder's commit has passed step 2 before the counter rose, so its base is older than the commit of step 1.
+It is therefore applied before that commit, where the new holder sees it, or is rejected for its outdated base.
+
+A process whose lease has expired goes on while no other process has taken the lock, as after a long call into C.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
 from typing import Any
 
@@ -21,8 +24,7 @@ from geraft.db.connection import Connection
 from geraft.db.errors import Locked, TransactionAborted, Unavailable
 from geraft.db.link import DatabaseLink, translating_errors
 from geraft.errors import ConfigError, LeaseLost
-from geraft.structures.base.handle import call_store
-from geraft.structures.coordination.lease_renewer import Lease
+from geraft.structures.collections.counters import Counter
 from geraft.structures.coordination.locks import RLock
 from geraft.threads.native import monotonic
 from geraft.threads.waiters import sleep
@@ -44,8 +46,8 @@ def migration_lock(connection: Any, timeout: float = 3600.0) -> Iterator[None]:
     timeout: how many seconds to wait for the migrations of other processes. Locked is raised afterwards.
     The wait for a majority of the members ends after five minutes at the latest, with Unavailable.
 
-    If this process loses the lock, each of its commits to the database raises TransactionAborted until the block ends.
-    Blocks of one thread may be nested.
+    If another process takes the lock over, each commit of this process to the database raises TransactionAborted until
+    the block ends. Blocks of one thread may be nested.
     """
     driver = getattr(getattr(connection, "connection", None), "dbapi_connection", connection)
     if not hasattr(driver, "cursor") or getattr(driver, "_lease", None):
@@ -61,19 +63,23 @@ def migration_lock(connection: Any, timeout: float = 3600.0) -> Iterator[None]:
             log.warning("waiting until another process has ended its migrations of the database %s", link.name)
             if not lock.acquire(timeout=timeout):
                 raise Locked(f"another process has been migrating the database {link.name!r} for {timeout:g} s")
-    fence = partial(_check_held, lock, lock._lease())
-    try:
-        link.fences.append(fence)
+    with ExitStack() as stack:
+        stack.callback(_release, lock)
         if lock._lease().depth == 1:
+            holders = link.structures.with_options(exactly_once=True).counter(f"geraft migrators of {link.name}")
+            with translating_errors():
+                link.fences.append(fence := partial(_check_held, holders, holders.add()))
+            stack.callback(link.fences.remove, fence)
             with closing(Connection(link.node, link.name, timeout=timeout)) as barrier, barrier:
                 barrier.execute("BEGIN IMMEDIATE")
                 (version,) = barrier.execute("PRAGMA user_version").fetchone()
                 barrier.execute(f"PRAGMA user_version = {version}")
         yield
-    finally:
-        link.fences.remove(fence)
-        with suppress(LeaseLost):  # each commit has checked the lock
-            lock.release()
+
+
+def _release(lock: RLock) -> None:
+    with suppress(LeaseLost):  # each commit has checked that there is no later holder
+        lock.release()
 
 
 def _wait_for_majority(link: DatabaseLink, timeout_seconds: float) -> None:
@@ -88,6 +94,6 @@ def _wait_for_majority(link: DatabaseLink, timeout_seconds: float) -> None:
             sleep(1.0)
 
 
-def _check_held(lock: RLock, lease: Lease) -> None:
-    if tuple(call_store(lock.store.claim_standing, lease.name, lease.claim)) != lease.token:
+def _check_held(holders: Counter, number: int) -> None:
+    if holders.value != number:
         raise TransactionAborted("nothing was committed, as this process has lost the lock for migrations: start again")

@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any, NamedTuple
 
-from geraft.common.this_process import describe_this_process, is_shell_or_command
+from geraft.common.this_process import describe_this_process, is_shell_or_command, is_web_server
 from geraft.files import DIRECTORY_MODE, FILE_MODE, close_now, give_to_owner, open_file, pass_on, write_all
 from geraft.names import printable
 from geraft.storage.disk import DiskStorage
@@ -56,7 +56,10 @@ class Candidate(NamedTuple):
     is_stuck: whether the process's class could not apply the log when the process last ran the node.
     failure: why the process last failed to take the node over.
     is_command: whether the process is a shell or a management command, which its user may suspend or forget.
+    is_server: whether the process belongs to a web server. Only such a process gets the node from a command, because a
+    script would soon return it.
     launch: the digest of the node process that the process would start, or that it is (see spawning.py); else "".
+    users: for a node process, the tokens of the processes for which it goes on running.
     """
 
     token: str
@@ -70,7 +73,9 @@ class Candidate(NamedTuple):
     is_stuck: bool = False
     failure: str = ""
     is_command: bool = False
+    is_server: bool = False
     launch: str = ""
+    users: Sequence[str] = ()
 
     def methods(self) -> tuple[set[str], set[str]]:
         """Return two sets: the commands and the queries that the process supports.
@@ -103,7 +108,8 @@ def fittest(candidates: Sequence[Candidate]) -> list[Candidate]:
     for other in methods:
         best = max(best, other)  # changes only to a strict superset
     fit = [one for one, its in zip(fit, methods, strict=True) if its == best]
-    return [one for one in fit if not one.is_command] or fit
+    has_server = any(one.is_server and not one.is_command for one in fit)
+    return [one for one in fit if not (has_server and one.is_command)]
 
 
 def why_none_runs(storage: DiskStorage) -> str:
@@ -131,7 +137,8 @@ class Candidacy:
         self._abilities = abilities
         token, process = f"{os.getpid()}-{os.urandom(4).hex()}", describe_this_process()
         is_command = is_shell_or_command() and any(abilities())  # other apps may be unable to start a second node
-        self.own = Candidate(token, process, time.time(), is_command=is_command, launch=launch)
+        self.own = Candidate(token, process, time.time(), launch=launch)
+        self.own = self.own._replace(is_command=is_command, is_server=is_web_server())
         self._guard = native_rlock()
         self._lock: FileLock | None = None
         self._is_withdrawn = False
@@ -181,14 +188,17 @@ class Candidacy:
     def ask_if_preferred(self, timeout_seconds: float) -> None:
         """Block, at most for timeout_seconds, if the process that runs the node is about to give it up for this one.
 
-        That holds for a process of another user than the store's owner, for a command, and for a node process that has
-        no users. The first calls of this process would otherwise meet the hand-over.
+        That holds for a process of another user than the store's owner, for a command, and for a node process without
+        users, until it accepts this process as one. The first calls would otherwise meet old code or the hand-over.
         """
-        own, launches = self.own, [one.launch for one in self.all()]
+        own = self.own
 
         def is_enough(one: Candidate) -> bool:
-            is_unused = one.is_running and one.launch not in ("", own.launch) and launches.count(one.launch) == 1
-            return one.owns_store and one.is_command <= own.is_command and not is_unused
+            present = self.all() if one.is_running and one.launch else []
+            users = {token for each in present for token in each.users}
+            counted = [each.token for each in present if not (each.is_command and own.is_server)]
+            is_unused = bool(present) and users.isdisjoint(counted)
+            return one.owns_store and not (one.is_command and own.is_server) and not is_unused
 
         if own.owns_store:
             self.ask_for(is_enough, timeout_seconds)

@@ -13,7 +13,7 @@ if __name__ == "__main__":
     os.setsid()
     os.closerange(4, max(map(int, os.listdir("/dev/fd"))) + 1)  # such as the listening sockets of a web server
     os.set_blocking(0, True)
-    sys.path[:], sys.argv[:], lock_path, digest = pickle.load(sys.stdin.buffer)
+    sys.path[:], lock_path, digest = pickle.load(sys.stdin.buffer)
 
     from geraft.node.spawning import serve
 

@@ -85,7 +85,7 @@ class OpenedNode(NodeMethods):
     2. The running class can't apply a log entry, and another process has a method or registered type that this class
     lacks.
     3. The node runs as a user who does not own the store, and a process of the store's owner opens the directory.
-    4. The node runs in a shell or a management command, and another kind of process opens the directory.
+    4. The node runs in a shell or a management command, and a web server's process opens the directory.
 
     A caller that has opened the same directory waits for the hand-over. Other callers get Refused or ReadFailed until
     the hand-over is done. A failed hand-over is tried again at the next call that needs it, but to the same process
@@ -97,7 +97,7 @@ class OpenedNode(NodeMethods):
     2. Processes of the store's owner come before those of other users, such as root.
     3. A process comes first if its class has a strict superset of the other's commands. If the commands are equal, the
     queries are compared in the same way.
-    4. Shells and management commands come after other processes.
+    4. Shells and management commands come after other processes, if one of those is a web server's.
     5. The process that ran the node last comes first.
     6. The process that opened the directory first comes first.
 

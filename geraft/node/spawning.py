@@ -6,6 +6,9 @@ node: it passes the lock to a new interpreter, and attaches. So at most one node
 The node process lives as long as one of its users does. A user is a process that would start the same node: it has the
 same launch digest, and the source files of the node had not changed when it opened the directory. So a deploy replaces
 the node once the old workers have ended, as it does when one of them runs the node.
+
+A shell or command that finds other users becomes a user too, so that the node goes on when it outlasts them. But
+it counts only while no web server is present, so a forgotten shell keeps no old code running.
 """
 
 from __future__ import annotations
@@ -25,9 +28,10 @@ from contextlib import suppress
 from typing import Any, BinaryIO, NoReturn
 
 from geraft.common.logs import Logger
+from geraft.common.this_process import is_web_server
 from geraft.errors import ConfigError, GeraftError, NodeStopped
 from geraft.files import open_file, unpatched
-from geraft.node.candidates import Candidate, read_candidates
+from geraft.node.candidates import Candidacy, Candidate, read_candidates
 from geraft.storage.disk import DiskStorage
 from geraft.storage.store_lock import FileLock, holder_of, inherit_lock, is_held
 from geraft.threads.native import monotonic
@@ -66,7 +70,9 @@ class Launcher:
     def __init__(self, storage: DiskStorage, start: Step, preparations: Callable[[], Iterable[Step]]) -> None:
         self._storage, self._start, self._preparations = storage, start, preparations
         self._directory = os.path.dirname(storage.path)
-        surroundings = sys.executable, [os.path.realpath(path) for path in sys.path], sorted(os.environ.items())
+        master = os.getppid() if is_web_server() else 0  # a restarted server may have other data files too
+        paths = [os.path.realpath(path) for path in (sys.executable or "", *sys.path)]
+        surroundings = master, paths, sorted(os.environ.items())
         self.digest = hashlib.sha256(_pickled([start]) + ascii(surroundings).encode()).hexdigest()
 
     def launch(self, lock: FileLock, timeout_seconds: float) -> None:
@@ -80,7 +86,7 @@ class Launcher:
             try:
                 with theirs:
                     # A debug page that shows local variables does not show the secret in a BytesIO.
-                    header = sys.path, sys.argv, self._storage.lock_path, self.digest
+                    header = sys.path, self._storage.lock_path, self.digest
                     message = io.BytesIO(_pickled([header, *self._preparations(), self._start, None]))
                     self._spawn(theirs.fileno(), lock.fileno())
                 ours.settimeout(timeout_seconds + LOAD_SECONDS)
@@ -139,7 +145,7 @@ def serve(lock_path: str, digest: str) -> NoReturn:
     """Call the functions that arrive on standard input, report the outcome there, and run the node until it is to
     end."""
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(process)d %(levelname)s %(name)s: %(message)s")
-    lock_inode = os.fstat(LOCK_DESCRIPTOR).st_ino
+    started_at, lock_inode = time.time(), os.fstat(LOCK_DESCRIPTOR).st_ino
     inherit_lock(lock_path, LOCK_DESCRIPTOR)
     own_launch[lock_path] = digest
     try:
@@ -147,18 +153,20 @@ def serve(lock_path: str, digest: str) -> NoReturn:
             opened = step()
     except Exception as error:
         logging.exception("the node did not start")
-        advice = f"the node process can't load the class, which must be in a module other than __main__: {error!r}"
-        _report(error if isinstance(error, GeraftError) else ConfigError(advice))
+        advice = " (a class must be in a module other than __main__)" if "__main__" in str(error) else ""
+        unloadable = ConfigError(f"the node process can't load the site's code: {error!r}{advice}")
+        _report(error if isinstance(error, GeraftError) else unloadable)
         os._exit(1)
     node, signals = getattr(opened, "node", opened), []
     try:
         signal.signal(signal.SIGTERM, lambda number, _: signals.append(number))
-        users = _Users(node._storage, digest)
+        users = _Users(node._storage, node._access().candidacy, started_at)
         log.info("the node process has started")
         _report(None)
         while not (reason := "it got SIGTERM" if signals else users.why_unneeded()):
             time.sleep(WATCH_SECONDS)
-            if _version_of(lock_path)[:1] != (lock_inode,):  # a clean stop would write into the new directory
+            lock_file = _status_of(lock_path)
+            if lock_file is None or lock_file.st_ino != lock_inode:  # a clean stop would write into the new directory
                 logging.error("the node process ends, as its directory was moved or deleted")
                 os._exit(1)
             _rotate_log(os.path.dirname(node._storage.path))
@@ -171,12 +179,13 @@ def serve(lock_path: str, digest: str) -> NoReturn:
 
 
 class _Users:
-    """The node process's view of the other processes that have opened its directory."""
+    """The node process's view of the other processes that have opened its directory.
 
-    def __init__(self, storage: DiskStorage, digest: str) -> None:
-        self._storage, self._digest = storage, digest
-        paths = {getattr(module, "__dict__", {}).get("__file__") for module in list(sys.modules.values())}
-        self._sources = {path: _version_of(path) for path in paths if isinstance(path, str)}
+    started_at: the Unix time before the node process imported the site's modules.
+    """
+
+    def __init__(self, storage: DiskStorage, candidacy: Candidacy, started_at: float) -> None:
+        self._storage, self._candidacy, self._started_at = storage, candidacy, started_at
         self._is_user: dict[str, bool] = {}
         """Whether each process is a user, by its token. The answer is decided when the process is first seen."""
         self._needed_at = monotonic()
@@ -188,29 +197,34 @@ class _Users:
             return "its node has stopped"
         others = [one for one in read_candidates(self._storage) if not one.token.startswith(f"{os.getpid()}-")]
         known, self._is_user = self._is_user, {}
+        has_users = any(known.get(one.token) for one in others)
         for one in others:
-            is_new = one.token not in known
-            self._is_user[one.token] = self._would_start_the_same(one) if is_new else known[one.token]
-        if any(self._is_user.values()):
+            if one.token in known:
+                self._is_user[one.token] = known[one.token]
+            else:
+                self._is_user[one.token] = (one.is_command and has_users) or self._would_start_the_same(one)
+        has_server = any(one.is_server for one in others)
+        users = sorted(one.token for one in others if self._is_user[one.token] and not (one.is_command and has_server))
+        if users != list(self._candidacy.own.users):
+            self._candidacy.update(users=users)
+        if users:
             self._needed_at = monotonic()
         elif others:
             return "the remaining processes have other code or settings"
         return "no process uses it" if monotonic() > self._needed_at + LINGER_SECONDS else ""
 
     def _would_start_the_same(self, process: Candidate) -> bool:
-        if process.launch != self._digest:
+        if process.launch != self._candidacy.own.launch:
             return False
-        changed = [path for path, version in self._sources.items() if _version_of(path) != version]
-        with suppress(OSError):
-            return all(os.stat(path).st_ctime > process.opened_at for path in changed)
-        return False
+        paths = {getattr(module, "__dict__", {}).get("__file__") for module in list(sys.modules.values())}
+        files = [_status_of(path) for path in paths if isinstance(path, str)]
+        return not any(self._started_at < file.st_ctime <= process.opened_at for file in files if file)
 
 
-def _version_of(path: str) -> tuple[int, ...]:
+def _status_of(path: str) -> os.stat_result | None:
     with suppress(OSError):
-        found = os.stat(path)
-        return found.st_ino, found.st_mtime_ns, found.st_size
-    return ()
+        return os.stat(path)
+    return None
 
 
 def _report(error: GeraftError | None) -> None:

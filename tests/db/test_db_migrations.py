@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from pathlib import Path
@@ -30,6 +30,13 @@ def lose_lock(link: DatabaseLink) -> None:
     link.structures.claim_end(lease.name, lease.claim, False)
 
 
+@pytest.fixture
+def second(store: Any, name: str) -> Iterator[Connection]:
+    """A connection that shares no fences with the others, as in another process."""
+    with geraft.open(Path(store.node.lock_path).parent, Structures, role="attach") as attached:
+        yield geraft.db.connect(attached, name, isolation_level=None, check_same_thread=False)
+
+
 def value_under_lock(connection: Connection, timeout: float = 30.0) -> Any:
     with migration_lock(connection, timeout):
         return connection.execute("SELECT v FROM t").fetchone()[0]
@@ -48,11 +55,12 @@ def test_rule_28_second_holder_reads_only_after_the_first_has_ended(connect: Con
     assert first.execute("PRAGMA user_version").fetchall() == [(7,)]
 
 
-def test_rule_28_process_that_has_lost_the_lock_commits_nothing_more(connect: Connect) -> None:
+def test_rule_28_process_commits_nothing_more_once_the_lock_has_passed_on(connect: Connect, second: Connection) -> None:
     first = connect()
-    with migration_lock(first):
-        first.execute("UPDATE t SET v = 1")
+    with migration_lock(first), ThreadPoolExecutor(1) as pool:
         lose_lock(first._link)
+        first.execute("UPDATE t SET v = 1")  # no other process has taken the lock yet
+        assert pool.submit(value_under_lock, second).result() == 1
         for connection in first, connect():
             with pytest.raises(TransactionAborted, match="lost the lock for migrations"):
                 connection.execute("UPDATE t SET v = 2")
@@ -60,11 +68,8 @@ def test_rule_28_process_that_has_lost_the_lock_commits_nothing_more(connect: Co
     assert first.execute("SELECT v FROM t").fetchall() == [(11,)]
 
 
-def test_rule_28_commit_that_was_delayed_past_the_next_holders_plan_is_rejected(
-    connect: Connect, store: Any, name: str
-) -> None:
-    first, second, planned = connect(), connect(), []
-    second._link = DatabaseLink(store.node, name)  # as in another process
+def test_rule_28_commit_delayed_past_the_next_plan_is_rejected(connect: Connect, second: Connection) -> None:
+    first, planned = connect(), []
 
     def suspend() -> None:
         """Let lock and write lease expire after the check, and let the next holder read."""

@@ -1,4 +1,4 @@
-"""The role "spawn": the node has a process of its own. And a command leaves the node to other processes."""
+"""The role "spawn": the node has a process of its own. And a command leaves the node to web servers."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import signal
 import socket
 import subprocess
 import sys
+import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -17,6 +18,7 @@ import pytest
 import geraft
 from geraft.errors import AddressInUse, ConfigError
 from geraft.node import spawning
+from geraft.node.candidates import Candidate, fittest, read_candidates
 from geraft.opening import storage_in
 from geraft.security.secret import new_secret
 from geraft.storage.store_lock import holder_of, is_held
@@ -44,7 +46,8 @@ class Bank(geraft.ReplicatedObject):
 
     @geraft.query
     def motto(self):
-        return "old"
+        import rules
+        return rules.MOTTO
 
 def open_bank():
     options = {"role": os.environ["ROLE"], "secret": os.getenv("SECRET"), "members": {"n1": os.environ["ADDRESS"]}}
@@ -58,6 +61,8 @@ if os.getenv("PATCHED"):
     from gevent import monkey, fileobject
     monkey.patch_all()
     sys.stdin = fileobject.FileObjectPosix(0, "r")
+if os.getenv("SERVER"):
+    import waitress
 from bank import *
 geraft.register_type(name="cheque")(Cheque)
 bank = opened_at_import or open_bank()
@@ -92,7 +97,7 @@ def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("ADDRESS", free_addresses(1)[0])
     monkeypatch.setenv("ROLE", "spawn")
-    for name, text in {"bank.py": BANK, "worker.py": WORKER, "manage.py": WORKER}.items():
+    for name, text in {"bank.py": BANK, "worker.py": WORKER, "manage.py": WORKER, "rules.py": "MOTTO = 'old'"}.items():
         Path(name).write_text(text)
     started: list[Worker] = []
 
@@ -114,6 +119,10 @@ def owner() -> int:
     path = storage_in(Path("n1").absolute()).lock_path
     holder, address = holder_of(path)
     return holder if address and is_held(path) else 0
+
+
+def records() -> list[Candidate]:
+    return read_candidates(storage_in(Path("n1").absolute()))
 
 
 def log() -> str:
@@ -153,16 +162,46 @@ def test_restart_replaces_the_node_process_only_for_other_code_or_settings(start
     old = start()
     node = owner()
     same = start()
+    assert old("bank.motto()") == "old"
     old.stop()
-    Path("bank.py").write_text(BANK.replace('"old"', '"newer"'))
+    Path("rules.py").write_text("MOTTO = 'newer'")
     new = start()
     assert (new("bank.motto()"), owner()) == ("old", node), "an old worker still uses the node"
     same.stop()
     wait_until("the node has the new code", lambda: new("bank.motto()") == "newer", 60)
     node = owner()
     new.stop()
-    assert start(SECRET=new_secret())("bank.motto()") == "newer"
+    other = start(SECRET=new_secret())
+    assert other("bank.motto()") == "newer"
     assert owner() not in (0, node)
+
+
+def test_first_call_after_a_restart_reaches_the_new_code(start: Start) -> None:
+    old = start()
+    old.stop()
+    Path("bank.py").write_text(BANK.replace("return rules.MOTTO", "return 'edited'"))
+    assert start()("bank.motto()") == "edited"
+
+
+def test_workers_of_a_restarted_server_would_start_another_node_process(monkeypatch: pytest.MonkeyPatch) -> None:
+    def digest(master: int) -> str:
+        monkeypatch.setattr(os, "getppid", lambda: master)
+        return spawning.Launcher(storage_in("n1"), dict, list).digest
+
+    monkeypatch.setattr(spawning, "is_web_server", lambda: True)
+    assert digest(100) == digest(100) != digest(101)
+
+
+def test_open_shell_neither_restarts_the_node_process_nor_keeps_it_from_a_deploy(start: Start) -> None:
+    server = start(SERVER="1")
+    shell, node = start("manage.py"), owner()
+    time.sleep(4 * spawning.WATCH_SECONDS)  # while a server is present, no record shows that it has been seen
+    server.stop()
+    tokens = [one.token for one in records() if one.is_command]
+    wait_until("only the shell uses the node", lambda: tokens in [one.users for one in records()])
+    assert (shell("bank.motto()"), owner()) == ("old", node)
+    Path("bank.py").write_text(BANK.replace("return rules.MOTTO", "return 'edited'"))
+    assert start(SERVER="1")("bank.motto()") == "edited"
 
 
 def test_node_process_gives_way_to_a_class_with_a_new_command(start: Start) -> None:
@@ -205,10 +244,14 @@ def test_class_that_can_not_be_imported_is_rejected_before_anything_is_written(t
     assert list(tmp_path.iterdir()) == []
 
 
-def test_command_leaves_the_node_to_other_processes(start: Start) -> None:
+def test_command_leaves_the_node_to_servers_and_not_to_scripts(start: Start) -> None:
     command = start("manage.py", ROLE="")
     assert (command("bank.deposit(Cheque(1))"), owner()) == ("1", command.child.pid)
-    first, second = start(ROLE=""), start(ROLE="")
+    script = start(ROLE="")
+    ranked = [int(one.token.partition("-")[0]) for one in fittest(records())]
+    assert ranked == [command.child.pid, script.child.pid]
+    script.stop()
+    first, second = start(ROLE="", SERVER="1"), start(ROLE="", SERVER="1")
     assert (first("bank.deposit(Cheque(1))"), owner()) == ("2", first.child.pid)
     first.stop()
     assert (command("bank.deposit(Cheque(1))"), owner()) == ("3", second.child.pid)

@@ -123,10 +123,10 @@ def _this_machine(site: Site) -> Iterator[CheckMessage]:
 
 
 def _variables(given: SiteSettings) -> Iterator[CheckMessage]:
-    """Warn about variables that have no effect. Settings often derive DIRECTORY from its variable, so it may differ."""
+    """Warn about variables that have no effect. Settings often derive paths from variables, so those may differ."""
     for name, text in conf.variables().items():
         with suppress(ConfigError):
-            if name == "DIRECTORY" or read_setting(name, text) in (None, getattr(given, name.lower())):
+            if name in ("DIRECTORY", "TLS_DIR") or read_setting(name, text) in (None, getattr(given, name.lower())):
                 continue
         hint = "Remove one of the two."
         yield Warning(f"the setting GERAFT overrides the variable GERAFT_{name}", hint=hint, id="geraft.W004")

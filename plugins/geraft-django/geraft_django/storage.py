@@ -6,6 +6,7 @@ urlpatterns = [..., path("media/<path:name>", geraft_django.storage.serve)]
 
 import io
 import re
+import sys
 from collections.abc import AsyncIterator, Iterator
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass
@@ -13,7 +14,7 @@ from tempfile import NamedTemporaryFile
 from typing import Any
 
 from asgiref.sync import sync_to_async
-from django import db, http, test
+from django import db, http
 from django.core import exceptions, files
 from django.core.files.storage import FileSystemStorage, Storage, storages
 from django.utils import cache, deconstruct
@@ -42,8 +43,7 @@ class GeraftStorage(Storage):  # type: ignore[misc]
     @property
     def uploads(self) -> Uploads:
         """The files of this storage. Opens the site's store at the first use, except in tests."""
-        # Django's runner and pytest-django set this attribute. mail.outbox is no proof: a mail backend creates it too.
-        has_no_cluster = hasattr(test.utils._TestState, "saved_data") and not opened._in_tests
+        has_no_cluster = _are_tests_running() and not opened._in_tests
         return shared_uploads(None if has_no_cluster else opened.store().node, self.database, self.bytes_max)
 
     def _open(self, name: str, mode: str = "rb") -> files.File:
@@ -155,6 +155,12 @@ async def _asynchronous(parts: Iterator[bytes]) -> AsyncIterator[bytes]:
     """Yield the parts one by one. Under ASGI, Django reads an ordinary iterator into memory before it sends a byte."""
     while part := await sync_to_async(lambda: next(parts, b""))():
         yield part
+
+
+def _are_tests_running() -> bool:
+    """Return whether a test runner has set the test environment up. A shell that does so has the real models."""
+    state = getattr(sys.modules.get("django.test.utils"), "_TestState", None)
+    return hasattr(state, "saved_data") and ("django.test.runner" in sys.modules or "pytest" in sys.modules)
 
 
 def _cleaned(name: str) -> str:

@@ -144,6 +144,11 @@ def test_name_can_not_be_opened_as_a_file(entry: dict[str, str]) -> None:
         assert connection.settings_dict["TEST"]["NAME"] == ":memory:", "pytest-django would derive a file from NAME"
 
 
+def test_connection_that_was_never_opened_is_usable() -> None:
+    with database():
+        assert connection.is_usable()
+
+
 def test_identity_of_a_site_has_the_name_as_in_the_settings() -> None:
     entry = {"ENGINE": ENGINE, "NAME": "shop"}
     with mock.patch.dict(settings.DATABASES, default=entry):

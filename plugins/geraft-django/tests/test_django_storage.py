@@ -6,6 +6,7 @@ import asyncio
 import io
 import os
 import re
+import sys
 import warnings
 from collections.abc import Iterator
 from contextlib import closing
@@ -234,6 +235,18 @@ def test_view_begins_no_transaction_of_the_models(storage: Any) -> None:
     atomic = {**connections.settings["default"], "ATOMIC_REQUESTS": True}  # the dummy backend refuses any transaction
     with patch.dict(connections.settings, default=atomic, other=atomic):
         assert Client().get("/media/a").getvalue() == DIGITS
+
+
+def test_shell_that_sets_the_test_environment_up_stores_its_files_in_the_cluster(storage: Any) -> None:
+    setup_test_environment()
+    try:
+        with patch.dict(sys.modules):
+            for runner in ("pytest", "django.test.runner"):
+                sys.modules.pop(runner, None)
+            storage.save("of the shell", ContentFile(""))
+    finally:
+        teardown_test_environment()
+    assert storage.listdir("") == ([], ["of the shell"])
 
 
 def test_tests_of_a_site_do_not_reach_the_cluster(storage: Any) -> None:

@@ -39,6 +39,8 @@ def send(name: str) -> Response:
         file = Upload(files(), name)
     except (FileNotFoundError, ValueError):
         abort(404)
+    if request.if_match and file.id not in request.if_match:  # Werkzeug would still send a range
+        abort(412)
     # The wrapper of a WSGI server may be unable to seek to the start of a range.
     response = Response(wsgi.FileWrapper(cast(IO[bytes], file), CHUNK_BYTES), headers=file.headers())
     return response.make_conditional(request, accept_ranges=True, complete_length=file.size)

@@ -95,3 +95,10 @@ def test_cluster_in_memory_has_files_of_its_own(tmp_path: Path) -> None:
 
 def test_plugin_is_imported_without_apsw() -> None:
     subprocess.run([sys.executable, "-c", "import sys; sys.modules['apsw'] = None; import geraft_flask"], check=True)
+
+
+def test_range_of_a_replaced_file_is_refused(app: Flask) -> None:
+    url = post(app, "a.txt", b"0123456789").text
+    etag = app.test_client().get(url).headers["ETag"]
+    answers = [app.test_client().get(url, headers={"Range": "bytes=5-", "If-Match": tag}) for tag in (etag, '"old"')]
+    assert [answer.status_code for answer in answers] == [206, 412]

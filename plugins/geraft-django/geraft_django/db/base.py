@@ -162,7 +162,7 @@ class DatabaseWrapper(base.DatabaseWrapper):  # type: ignore[misc]
         """Return False if the connection has a failed transaction and so rejects all statements. Django then closes
         the connection at the end of the request."""
         # A statement would ask the leader, and block the worker while there is none.
-        return not self.is_replicated or bool(self.connection.is_usable())
+        return self.connection is None or not self.is_replicated or bool(self.connection.is_usable())
 
 
 def _on_request_started(**_: Any) -> None:
