@@ -55,7 +55,8 @@ class Candidate(NamedTuple):
     the app is not a replicated object.
     is_stuck: whether the process's class could not apply the log when the process last ran the node.
     failure: why the process last failed to take the node over.
-    is_command: whether the process is a shell or a management command, which its user may suspend or forget.
+    is_command: whether the process is a shell or a management command, which its user may suspend or forget. It is
+    false while the process runs the node and writes.
     is_server: whether the process belongs to a web server. Only such a process gets the node from a command, because a
     script would soon return it.
     launch: the digest of the node process that the process would start, or that it is (see spawning.py); else "".
@@ -136,9 +137,9 @@ class Candidacy:
         self._storage = storage
         self._abilities = abilities
         token, process = f"{os.getpid()}-{os.urandom(4).hex()}", describe_this_process()
-        is_command = is_shell_or_command() and any(abilities())  # other apps may be unable to start a second node
+        self.is_of_command = is_shell_or_command() and any(abilities())  # other apps may not start a second node
         self.own = Candidate(token, process, time.time(), launch=launch)
-        self.own = self.own._replace(is_command=is_command, is_server=is_web_server())
+        self.own = self.own._replace(is_command=self.is_of_command, is_server=is_web_server())
         self._guard = native_rlock()
         self._lock: FileLock | None = None
         self._is_withdrawn = False

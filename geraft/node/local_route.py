@@ -54,6 +54,9 @@ class LocalRoute(Route):
     make_client: returns a client of the node's cluster.
     """
 
+    has_written = False
+    """Whether a write was submitted since a reader of this attribute has reset it."""
+
     def __init__(self, runtime: NodeRuntime, make_client: Callable[[], Client]) -> None:
         self._runtime = runtime
         self._make_client = make_client
@@ -82,6 +85,7 @@ class LocalRoute(Route):
     def write(self, kind: CallKind, command: bytes, timeout_seconds: float, wait_for_leader: bool) -> Any:
         if len(command) > self._tuner.config.largest_command_bytes or self._applier.inside:
             self.check_message(command)
+        self.has_written = True
         call = Call(kind, command, deadline=monotonic() + timeout_seconds, wait_for_leader=wait_for_leader)
         if tracing.tracer is not None:
             return self._trace(call, timeout_seconds)
@@ -97,6 +101,7 @@ class LocalRoute(Route):
         return answers
 
     def attempt(self, kind: CallKind, command: bytes, session: SessionWrite | None, deadline: float) -> Any:
+        self.has_written = True
         call = Call(kind, command, deadline=deadline, session=session)
         seconds = max(deadline - monotonic(), 0.0)
         if tracing.tracer is not None:
@@ -105,6 +110,7 @@ class LocalRoute(Route):
         return call.result(seconds, partial(self._write_timed_out, seconds))
 
     def attempt_all(self, calls: list[Call]) -> list[Any]:
+        self.has_written = True
         timed_out = partial(self._write_timed_out, max(calls[0].deadline - monotonic(), 0.0))
         with ExitStack() as spans:
             for number, call in enumerate(calls):

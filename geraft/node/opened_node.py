@@ -57,6 +57,8 @@ WATCH_SECONDS = 0.25
 """Interval at which the process that runs the node checks whether another process has requested a hand-over."""
 GRACE_SECONDS = 0.1
 """Time that calls in progress have to finish before a process stops the node for a hand-over."""
+IDLE_SECONDS = 1.0
+"""Time without a write after which a command counts as idle. A busy one keeps the node, as a move may fail writes."""
 HAND_OVER_SECONDS = 5.0
 """How long geraft.open waits for a less suitable process to hand the node over."""
 
@@ -85,7 +87,7 @@ class OpenedNode(NodeMethods):
     2. The running class can't apply a log entry, and another process has a method or registered type that this class
     lacks.
     3. The node runs as a user who does not own the store, and a process of the store's owner opens the directory.
-    4. The node runs in a shell or a management command, and a web server's process opens the directory.
+    4. The node runs in an idle shell or management command, and a web server's process opens the directory.
 
     A caller that has opened the same directory waits for the hand-over. Other callers get Refused or ReadFailed until
     the hand-over is done. A failed hand-over is tried again at the next call that needs it, but to the same process
@@ -494,7 +496,14 @@ class _NodeAccess(RouteSlot):
         candidacy = self.candidacy
         parts = node._runtime.parts
         app: Any = getattr(parts.app, "app", None)
+        route: Any = self.route
+        busy_until = 0.0
         while not self._watching.acquire(True, WATCH_SECONDS) and node.running:
+            if route.has_written:
+                route.has_written, busy_until = False, monotonic() + IDLE_SECONDS
+            is_command = candidacy.is_of_command and monotonic() > busy_until
+            if is_command != candidacy.own.is_command:
+                candidacy.update(is_command=is_command)
             is_stuck = bool(candidacy.own.abilities and parts.applier.apply_error)
             if is_stuck != candidacy.own.is_stuck:
                 candidacy.update(is_stuck=is_stuck)

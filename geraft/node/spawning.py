@@ -197,12 +197,10 @@ class _Users:
             return "its node has stopped"
         others = [one for one in read_candidates(self._storage) if not one.token.startswith(f"{os.getpid()}-")]
         known, self._is_user = self._is_user, {}
-        has_users = any(known.get(one.token) for one in others)
         for one in others:
-            if one.token in known:
-                self._is_user[one.token] = known[one.token]
-            else:
-                self._is_user[one.token] = (one.is_command and has_users) or self._would_start_the_same(one)
+            self._is_user[one.token] = known[one.token] if one.token in known else self._would_start_the_same(one)
+        if any(self._is_user.values()):
+            self._is_user |= {one.token: True for one in others if one.is_command}
         has_server = any(one.is_server for one in others)
         users = sorted(one.token for one in others if self._is_user[one.token] and not (one.is_command and has_server))
         if users != list(self._candidacy.own.users):

@@ -66,6 +66,15 @@ if os.getenv("SERVER"):
 from bank import *
 geraft.register_type(name="cheque")(Cheque)
 bank = opened_at_import or open_bank()
+import threading
+class Writer(threading.Timer):
+    def __init__(self):
+        super().__init__(0, None)
+
+    def run(self):
+        while not self.finished.wait(0.01):
+            bank.deposit(Cheque(0))
+
 while line := sys.stdin.readline():
     print(eval(line), flush=True)
 """
@@ -251,7 +260,13 @@ def test_command_leaves_the_node_to_servers_and_not_to_scripts(start: Start) -> 
     ranked = [int(one.token.partition("-")[0]) for one in fittest(records())]
     assert ranked == [command.child.pid, script.child.pid]
     script.stop()
+    command("(writer := Writer()).start()")
+    wait_until("the command counts as busy", lambda: not any(one.is_command for one in records()))
     first, second = start(ROLE="", SERVER="1"), start(ROLE="", SERVER="1")
+    assert owner() == command.child.pid
+    command("writer.cancel()")
+    wait_until("the idle command has given the node up", lambda: owner() in (first.child.pid, second.child.pid))
+    first, second = (first, second) if owner() == first.child.pid else (second, first)
     assert (first("bank.deposit(Cheque(1))"), owner()) == ("2", first.child.pid)
     first.stop()
     assert (command("bank.deposit(Cheque(1))"), owner()) == ("3", second.child.pid)

@@ -144,6 +144,19 @@ def test_name_can_not_be_opened_as_a_file(entry: dict[str, str]) -> None:
         assert connection.settings_dict["TEST"]["NAME"] == ":memory:", "pytest-django would derive a file from NAME"
 
 
+def test_migrate_waits_for_the_cluster_before_its_first_query(node: None) -> None:
+    ask, failures = DatabaseLink.ask_for_version, [geraft.db.Unavailable("no leader")]
+
+    def ask_after_a_failure(*arguments: Any) -> None:
+        if failures:
+            raise failures.pop()
+        ask(*arguments)
+
+    with database(NAME="late"), mock.patch.object(DatabaseLink, "ask_for_version", ask_after_a_failure):
+        call_command("migrate", verbosity=0)
+    assert stored("SELECT app FROM django_migrations", "late") == [("sessions",)]
+
+
 def test_connection_that_was_never_opened_is_usable() -> None:
     with database():
         assert connection.is_usable()

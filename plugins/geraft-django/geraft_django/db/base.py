@@ -111,6 +111,15 @@ class DatabaseWrapper(base.DatabaseWrapper):  # type: ignore[misc]
             connection = PooledConnection(None, partial(self._connect_locally, **conn_params))
             connection.prevent_reuse()
             return connection
+        store = self.store()
+        key = (store.node, self.init_commands, *conn_params.items())
+        connection = PooledConnection(key, partial(self._connect, store, conn_params))
+        if not all(command[:6].upper() == "PRAGMA" for command in self.init_commands):
+            connection.prevent_reuse()  # it may have temporary tables
+        return connection
+
+    def store(self) -> Structures:
+        """Return the site's store, which is opened at its first use."""
         try:
             store = opened.store(ReplicatedObject)
         except GeraftError as error:  # makemigrations, for one, continues after this class of error
@@ -119,11 +128,7 @@ class DatabaseWrapper(base.DatabaseWrapper):  # type: ignore[misc]
             ) from error
         if not isinstance(store, Structures):
             raise ImproperlyConfigured(options.NO_STRUCTURES.format(type(store).__name__))
-        key = (store.node, self.init_commands, *conn_params.items())
-        connection = PooledConnection(key, partial(self._connect, store, conn_params))
-        if not all(command[:6].upper() == "PRAGMA" for command in self.init_commands):
-            connection.prevent_reuse()  # it may have temporary tables
-        return connection
+        return store
 
     def _connect(self, store: Structures, arguments: dict[str, Any]) -> geraft.db.Connection:
         consistency = consistency_of_databases(conf.read_settings().consistency)

@@ -6,13 +6,14 @@ one application's command is used, and the subclasses of other packages derive f
 
 from __future__ import annotations
 
+from contextlib import closing
 from functools import wraps
 from typing import Any
 
 from django.core.management.commands.migrate import Command
 from django.db import connections
 
-from geraft.db import migration_lock
+from geraft.db import connect, migration_lock
 
 _unlocked_handle = Command.handle
 
@@ -23,8 +24,9 @@ def _handle(command: Command, *arguments: Any, **options: Any) -> Any:
     # Within atomic(), the plan and the migrations are one serializable transaction, which needs no lock.
     if not getattr(wrapper, "is_replicated", False) or wrapper.in_atomic_block or _only_reports(options):
         return _unlocked_handle(command, *arguments, **options)
-    wrapper.ensure_connection()
-    with wrapper.wrap_database_errors, migration_lock(wrapper.connection):
+    name = wrapper.get_connection_params()["name"]
+    # Django's own connection begins with a query, which would not wait for machines that start later.
+    with wrapper.wrap_database_errors, closing(connect(wrapper.store(), name)) as bare, migration_lock(bare):
         return _unlocked_handle(command, *arguments, **options)
 
 
