@@ -455,7 +455,9 @@ class _NodeAccess(RouteSlot):
             self.candidacy.update(failure="", is_stuck=False)
         if may_give_up and (own.abilities or not own.owns_store):
             with suppress(NodeStopped):  # the interpreter is ending
-                start_native_thread(partial(self._watch, self._node), name="geraft watch for fitter processes")
+                start_native_thread(
+                    partial(self._watch, self._node, self.route), name="geraft watch for fitter processes"
+                )
         return self
 
     def _start(self, node: RaftNode, timeout_seconds: float) -> None:
@@ -487,16 +489,15 @@ class _NodeAccess(RouteSlot):
         except Exception as cause:
             node._runtime.failed(cause)
 
-    def _watch(self, node: RaftNode) -> None:
+    def _watch(self, node: RaftNode, route: Any) -> None:
         """Watch for a reason to hand the node over to a more suitable process, and then start the hand-over.
 
-        Such a reason is a request from another process, or a log entry that this process's app can't apply but another
-        process can.
+        Such a reason is a request from another process, a log entry that this process's app can't apply but another
+        process can, or that this process is a command whose LocalRoute has no writes.
         """
         candidacy = self.candidacy
         parts = node._runtime.parts
         app: Any = getattr(parts.app, "app", None)
-        route: Any = self.route
         busy_until = 0.0
         while not self._watching.acquire(True, WATCH_SECONDS) and node.running:
             if route.has_written:
@@ -543,7 +544,7 @@ class _NodeAccess(RouteSlot):
 
     def _become_candidate(self) -> None:
         self._is_candidate = True
-        self.candidacy.update(is_running=False)
+        self.candidacy.update(is_running=False, is_command=self.candidacy.is_of_command)
         wait_to_take_over(self._opened.lock_path, self)
 
     def attach(self, client: Client, threads: ThreadBackend | None) -> Self:
