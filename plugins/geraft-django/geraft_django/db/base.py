@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 import django
 from django.core.exceptions import ImproperlyConfigured
 from django.core.signals import request_finished, request_started
-from django.db import connections
+from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.backends.sqlite3 import _functions, base, features, operations
 from django.utils.asyncio import async_unsafe
 
@@ -81,9 +81,9 @@ class DatabaseWrapper(base.DatabaseWrapper):  # type: ignore[misc]
     _is_request_pending = False
     """Whether a request has started in this thread, and has not used the database yet."""
 
-    def __init__(self, settings_dict: dict[str, Any], *arguments: Any, **keywords: Any) -> None:
+    def __init__(self, settings_dict: dict[str, Any], alias: str = DEFAULT_DB_ALIAS) -> None:
         options.prepare(settings_dict)
-        super().__init__(settings_dict, *arguments, **keywords)
+        super().__init__(settings_dict, alias)
 
     @property
     def is_replicated(self) -> bool:
