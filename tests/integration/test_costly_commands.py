@@ -6,6 +6,7 @@ The commands are bytes made here, as the classes for callers would refuse to sen
 from __future__ import annotations
 
 import re
+import resource
 import shutil
 import sys
 import threading
@@ -228,12 +229,24 @@ def test_entry_that_no_node_can_apply_is_skipped_by_all(tmp_path: Path, monkeypa
         cluster.wait_until_even()
 
 
-def test_sort_of_feature_level_1_is_skipped_by_all(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def limit_memory(pid: int, room_bytes: int) -> None:
+    """Let the address space of a process grow by at most room_bytes."""
+    size_bytes = int(Path(f"/proc/{pid}/statm").read_text().split()[0]) * resource.getpagesize()
+    _, hard = resource.prlimit(pid, resource.RLIMIT_AS)
+    resource.prlimit(pid, resource.RLIMIT_AS, (size_bytes + room_bytes, hard))
+
+
+@pytest.mark.linux
+def test_huge_value_of_feature_level_1_is_skipped_by_all(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The value needs one allocation, which fails at once. A statement that grows step by step, such as SORT, would
+    first fill all memory of three nodes, and a busy machine needs more than 30 s for that."""
     with running(tmp_path, "--app", "geraft.sql:Database", "--set", "feature_level_max=1") as cluster:
         with cluster.client(PATIENT_SECONDS) as client:
             Database.over(client).execute("CREATE TABLE t (a)")
+        for process in cluster.nodes.values():
+            limit_memory(process.pid, room_bytes=500 * MIB)
         with cluster.client(5.0) as client, pytest.raises(OutcomeUnknown):
-            Database.over(client).execute(SORT)
+            Database.over(client).execute("INSERT INTO t SELECT length(zeroblob(900000000) || 'x')")
         with cluster.client(PATIENT_SECONDS) as client:
             stale = Database.over(client, consistency="stale")
             assert stale.query("SELECT count(*) AS n FROM t") == [{"n": 0}], (
