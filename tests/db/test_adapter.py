@@ -439,3 +439,12 @@ def test_lists_beyond_the_limit_of_parameters_mean_the_same_as_short_ones(declar
             db.execute(f"SELECT max(?, ?), ?1 IN ({','.join('?' * 40_000)})", [1] * 40_002)
         with pytest.raises(sqlite3.OperationalError, match="too many SQL variables"):
             db.execute(f"SELECT 1 IN ({','.join('?' * 40_001)})", [1] * 40_000)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(60)
+def test_text_of_a_long_list_is_not_copied_for_each_parameter() -> None:
+    """The spaces make the text 25 MB long, so the copies would amount to 6 TB."""
+    marks = ("," + " " * 100).join("?" * 250_000)
+    with closing(SqliteConnection(":memory:")) as db:
+        assert db.execute(f"SELECT 249999 IN ({marks})", [*range(250_000)]).fetchall() == [(1,)]

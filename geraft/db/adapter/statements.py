@@ -64,12 +64,13 @@ def inline_lists(statement: ParsedStatement, values: list[Any]) -> tuple[ParsedS
     bound: list[Any] = []
     end = used = 0
     for token in _PARAMETERS_OR_QUOTED.finditer(statement.sql):
-        if token["list"] or token[0] == "?":
+        is_list = token["list"] is not None
+        if is_list or token[0] == "?":
             count = token[0].count("?")
             taken, used = values[used : used + count], used + count
-            texts = [_literal_of(value) if token["list"] else "?" for value in taken]
+            texts = [_literal_of(value) if is_list else "?" for value in taken]
             bound += (value for value, text in zip(taken, texts, strict=True) if text == "?")
-            parts += statement.sql[end : token.start()], f"({','.join(texts)})" if token["list"] else "?"
+            parts += statement.sql[end : token.start()], f"({','.join(texts)})" if is_list else "?"
             end = token.end()
         elif token[0].startswith("?"):  # the number of this parameter would refer to another value
             return statement, values
