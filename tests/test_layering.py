@@ -191,9 +191,14 @@ MAY_IMPORT: dict[str, set[str]] = {
         ),
         *("simple", "threads.native", "threads.signal_handlers", "threads.waiters", "watches.notifications"),
     },
+    "pages.app": {
+        *("app", "errors", "names", "objects.app", "pages", "runtime.loop.lease_handler", "runtime.reports.status"),
+        *("simple", "watches.notifications"),
+    },
+    "pages.leases": {"calls.requests", "core", "errors", "names", "pages", "pb", "runtime", "threads"},
     "db": {
         *("db", "errors", "files", "node", "objects", "pages", "storage.node_files", "structures", "threads"),
-        *("common.forks", "common.logs", "watches.notifications"),
+        *("calls.requests", "client", "common.forks", "common.logs", "names", "pb", "watches.notifications"),
     },
     "db.decimals": {"names"},
     "db.dialect": {"db", "errors", "sites"},

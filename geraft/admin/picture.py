@@ -79,8 +79,9 @@ def picture_of(now: ClusterSample, before: ClusterSample | None) -> Figures:
 
 
 def databases_of(nodes: Sequence[dict[str, Any]]) -> list[Figures]:
-    """Return the DatabaseStatus fields of each database, from the node that has applied the most entries."""
-    newest = max(nodes, key=lambda node: int(node.get("last_applied", -1)), default={})
+    """Return the DatabaseStatus fields of each database, from the leader, which knows all writers. Without a leader,
+    they come from the node that has applied the most entries."""
+    newest = leader_of(nodes) or max(nodes, key=lambda node: int(node.get("last_applied", -1)), default={})
     return list(newest.get("databases", ()))
 
 

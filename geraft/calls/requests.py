@@ -57,14 +57,16 @@ class CallKind(IntEnum):
     WAIT = 10
     """Waits on the leader until an entry after min_index notifies one of the given topics. The call's message lists
     the topics. Returns the commit index."""
+    LEASE = 11
+    """Acquires, renews or releases the write lease of a database, without a log entry (pages/leases/)."""
 
 
 NO_SESSION_KINDS = frozenset({CallKind.OPEN_SESSION, CallKind.MARK_FEED, CallKind.RECORD_ACT})
 """Kinds of calls that are written as session commands, but belong to no session."""
 INDEX_KINDS = frozenset({CallKind.COMMIT, CallKind.CLOSE_SESSION, CallKind.INDEX, CallKind.READ_INDEX, CallKind.WAIT})
 """Kinds of calls that are answered with the index of an entry. All other kinds are answered with bytes."""
-READ_KINDS = frozenset({CallKind.READ, CallKind.INDEX, CallKind.READ_INDEX, CallKind.WAIT})
-"""Kinds of calls that change nothing, so they may be repeated."""
+READ_KINDS = frozenset({CallKind.READ, CallKind.INDEX, CallKind.READ_INDEX, CallKind.WAIT, CallKind.LEASE})
+"""Kinds of calls that append no entry, so they may be repeated."""
 
 
 class Consistency(IntEnum):

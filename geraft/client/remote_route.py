@@ -191,19 +191,22 @@ class RemoteRoute(Route):
         address: str = "",
         spreads: bool = False,
         until: float = 0.0,
+        *,
+        may_forward: bool = False,
     ) -> Any:
         """Send a write or read once, return its answer, and report the result to the gateway.
 
         address: the server to ask; "" to let the gateway choose.
         spreads: if True and there is no address, ask the members in turn instead of the leader.
         until: a later deadline, which applies to a read while its large answer is arriving.
+        may_forward: whether the server at `address` is to forward the call if it does not lead.
         """
         gateway = self.gateway
         gateway.use()
         asked, direct = "", True
         try:
             if address:
-                connection = gateway.connection(address)
+                connection, direct = gateway.connection(address), not may_forward
             elif spreads:
                 connection, direct = gateway.spread(deadline), False
             elif consistency in LOCAL_CONSISTENCIES:

@@ -66,6 +66,10 @@ class Route(ABC):
     def attempt(self, kind: CallKind, command: bytes, session: SessionWrite | None, deadline: float) -> Any:
         """Send a write once, and return its answer. Used by WriteSession, which does the retries."""
 
+    def attempt_at_home(self, kind: CallKind, command: bytes, session: SessionWrite | None, deadline: float) -> Any:
+        """Send a call once like `attempt`, but through the node of this machine if there is one."""
+        return self.attempt(kind, command, session, deadline)
+
     @abstractmethod
     def attempt_all(self, calls: list[Call]) -> list[Any]:
         """Send each write once, and return the answer or the error of each. Raises an error only if no write was

@@ -78,6 +78,7 @@ FEATURE_LEVELS = (
             "a scheduled job that ran overdue times by a fast clock continues once the clock is corrected",
             "a command of a subclass of Structures copies only the items that it uses of a large list or dict",
             "the configuration names the identity and the generation of the cluster, and members compare them",
+            "writers of a database wait in the leader's memory, so a small transaction takes one entry",
         ),
         4,
         4,

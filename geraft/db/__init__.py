@@ -12,6 +12,7 @@ restarts    starts a statement again without a trace of the first attempt
 link        the calls to the cluster: the newest version, the write lease, the commit
 keeper      the thread that renews leases and ends idle transactions
 vfs         the file on which the caller's SQLite works
+overlay     the commits that come with a lease, laid over the page store
 spill       the pages and the journal of a transaction, in memory or on disk
 errors      the errors that sqlite3 does not have
 files       import_file and export_file: a whole database from and to a plain SQLite file
@@ -77,6 +78,9 @@ def connect(store: Any, name: str = "default", *, factory: type[Connection] = Co
     own process.
     idle_seconds: a transaction is aborted if it runs no statement for this number of seconds; 60 by default, None for
     no limit.
+    overlap: with True, a write transaction begins as soon as the commit before it is in the leader's log. It may then
+    read rows that a crash discards. In that case the statement that ends it, also a ROLLBACK, raises
+    TransactionAborted.
     detect_types, isolation_level, check_same_thread, cached_statements, autocommit, factory: the same as in
     sqlite3.connect.
 

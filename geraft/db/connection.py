@@ -2,10 +2,11 @@
 
 A write transaction has these steps:
 
-1. When SQLite locks its file for writing, the caller appends an ACQUIRE command to the log, and waits until it is first
-in the queue of writers. It then holds the write lease. A background thread renews its place in the queue each second.
+1. When SQLite locks its file for writing, the caller asks the leader for the write lease, and waits until it is first
+in the queue of writers (pages/leases/). A background thread renews the lease.
 
-2. The caller waits until its node has applied the newest version, and begins to read that version from the page store.
+2. The caller begins to read the newest version: the page store of its machine, under the latest commits, which have
+come with the lease (overlay.py).
 
 3. SQLite works on a virtual file (vfs.py). Written pages stay in memory, and beyond 4 MiB in a temporary file.
 
@@ -13,8 +14,8 @@ in the queue of writers. It then holds the write lease. A background thread rene
 the version on which the transaction is based, and the changed blocks of each page. A transaction of more than 256 pages
 sends its pages ahead in STAGE commands.
 
-5. Each node accepts the pages only if their base version is still the newest one. It writes them in one transaction,
-and passes the lease to the next writer.
+5. Each node accepts the pages only if their base version is still the newest one, and writes them in one transaction.
+The leader passes the lease on when it has applied the commit, or to a writer that overlaps when it has appended it.
 
 Readers see only committed pages, so nothing has to be undone when a caller dies. state.py lists the states.
 """
@@ -24,7 +25,7 @@ from __future__ import annotations
 import contextlib
 import sqlite3
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeVar, get_args
@@ -119,7 +120,10 @@ class Connection(SqliteConnection):
         autocommit: bool | int = LEGACY_TRANSACTION_CONTROL,
         consistency: ReadConsistency = "linearizable",
         idle_seconds: float | None = 60.0,
+        overlap: bool = False,
     ) -> None:
+        if not isinstance(overlap, bool):
+            raise ConfigError(f"overlap must be True or False, not {overlap!r}")
         if consistency not in get_args(ReadConsistency):
             raise ConfigError(f'consistency must be "linearizable", "request" or "stale", not {consistency!r}')
         if not _is_seconds(timeout):
@@ -132,6 +136,7 @@ class Connection(SqliteConnection):
         self._timeout_seconds = min(timeout, SECONDS_MAX)
         self._idle_seconds = idle_seconds
         self._consistency = consistency
+        self._overlaps = overlap
         self._state = READY
         self._lease: WriteLease | None = None
         self._failure = INTERRUPTED
@@ -412,6 +417,8 @@ class Connection(SqliteConnection):
         if is_committed:
             file.cached_token = lease.token
         file.end()
+        if not is_committed and lease.undurable_base:
+            self._link.confirm(lease)
         self._lease = None
         if not is_committed:
             self._state = READY
@@ -450,9 +457,9 @@ class Connection(SqliteConnection):
             self._link.ask_for_version(self._consistency)
             self._statement.has_asked = True
 
-    def _begin_reading(self) -> None:
+    def _begin_reading(self, commits: Sequence[bytes] = ()) -> None:
         file = self._file
-        self._link.begin_reading(file, has_asked=self._consistency != "stale")
+        self._link.begin_reading(file, commits, has_asked=self._consistency != "stale")
         if file.needs_reset:
             file.release_version()
             raise _StoreReplaced("the database is not available: the node has just replaced its page store")
@@ -468,13 +475,15 @@ class Connection(SqliteConnection):
         if read_version is None:
             file.release_version()  # the wait may be long
         link.check_writable()
-        lease = WriteLease(link.name)
+        lease = WriteLease(link.name, overlaps=self._overlaps, idle_seconds=self._idle_seconds)
         self._state, self._lease = WRITING, lease
         try:
             link.keeper.keep(lease, self)
             granted = link.acquire(lease, self._timeout_seconds, read_version)
             if read_version is None:
-                self._begin_reading()
+                self._begin_reading(granted.commits)
+                if file.overlay is not None and file.overlay.head.version > granted.durable_version:
+                    lease.undurable_base = file.overlay.head.token
             elif granted.version != read_version:
                 raise _outdated()
         except sqlite3.Error as error:

@@ -55,7 +55,7 @@ PARAMETERS: dict[str, Callable[[str], Any]] = {
     "idle_seconds": _seconds,
     "consistency": _one_of(*get_args(ReadConsistency)),
     "transaction_mode": _one_of("deferred", "immediate"),
-    "check_same_thread": lambda text: _one_of("true", "false")(text) == "true",
+    **dict.fromkeys(("check_same_thread", "overlap"), lambda text: _one_of("true", "false")(text) == "true"),
     "role": _one_of("own", "attach", "spawn"),
     **dict.fromkeys(("app", "id", "members", "tls"), str),
 }

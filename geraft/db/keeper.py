@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import secrets
 import weakref
 from collections.abc import Callable
@@ -10,23 +11,36 @@ from typing import Protocol
 
 from geraft.errors import GeraftError
 from geraft.pages.commands import LEASE_SECONDS, TOKEN_BYTES, Kind, encode_request
+from geraft.pb import geraft_pb2 as pb
 from geraft.threads.native import monotonic, native_lock, start_native_thread
 from geraft.threads.waiters import Waiter
 
 RENEW_SECONDS = LEASE_SECONDS / 4
+"""Interval at which a lease in the log is renewed."""
 TICK_SECONDS = 0.1
+"""Interval at which any other lease is renewed. It is short, as a restarted node learns of the lease only that way."""
 LINGER_SECONDS = 2.0
 """How long the keeper's thread keeps running while there is no transaction."""
 
 
 class WriteLease:
-    """A transaction's place in the queue for the write lease."""
+    """A transaction's place in the queue for the write lease. overlaps, idle_seconds: as for geraft.db.connect."""
 
-    def __init__(self, name: str) -> None:
-        self.name = name
+    def __init__(self, name: str, *, overlaps: bool = False, idle_seconds: float | None = None) -> None:
+        self.name, self.overlaps, self.idle_seconds = name, overlaps, idle_seconds or math.inf
         self.token = secrets.token_bytes(TOKEN_BYTES)
         self.renewed_at = monotonic()
         self.is_granted = False
+        self.is_queued = False
+        """Whether the transaction has asked for a place in the leader's memory (pages/leases/)."""
+        self.is_logged = False
+        """Whether it has asked for a place in the log (pages/app.py), which replaces the other one."""
+        self.has_ended = False
+        """Whether the cluster has answered a commit or a release."""
+        self.was_renewed = False
+        """Whether the keeper has renewed it. That may have revived a lease which had just ended."""
+        self.undurable_base = b""
+        """The token of the version that the transaction reads, if that version may still be lost."""
 
 
 class Owner(Protocol):
@@ -54,10 +68,16 @@ class Keeper:
     applied.
     commit: a function that writes one command without waiting until it is applied. It therefore also works while the
     leader is busy applying other commands.
+    tell: a function that renews or releases a lease which is not in the log.
     """
 
-    def __init__(self, send: Callable[[list[bytes], float], object], commit: Callable[[bytes, float], object]) -> None:
-        self._send, self._commit = send, commit
+    def __init__(
+        self,
+        send: Callable[[list[bytes], float], object],
+        commit: Callable[[bytes, float], object],
+        tell: Callable[[WriteLease, pb.LeaseAction.ValueType], object],
+    ) -> None:
+        self._send, self._commit, self._tell = send, commit, tell
         self._leases: dict[WriteLease, weakref.ref[Owner]] = {}
         self._transactions: dict[object, weakref.ref[Owner]] = {}
         self._running = native_lock()
@@ -68,10 +88,6 @@ class Keeper:
         """Keep renewing the lease as long as it is `owner._lease`, and release it afterwards."""
         self._leases[lease] = weakref.ref(owner)
         self._start()
-
-    def forget(self, lease: WriteLease) -> None:
-        """Stop renewing a lease that the cluster has already ended."""
-        self._leases.pop(lease, None)
 
     def watch(self, owner: Owner) -> object:
         """Start watching the owner's transaction, and end it if it is idle for too long. Returns a key for
@@ -108,9 +124,18 @@ class Keeper:
                 self.unwatch(key)
         commands, now = [], monotonic()
         for lease, reference in self._leases.copy().items():
-            if not _is_in_use(lease, reference()):
-                if self._leases.pop(lease, None) is not None:
+            if lease.has_ended or not _is_in_use(lease, reference()):
+                del self._leases[lease]
+                if lease.was_renewed or (lease.is_queued and not lease.has_ended):
+                    with contextlib.suppress(GeraftError):
+                        self._tell(lease, pb.LEASE_ACTION_RELEASE)
+                if lease.is_logged and not lease.has_ended:
                     commands.append(encode_request(Kind.RELEASE, lease.name, lease.token))
+            elif not lease.is_logged:
+                if lease.is_granted and now >= lease.renewed_at + TICK_SECONDS:  # a waiting writer asks by itself
+                    lease.was_renewed = True
+                    with contextlib.suppress(GeraftError):
+                        self._tell(lease, pb.LEASE_ACTION_RENEW)
             elif now >= lease.renewed_at + RENEW_SECONDS:
                 lease.renewed_at = now
                 renewal = encode_request(Kind.RENEW, lease.name, lease.token)

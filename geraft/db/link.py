@@ -5,11 +5,14 @@ from __future__ import annotations
 import contextlib
 import os
 import sqlite3
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property
 from itertools import islice
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
+from geraft.calls.requests import CallKind, SessionWrite
+from geraft.client.retry import ATTEMPT_SECONDS, retry_until
+from geraft.client.session import WriteSession
 from geraft.db.errors import CommitUnknown, Locked, TransactionAborted, Unavailable
 from geraft.db.keeper import Keeper, WriteLease
 from geraft.db.vfs import DatabaseFile
@@ -24,6 +27,7 @@ from geraft.errors import (
     ReadTimeout,
     StorageError,
 )
+from geraft.names import printable
 from geraft.node.opened_node import OpenedNode
 from geraft.node.raft_node import RaftNode
 from geraft.objects.replicated import ReplicatedObject
@@ -33,9 +37,11 @@ from geraft.pages.commands import (
     DATABASES_LEVEL,
     DESCRIPTION_BYTES_MAX,
     NO_TOKEN,
+    QUEUE_LEVEL,
     Kind,
     QueuePlace,
     Reply,
+    decode_commit,
     encode_request,
     turn_topic,
 )
@@ -43,6 +49,7 @@ from geraft.pages.deltas import PAGE_BYTES, encode_whole
 from geraft.pages.file import databases_path
 from geraft.pages.requests import present_request
 from geraft.pages.state import Head
+from geraft.pb import geraft_pb2 as pb
 from geraft.structures.store import Structures
 from geraft.threads.native import fork_generation, fork_lock, monotonic
 from geraft.threads.signal_handlers import passed_signal_handler
@@ -59,6 +66,8 @@ LARGE_SECONDS = 120.0
 timeout would waste much work.
 """
 RELEASE_SECONDS = 1.0
+PATIENCE_SECONDS = 1.0
+"""How often a waiting writer asks for the lease again, which renews its place in the queue."""
 CATCH_UP_SECONDS = 1.0
 """How long a reader waits for the node of this machine before it asks the cluster for the version again."""
 POLL_SECONDS = 0.005
@@ -75,6 +84,21 @@ Progress = Callable[[int, int], object]
 """A progress callback for a large transaction. It receives the bytes sent so far and the total bytes."""
 
 
+class Grant(NamedTuple):
+    """The result of a wait for the write lease.
+
+    commits: COMMIT commands that lead to the newest version. Those after `durable_version` may still be lost.
+    """
+
+    durable_version: int
+    commits: Sequence[bytes] = ()
+
+    @property
+    def version(self) -> int:
+        """The newest version."""
+        return max(self.durable_version, decode_commit(self.commits[-1]).base_version + 1 if self.commits else 0)
+
+
 class DatabaseLink:
     """The calls to the cluster for one database. All connections of a process to that database share this object.
 
@@ -85,10 +109,11 @@ class DatabaseLink:
         self.node, self.name = node, name
         self.directory = _directory_of(node)
         self.generation = fork_generation()
-        self.keeper = Keeper(node.apply_many, node.commit)
+        self.keeper = Keeper(node.apply_many, node.commit, self._tell)
         self.fences: list[Callable[[], None]] = []
         """Functions that are called before each commit of this process, and prevent it by raising an error."""
-        self._session = node.session()
+        self._slot = node._slot()
+        self._session = WriteSession(self._attempt, self._may_retry)
         self._structures = Structures.over(node)
         self._seen = 0, 0, 0
         """Generation, version and entry index of the newest version that this process has learnt of."""
@@ -162,16 +187,19 @@ class DatabaseLink:
 
     def _take(self, answer: bytes) -> Reply:
         reply = Reply.decode(answer)
-        seen = reply.generation, reply.version, reply.entry_index
-        if seen > self._seen:
-            self._seen = seen
+        self._see(reply.generation, reply.version, reply.entry_index)
         if reply.feature_level > self._feature_level:
             self._feature_level = reply.feature_level
         return reply
 
-    def begin_reading(self, file: DatabaseFile, *, has_asked: bool) -> None:
+    def _see(self, generation: int, version: int, entry_index: int) -> None:
+        if (seen := (generation, version, entry_index)) > self._seen:
+            self._seen = seen
+
+    def begin_reading(self, file: DatabaseFile, commits: Sequence[bytes] = (), *, has_asked: bool) -> None:
         """Begin to read the newest version that this process has learnt of, once the node of this machine has it.
 
+        commits: those of a Grant, which the node need not have.
         has_asked: False for a stale read. It asks only if the node has no commit, as the node may be new or rebuilding
         its file.
         """
@@ -183,7 +211,7 @@ class DatabaseLink:
                 self._query()
         generation, version, entry_index = self._seen
         attempts = 0
-        while not file.begin(version):
+        while not file.begin(version, commits):
             if monotonic() > deadline:
                 raise Unavailable(f"the node of this machine has not reached version {version} of the database in time")
             if attempts:  # another node has answered, or the cluster was restored and has lower versions
@@ -198,16 +226,78 @@ class DatabaseLink:
 
     # Writing
 
-    def _write(self, kind: Kind, lease: WriteLease, body: bytes = b"", seconds: float = CALL_SECONDS) -> Reply:
-        return self._take(self._session.apply(encode_request(kind, self.name, lease.token, body), seconds))
+    def _attempt(self, kind: CallKind, message: bytes, session: SessionWrite | None, deadline: float) -> Any:
+        """Send a call through the node of this machine, which thus sees where each of its leases begins and ends."""
+        return self._slot.call(lambda route: route.attempt_at_home(kind, message, session, deadline))
 
-    def acquire(self, lease: WriteLease, timeout_seconds: float, read_version: int | None = None) -> Reply:
+    def _may_retry(self, error: BaseException) -> bool:
+        return self._slot.may_retry(error)
+
+    def _write(self, kind: Kind, lease: WriteLease, body: bytes = b"", seconds: float = CALL_SECONDS) -> Reply:
+        command = encode_request(kind, self.name, lease.token, body)
+        self._slot.route.check_message(command)
+        return self._take(self._session.write(CallKind.APPLY, command, monotonic() + seconds))
+
+    def _encode(self, lease: WriteLease, action: pb.LeaseAction.ValueType, **times: Any) -> bytes:
+        return pb.LeaseReq(
+            action=action,
+            database=self.name,
+            token=lease.token,
+            description=self._description,
+            overlaps=lease.overlaps,
+            idle_seconds=lease.idle_seconds,
+            **times,
+        ).SerializeToString()
+
+    def _tell(self, lease: WriteLease, action: pb.LeaseAction.ValueType) -> None:
+        """Renew or release a lease that is not in the log, at the leader itself if this machine's node is silent."""
+        message = self._encode(lease, action)
+        try:
+            self._attempt(CallKind.LEASE, message, None, monotonic() + RELEASE_SECONDS)
+        except ReadTimeout:
+            self._slot.route.attempt(CallKind.LEASE, message, None, monotonic() + RELEASE_SECONDS)
+
+    def acquire(self, lease: WriteLease, timeout_seconds: float, read_version: int | None = None) -> Grant:
         """Wait in the queue until the lease is granted.
 
         read_version: the version that the transaction has read. The wait also ends once that version is outdated,
         because the transaction can't write then, and holds up the checkpoints of the page store.
         """
+        if self._feature_level < QUEUE_LEVEL:
+            return Grant(self._acquire_in_log(lease, timeout_seconds, read_version).version)
+        began_at, lease.is_queued = monotonic(), True
+        deadline, until = began_at + timeout_seconds, began_at + CALL_SECONDS
+
+        def ask() -> pb.LeaseRep:
+            now = monotonic()
+            seconds = min(max(deadline - now, 0.0), PATIENCE_SECONDS if read_version is None else OUTDATED_SECONDS)
+            message = self._encode(
+                lease, pb.LEASE_ACTION_ACQUIRE, waited_seconds=now - began_at, patience_seconds=seconds
+            )
+            return pb.LeaseRep.FromString(self._attempt(CallKind.LEASE, message, None, now + seconds + ATTEMPT_SECONDS))
+
+        self._slot.route.check_message(b"")  # rejects a call from the app itself
+        while True:
+            with translating_errors():
+                reply = retry_until(
+                    until, ask, lambda error: isinstance(error, OutcomeUnknown) or self._may_retry(error)
+                )
+            self._see(self._seen[0], reply.version, reply.entry_index)
+            if reply.place == pb.LEASE_PLACE_HOLDER or (read_version is not None and reply.version > read_version):
+                lease.renewed_at, lease.is_granted = monotonic(), True
+                return Grant(reply.version, list(reply.commits))
+            if monotonic() >= deadline:
+                host, _, process = printable(reply.holder.decode(errors="replace")).rpartition(":")
+                raise Locked(
+                    f"database is locked: this transaction has waited {timeout_seconds:g} s for the write lease, which"
+                    f" process {process} on {host} has held for {reply.held_seconds:.1f} s"
+                )
+            until = max(deadline, monotonic() + CALL_SECONDS)
+
+    def _acquire_in_log(self, lease: WriteLease, timeout_seconds: float, read_version: int | None = None) -> Reply:
+        """Wait like `acquire`, in the queue that is a part of the replicated state."""
         deadline, topic = monotonic() + timeout_seconds, turn_topic(self.name, lease.token)
+        lease.is_logged = True
 
         def if_final(reply: Reply) -> Reply | None:
             return reply if reply.place is QueuePlace.HOLDER or read_version not in (None, reply.version) else None
@@ -247,8 +337,19 @@ class DatabaseLink:
     def release(self, lease: WriteLease) -> None:
         """Release the write lease to the next writer. If that fails, the keeper's background thread tries again."""
         with contextlib.suppress(GeraftError):
-            self._write(Kind.RELEASE, lease, seconds=RELEASE_SECONDS)
-            self.keeper.forget(lease)
+            if lease.is_logged:
+                self._write(Kind.RELEASE, lease, seconds=RELEASE_SECONDS)
+            elif not lease.has_ended:
+                self._tell(lease, pb.LEASE_ACTION_RELEASE)
+            lease.has_ended = True
+
+    def confirm(self, lease: WriteLease) -> None:
+        """Release the lease of a transaction that has written nothing, and wait until its undurable_base is durable."""
+        with translating_errors():
+            is_durable = self._write(Kind.RELEASE, lease, lease.undurable_base).is_accepted
+        lease.has_ended = True
+        if not is_durable:
+            raise _refused(lease)
 
     def commit(
         self,
@@ -292,17 +393,19 @@ class DatabaseLink:
 
         with translating_errors():
             reply = None
+            if not base.version and not lease.is_logged:  # only an ACQUIRE command creates a database
+                self._acquire_in_log(lease, timeout_seconds)
             if is_small:
                 with contextlib.suppress(CommandTooLarge):
                     reply = send(0, deltas)
             if reply is None:
-                if self.acquire(lease, timeout_seconds).version != base.version:  # it may have expired meanwhile
-                    raise _lease_lost()
+                if self._acquire_in_log(lease, timeout_seconds).version != base.version:  # only that lease may stage
+                    raise _refused(lease)
                 self._stage(lease, written.items(), count, on_progress)
                 reply = send(count, b"")
-        self.keeper.forget(lease)
+        lease.has_ended = True
         if not reply.is_accepted:
-            raise _lease_lost()
+            raise _refused(lease)
 
     def _stage(
         self, lease: WriteLease, pages: Iterator[tuple[int, bytes]], count: int, on_progress: Progress | None
@@ -320,17 +423,18 @@ class DatabaseLink:
                 self._pages_per_command = limit // 2
                 continue
             if not reply.is_accepted:
-                raise _lease_lost()
+                raise _refused(lease)
             sent_count += min(limit, len(waiting))
             del waiting[:limit]
             if on_progress is not None:
                 on_progress(sent_count * PAGE_BYTES, count * PAGE_BYTES)
 
 
-def _lease_lost() -> TransactionAborted:
-    return TransactionAborted(
-        "the transaction was not committed: its process did not renew the write lease in time, and another one got it"
-    )
+def _refused(lease: WriteLease) -> TransactionAborted:
+    reason = "its write lease was not renewed in time, and another transaction got it"
+    if lease.undurable_base:
+        reason = f"it has read a commit that was not durable yet (overlap), and either that was lost, or {reason}"
+    return TransactionAborted(f"the transaction was not committed: {reason}")
 
 
 @contextlib.contextmanager

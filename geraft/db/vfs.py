@@ -19,7 +19,7 @@ import re
 import secrets
 import sqlite3
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Protocol
@@ -28,6 +28,7 @@ import apsw
 import gevent
 
 from geraft.common.forks import never_free
+from geraft.db.overlay import Overlay
 from geraft.db.spill import SpilledBytes, WrittenPages
 from geraft.errors import StorageFailed
 from geraft.pages.deltas import EMPTY_PAGE, PAGE_BYTES, encode_difference, encode_new
@@ -115,6 +116,8 @@ class DatabaseFile(_VirtualFile):
         self.head: Head | None = None
         """The version that is being read; None between transactions."""
         self.page_count = 0
+        self.overlay: Overlay | None = None
+        """The commits by which `head` is ahead of the page store; None if there are none."""
         self._first_page = Head(), EMPTY_PAGE
         """A cached copy of page 1, with its version. SQLite reads a part of this page for each statement."""
         self.written: WrittenPages | None = None
@@ -138,14 +141,18 @@ class DatabaseFile(_VirtualFile):
 
     # For the connection
 
-    def begin(self, least_version: int) -> bool:
-        """Begin to read the newest version of the page store; return False if it is older than least_version. Raises
-        StorageError.
+    def begin(self, least_version: int, commits: Sequence[bytes] = ()) -> bool:
+        """Begin to read the newest version; return False if it is older than least_version. Raises StorageError.
+
+        commits: COMMIT commands, of which those that follow the version of the page store are laid over it.
         """
         reader = self._reader
         head = reader.begin() if reader is not None and reader.is_open else None
         if head is None:
             head = self._begin_in_newest_file()
+        self.overlay = None
+        if head is not None and head.version and commits and (overlay := Overlay(head, commits)).head != head:
+            self.overlay, head = overlay, overlay.head
         if head is None or head.version < least_version:
             self.release_version()
             return False
@@ -218,10 +225,13 @@ class DatabaseFile(_VirtualFile):
         if self._reader is None or number > self.head.page_count:
             return EMPTY_PAGE
         if number > 1:
-            return self._reader.page(number)
+            return self._read_page(self._reader, number)
         if self._first_page[0] != self.head:
-            self._first_page = self.head, self._reader.page(1)
+            self._first_page = self.head, self._read_page(self._reader, 1)
         return self._first_page[1]
+
+    def _read_page(self, reader: PageReader, number: int) -> bytes:
+        return reader.page(number) if self.overlay is None else self.overlay.page(number, reader.page)
 
     def take_error(self) -> BaseException:
         error, self.error = self.error, None

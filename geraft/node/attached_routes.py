@@ -7,11 +7,11 @@ from abc import abstractmethod
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NoReturn, cast
 
-from geraft.calls.requests import LOCAL_CONSISTENCIES, AdminRequest, CallKind, Consistency
+from geraft.calls.requests import LOCAL_CONSISTENCIES, AdminRequest, CallKind, Consistency, SessionWrite
 from geraft.client.client import Client
 from geraft.client.remote_route import RemoteRoute
 from geraft.client.retry import RETRY_SECONDS, AttemptTime, retry_until
-from geraft.errors import NodeStopped, NothingHappened, ReadTimeout
+from geraft.errors import NodeFull, NodeStopped, NothingHappened, ReadTimeout, Unreachable
 from geraft.node.candidates import why_none_runs
 from geraft.storage.store_lock import holder_of
 from geraft.threads.native import monotonic
@@ -87,6 +87,14 @@ class AttachedRoute(RemoteRoute):
             return answer
 
         return retry_until(deadline, attempt, self.may_retry)
+
+    def attempt_at_home(self, kind: CallKind, command: bytes, session: SessionWrite | None, deadline: float) -> Any:
+        try:
+            home = self._home = self._home or self.find_home()
+            return self.attempt(kind, command, session, deadline, address=home, may_forward=True)
+        except (NodeFull, NodeStopped, Unreachable):
+            self._home = ""
+        return self.attempt(kind, command, session, deadline)
 
     def ask_feed(self, ask: FeedRequest) -> FeedPage:
         return self.ask_feed_at(self.find_home(), ask)

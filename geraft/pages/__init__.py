@@ -4,6 +4,7 @@ app          DatabasesApp: the state machine of a node whose app is Structures, 
 commands     the bytes of commands, queries and replies
 deltas       the bytes of changed pages
 state        DatabaseState: the replicated state of one database, without its pages
+leases/      the queues of writers, which are in the memory of the nodes
 directory    PageStores: the files of all databases of a node, at its start and when it installs a snapshot
 store        PageStore: the file with the pages of one database, which only the applier writes
 checkpoints  copies the WAL into that file; a long WAL is copied in the background

@@ -6,20 +6,23 @@ import struct
 from collections.abc import Callable, Iterable
 from functools import partial
 from hashlib import blake2b
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from geraft.app import LogTime, MakeSnapshot
 from geraft.errors import ReadFailed, Refused, SnapshotFailed
 from geraft.names import printable
 from geraft.pages.commands import (
-    COMMIT_HEAD,
     DATABASES_LEVEL,
     DESCRIPTION_BYTES_MAX,
     LEASE_SECONDS,
     MARK,
+    QUEUE_LEVEL,
+    TOKEN_BYTES,
+    WRITERS_MAX,
     Kind,
     Reply,
     Request,
+    decode_commit,
     decode_request,
     turn_topic,
 )
@@ -35,10 +38,10 @@ from geraft.watches.notifications import notify
 
 if TYPE_CHECKING:
     from geraft.objects.app import ObjectApp
+    from geraft.runtime.loop.lease_handler import LeaseHandler
 
 DATABASES_MAX = 100
 """Maximum number of databases in a cluster. Each database keeps three files open on every node."""
-WRITERS_MAX = 100_000
 
 
 class DatabasesApp(TimedAppAdapter):
@@ -49,7 +52,8 @@ class DatabasesApp(TimedAppAdapter):
     retried.
 
     The replicated state of each database is its version and a FIFO queue of writers with leases in log time. The first
-    writer holds the write lease. All replicas have equal pages.
+    writer holds the write lease. From QUEUE_LEVEL on, only a database's first transaction and large ones use this
+    queue. All replicas have equal pages.
 
     After a restart, the structures are restored from a snapshot, but the page stores are usually ahead of that
     snapshot. The node applies the log again, and skips the pages of commits that a page store already has. It makes no
@@ -121,11 +125,13 @@ class DatabasesApp(TimedAppAdapter):
             return partial(self._renew, name, token)
         if kind is Kind.RELEASE and len(request) == at:
             return partial(self._remove_writers, name, [token])
+        if kind is Kind.RELEASE and len(request) - at == TOKEN_BYTES and self.app.context.feature_level >= QUEUE_LEVEL:
+            return lambda: self._state_of(name).head.token == request[at:]
         if kind is Kind.STAGE and len(request) > at:
             return partial(self._stage, name, token, decode_deltas(request, at))
-        if kind is Kind.COMMIT and len(request) - at >= COMMIT_HEAD.size:
-            version, base_token, page_count, staged_count = COMMIT_HEAD.unpack_from(request, at)
-            deltas = decode_deltas(request, at + COMMIT_HEAD.size)
+        if kind is Kind.COMMIT:
+            _, _, version, base_token, page_count, staged_count, deltas_at = decode_commit(request)
+            deltas = decode_deltas(request, deltas_at)
             if not page_count or (deltas and (staged_count or deltas[-1].number > page_count)):
                 raise ValueError("its pages do not fit its counts")
             head = Head(version + 1, token, entry_index, page_count)
@@ -142,11 +148,21 @@ class DatabasesApp(TimedAppAdapter):
 
     def _reply(self, request: Request, *, is_accepted: bool) -> bytes:
         context = self.app.context
-        database = self._databases.get(request.name) or DatabaseState()
+        database = self._state_of(request.name)
         place = database.place_of(request.token)
         head = database.head  # after the place: a new holder must see the commit of the last one
         level, generation = context.feature_level, context.generation
         return Reply(level, generation, head.version, head.entry_index, place, is_accepted).encode()
+
+    def _state_of(self, name: str) -> DatabaseState:
+        """Return the state of a database, which is empty if there is no such database. Any thread."""
+        return self._databases.get(name) or DatabaseState()
+
+    def _geraft_write_leases(self, *node: Any) -> LeaseHandler:
+        """Return the handler for the write leases of a node. node: the further arguments of WriteLeases."""
+        from geraft.pages.leases.write_leases import WriteLeases  # here, as only the process of a node needs it
+
+        return WriteLeases(self._state_of, *node)
 
     def _geraft_databases(self) -> list[DatabaseStatus]:
         """Return the status of each database, by name. Any thread."""
@@ -166,7 +182,7 @@ class DatabasesApp(TimedAppAdapter):
     # The write lease
 
     def _acquire(self, name: str, token: bytes, description: bytes) -> None:
-        database = self._databases.get(name) or DatabaseState()
+        database = self._state_of(name)
         if name not in self._databases and len(self._databases) >= DATABASES_MAX:
             raise Refused(f"a cluster may have {DATABASES_MAX} databases, so {name!r} was not created")
         if token not in database.writers and len(database.writers) >= WRITERS_MAX:

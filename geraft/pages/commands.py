@@ -7,7 +7,7 @@ kind     body
 QUERY    none; the only read
 ACQUIRE  a description of the writer, in UTF-8
 RENEW    none
-RELEASE  none
+RELEASE  none, or from QUEUE_LEVEL on the token of a commit: the command is accepted if that commit is the newest
 STAGE    pages (deltas.py) of a transaction that is too large for one command
 COMMIT   COMMIT_HEAD, and the pages of a transaction that has staged none
 """
@@ -24,9 +24,11 @@ from geraft.errors import ConfigError
 MARK = b"\xc1db"
 DATABASES_LEVEL = 3
 """The feature level from which nodes apply these commands."""
+QUEUE_LEVEL = 4
+"""The feature level from which writers wait in the leader's memory (pages/leases/), and not in the log."""
+WRITERS_MAX = 100_000
 LEASE_SECONDS = 4.0
-"""Duration of a writer's lease, in log time. A writer that sends no command within this time loses its place in the
-queue."""
+"""Time after which a writer loses its place in the queue, unless the place is renewed."""
 TOKEN_BYTES = 16
 NO_TOKEN = bytes(TOKEN_BYTES)
 DESCRIPTION_BYTES_MAX = 100
@@ -67,12 +69,24 @@ class Request(NamedTuple):
     body_at: int
 
 
+class Commit(NamedTuple):
+    """A COMMIT command with its decoded header. deltas_at: the offset at which its pages begin."""
+
+    command: bytes
+    token: bytes
+    base_version: int
+    base_token: bytes
+    page_count: int
+    staged_count: int
+    deltas_at: int
+
+
 class Reply(NamedTuple):
     """The state of a database after a request.
 
     generation: the cluster's generation, which rises with each recovery or restore (see LogTime).
     entry_index: the log index of the commit that made the database's present version.
-    is_accepted: whether the pages that the request carried were accepted.
+    is_accepted: whether the pages or the token that the request carried were accepted.
     """
 
     feature_level: int
@@ -120,6 +134,15 @@ def decode_request(request: bytes) -> Request:
     if len(token) != TOKEN_BYTES or not NAME.fullmatch(name):
         raise ValueError("its name or token is invalid")
     return Request(Kind(request[name_at - 2]), name, token, token_at + TOKEN_BYTES)
+
+
+def decode_commit(command: bytes) -> Commit:
+    """Decode the header of a COMMIT command. Raises ValueError."""
+    _, _, token, at = decode_request(command)
+    if len(command) - at < COMMIT_HEAD.size:
+        raise ValueError("its body does not fit its kind")
+    version, base_token, page_count, staged_count = COMMIT_HEAD.unpack_from(command, at)
+    return Commit(command, token, version, base_token, page_count, staged_count, at + COMMIT_HEAD.size)
 
 
 def turn_topic(name: str, token: bytes) -> tuple[str, str, bytes]:

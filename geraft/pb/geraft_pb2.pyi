@@ -232,6 +232,10 @@ class _CallKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_CallKind.Val
     also returns at the time limit, and may return earlier. Used by callers that wait for a structure;
     geraft/watches/topics.py has the encoding.
     """
+    CALL_KIND_LEASE: _CallKind.ValueType  # 11
+    """A request for the write lease of a database, from feature level 4 on. The message is a LeaseReq; the answer is a
+    LeaseRep. geraft/pages/leases/ has the rules.
+    """
 
 class CallKind(_CallKind, metaclass=_CallKindEnumTypeWrapper): ...
 
@@ -259,7 +263,51 @@ CALL_KIND_WAIT: CallKind.ValueType  # 10
 also returns at the time limit, and may return earlier. Used by callers that wait for a structure;
 geraft/watches/topics.py has the encoding.
 """
+CALL_KIND_LEASE: CallKind.ValueType  # 11
+"""A request for the write lease of a database, from feature level 4 on. The message is a LeaseReq; the answer is a
+LeaseRep. geraft/pages/leases/ has the rules.
+"""
 Global___CallKind: _TypeAlias = CallKind  # noqa: Y015
+
+class _LeaseAction:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _LeaseActionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_LeaseAction.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    LEASE_ACTION_ACQUIRE: _LeaseAction.ValueType  # 0
+    LEASE_ACTION_RENEW: _LeaseAction.ValueType  # 1
+    """Extends a lease, or presents it to a node that does not know it."""
+    LEASE_ACTION_RELEASE: _LeaseAction.ValueType  # 2
+
+class LeaseAction(_LeaseAction, metaclass=_LeaseActionEnumTypeWrapper): ...
+
+LEASE_ACTION_ACQUIRE: LeaseAction.ValueType  # 0
+LEASE_ACTION_RENEW: LeaseAction.ValueType  # 1
+"""Extends a lease, or presents it to a node that does not know it."""
+LEASE_ACTION_RELEASE: LeaseAction.ValueType  # 2
+Global___LeaseAction: _TypeAlias = LeaseAction  # noqa: Y015
+
+class _LeasePlace:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _LeasePlaceEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_LeasePlace.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    LEASE_PLACE_ABSENT: _LeasePlace.ValueType  # 0
+    LEASE_PLACE_WAITING: _LeasePlace.ValueType  # 1
+    LEASE_PLACE_HOLDER: _LeasePlace.ValueType  # 2
+    LEASE_PLACE_NEXT: _LeasePlace.ValueType  # 3
+    """The writer waits, and its node may give it the lease when the writer `after` has ended."""
+
+class LeasePlace(_LeasePlace, metaclass=_LeasePlaceEnumTypeWrapper): ...
+
+LEASE_PLACE_ABSENT: LeasePlace.ValueType  # 0
+LEASE_PLACE_WAITING: LeasePlace.ValueType  # 1
+LEASE_PLACE_HOLDER: LeasePlace.ValueType  # 2
+LEASE_PLACE_NEXT: LeasePlace.ValueType  # 3
+"""The writer waits, and its node may give it the lease when the writer `after` has ended."""
+Global___LeasePlace: _TypeAlias = LeasePlace  # noqa: Y015
 
 @_typing.final
 class Header(_message.Message):
@@ -2096,6 +2144,109 @@ class CloseSessionRep(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___CloseSessionRep: _TypeAlias = CloseSessionRep  # noqa: Y015
+
+@_typing.final
+class LeaseReq(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ACTION_FIELD_NUMBER: _builtins.int
+    DATABASE_FIELD_NUMBER: _builtins.int
+    TOKEN_FIELD_NUMBER: _builtins.int
+    DESCRIPTION_FIELD_NUMBER: _builtins.int
+    OVERLAPS_FIELD_NUMBER: _builtins.int
+    WAITED_SECONDS_FIELD_NUMBER: _builtins.int
+    PATIENCE_SECONDS_FIELD_NUMBER: _builtins.int
+    IDLE_SECONDS_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    NODE_FIELD_NUMBER: _builtins.int
+    STORE_FIELD_NUMBER: _builtins.int
+    TERM_FIELD_NUMBER: _builtins.int
+    action: Global___LeaseAction.ValueType
+    database: _builtins.str
+    token: _builtins.bytes
+    """The random id of the writer's transaction."""
+    description: _builtins.bytes
+    """The writer's process as "host:pid", in UTF-8."""
+    overlaps: _builtins.bool
+    """The writer accepts commits that are not durable yet."""
+    waited_seconds: _builtins.float
+    """How long the writer has waited in earlier requests."""
+    patience_seconds: _builtins.float
+    """The time after which the answer is WAITING, if other writers are ahead."""
+    idle_seconds: _builtins.float
+    """How long the writer may be silent while it holds the lease."""
+    version: _builtins.int
+    """The writer's node sets the remaining fields. This is the version of the database that it has applied."""
+    node: _builtins.str
+    """The id and the store of that node."""
+    store: _builtins.str
+    term: _builtins.int
+    """Its term, if its request confirms the leader as a ReadIndexReq does; else 0."""
+    def __init__(
+        self,
+        *,
+        action: Global___LeaseAction.ValueType = ...,
+        database: _builtins.str = ...,
+        token: _builtins.bytes = ...,
+        description: _builtins.bytes = ...,
+        overlaps: _builtins.bool = ...,
+        waited_seconds: _builtins.float = ...,
+        patience_seconds: _builtins.float = ...,
+        idle_seconds: _builtins.float = ...,
+        version: _builtins.int = ...,
+        node: _builtins.str = ...,
+        store: _builtins.str = ...,
+        term: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "database", b"database", "description", b"description", "idle_seconds", b"idle_seconds", "node", b"node", "overlaps", b"overlaps", "patience_seconds", b"patience_seconds", "store", b"store", "term", b"term", "token", b"token", "version", b"version", "waited_seconds", b"waited_seconds"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LeaseReq: _TypeAlias = LeaseReq  # noqa: Y015
+
+@_typing.final
+class LeaseRep(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PLACE_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    ENTRY_INDEX_FIELD_NUMBER: _builtins.int
+    COMMITS_FIELD_NUMBER: _builtins.int
+    HOLDER_FIELD_NUMBER: _builtins.int
+    HELD_SECONDS_FIELD_NUMBER: _builtins.int
+    AFTER_FIELD_NUMBER: _builtins.int
+    place: Global___LeasePlace.ValueType
+    version: _builtins.int
+    """A version of the database that is durable, and the index of its commit."""
+    entry_index: _builtins.int
+    holder: _builtins.bytes
+    """For a writer that waits: the description of the holder, and how long that has held the lease."""
+    held_seconds: _builtins.float
+    after: _builtins.bytes
+    @_builtins.property
+    def commits(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """For the holder: COMMIT commands that lead to the newest version, in order. Those after `version` may still be lost."""
+
+    def __init__(
+        self,
+        *,
+        place: Global___LeasePlace.ValueType = ...,
+        version: _builtins.int = ...,
+        entry_index: _builtins.int = ...,
+        commits: _abc.Iterable[_builtins.bytes] | None = ...,
+        holder: _builtins.bytes = ...,
+        held_seconds: _builtins.float = ...,
+        after: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "commits", b"commits", "entry_index", b"entry_index", "held_seconds", b"held_seconds", "holder", b"holder", "place", b"place", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LeaseRep: _TypeAlias = LeaseRep  # noqa: Y015
 
 @_typing.final
 class ReadFeedReq(_message.Message):

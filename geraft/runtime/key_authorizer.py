@@ -46,10 +46,11 @@ class KeyAuthorizer:
             if refusal is not None:
                 self._log_refusal(caller.client, "write")
             return refusal
-        writes = kind is CallKind.APPLY or kind is CallKind.COMMIT
+        writes = kind is CallKind.APPLY or kind is CallKind.COMMIT or kind is CallKind.LEASE
         if not writes and kind is not CallKind.READ:
             return None
-        refusal = rules.refusal(caller.client, self._keys_of(call.message, writes), is_command=writes)
+        keys = None if kind is CallKind.LEASE else self._keys_of(call.message, writes)
+        refusal = rules.refusal(caller.client, keys, is_command=writes)
         if refusal is not None:
             self._log_refusal(caller.client, "write" if writes else "read")
         return refusal

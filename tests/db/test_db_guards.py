@@ -17,7 +17,7 @@ from test_db_transactions import lose_lease, rows, status
 
 import geraft.db
 from geraft.db import CommitUnknown, Connection, Locked, TransactionAborted, Unavailable, spill
-from geraft.db.keeper import Keeper
+from geraft.db.keeper import Keeper, WriteLease
 from geraft.db.repeated_reads import RepeatingConnection
 from geraft.db.state import READY
 from geraft.db.vfs import AttachedJournal, DatabaseFile
@@ -25,6 +25,7 @@ from geraft.errors import NoLeader, OutcomeUnknown
 from geraft.pages.commands import NO_TOKEN, Kind, Reply, decode_request, encode_request
 from geraft.pages.deltas import EMPTY_PAGE
 from geraft.pages.requests import request_block
+from geraft.pb import geraft_pb2 as pb
 from geraft.watches.notifications import wait_for
 
 Connect = Callable[..., Connection]
@@ -152,24 +153,28 @@ def test_writer_without_a_timeout_releases_the_lease_of_a_newer_version(
     connect(timeout=0).execute("BEGIN IMMEDIATE")
 
 
-def test_waiting_writer_that_has_lost_its_place_queues_again(store: Any, connect: Connect) -> None:
+def test_writer_that_has_lost_its_place_in_the_log_queues_again(connect: Connect) -> None:
     holder, waiting = connect(), connect(timeout=3)
-    holder.executescript(WRITE)
+    holder._link._acquire_in_log(held := WriteLease(holder._link.name), 0)
 
     def lose_place_and_wait(*arguments: Any, **options: Any) -> Any:
-        lose_lease(store, waiting)
-        holder.commit()
+        lose_lease(waiting)
+        holder._link.release(held)
         return wait_for(*arguments, **options)
 
-    with patch("geraft.db.link.wait_for", lose_place_and_wait):
-        assert rows(waiting, "UPDATE t SET v = v + 1 RETURNING v") == [(2,)]
+    with patch("geraft.db.link.wait_for", lose_place_and_wait), patch("geraft.db.link.QUEUE_LEVEL", math.inf):
+        assert rows(waiting, "UPDATE t SET v = v + 1 RETURNING v") == [(1,)]
 
 
+@pytest.mark.parametrize("is_logged", [False, True])
 @pytest.mark.parametrize("ending", ["interrupted close", "idle"])
-def test_keeper_renews_and_releases_a_lease_although_its_calls_fail(connect: Connect, ending: str) -> None:
-    connection, send, commit = connect(), Mock(side_effect=NoLeader("")), Mock(side_effect=NoLeader(""))
+def test_keeper_renews_and_releases_a_lease_although_its_calls_fail(
+    connect: Connect, ending: str, is_logged: bool
+) -> None:
+    connection, (send, commit, tell) = connect(), (Mock(side_effect=NoLeader("")) for _ in range(3))
     connection.executescript(WRITE)
-    keeper, lease = Keeper(send, commit), connection._lease
+    keeper, lease = Keeper(send, commit, tell), connection._lease
+    lease.is_logged = is_logged
     keeper.keep(lease, connection)
     for _ in range(2):  # as the holder, and as a waiting writer
         lease.renewed_at = -math.inf
@@ -182,13 +187,28 @@ def test_keeper_renews_and_releases_a_lease_although_its_calls_fail(connect: Con
             connection.close()
     keeper._tick()
     kinds = [decode_request(call.args[0][0]).kind for call in send.call_args_list]
-    assert (commit.call_count, kinds) == (1, [Kind.RENEW, Kind.RELEASE])
+    actions = [call.args[1] for call in tell.call_args_list]
+    if is_logged:
+        assert (commit.call_count, kinds, actions) == (1, [Kind.RENEW, Kind.RELEASE], [pb.LEASE_ACTION_RELEASE])
+    else:
+        assert (commit.call_count, kinds, actions) == (0, [], [pb.LEASE_ACTION_RENEW, pb.LEASE_ACTION_RELEASE])
+
+
+def test_renewal_that_arrives_after_the_end_of_its_lease_is_taken_back(connect: Connect) -> None:
+    connection = connect()
+    connection.execute("BEGIN IMMEDIATE")
+    keeper, tell = connection._link.keeper, connection._link._tell
+    connection._lease.renewed_at = -math.inf
+    with patch.object(keeper, "_tell", lambda *arguments: (connection.rollback(), tell(*arguments))):
+        keeper._tick()
+    keeper._tick()
+    connect(timeout=0).execute("BEGIN IMMEDIATE")
 
 
 def test_lease_whose_answer_is_lost_is_released_although_the_transaction_goes_on(connect: Connect) -> None:
     connection = connect()
     connection.executescript("BEGIN; SELECT * FROM t")
-    with patch.object(connection._link, "_take", side_effect=OutcomeUnknown("no answer")), pytest.raises(Unavailable):
+    with patch("geraft.db.link.Grant", side_effect=Unavailable("no answer")), pytest.raises(Unavailable):
         connection.execute("DELETE FROM t")
     connection._link.keeper._tick()
     connect(timeout=0).execute("BEGIN IMMEDIATE")
@@ -259,13 +279,13 @@ def staging(connect: Connect) -> Connection:
 
 
 def test_large_transaction_takes_its_expired_lease_again(store: Any, connect: Connect, staging: Connection) -> None:
-    lose_lease(store, staging)
+    lose_lease(staging)
     staging.commit()
     assert rows(connect(), "SELECT id FROM t") == [(1,), (2,)]
 
 
 def test_outdated_large_transaction_stages_no_page(store: Any, connect: Connect, staging: Connection) -> None:
-    lose_lease(store, staging)
+    lose_lease(staging)
     connect().execute("UPDATE t SET v = 2")
     with pytest.raises(TransactionAborted):
         staging.commit()
@@ -273,7 +293,7 @@ def test_outdated_large_transaction_stages_no_page(store: Any, connect: Connect,
 
 
 def test_staging_stops_when_the_lease_is_lost(store: Any, connect: Connect, staging: Connection) -> None:
-    staging._on_progress.side_effect = lambda *_: lose_lease(store, staging)
+    staging._on_progress.side_effect = lambda *_: lose_lease(staging)
     with pytest.raises(TransactionAborted):
         staging.commit()
     assert (staging._on_progress.call_count, rows(connect())) == (1, [(1, 0)])

@@ -63,7 +63,7 @@ def test_refused_commit_rolls_back_the_local_tables(
     store: Any, connect: Connect, local: Connection, journal_mode: str
 ) -> None:
     local.executescript(f"PRAGMA other.journal_mode = {journal_mode}; {WRITE_ALL}")
-    lose_lease(store, local)
+    lose_lease(local)
     connect().execute("UPDATE t SET v = 2")
     with pytest.raises(TransactionAborted):
         local.commit()

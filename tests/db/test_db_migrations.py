@@ -10,12 +10,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from test_db_transactions import lose_lease
 
 import geraft.db
 from geraft.db import Connection, Locked, TransactionAborted, Unavailable, migration_lock
 from geraft.db.link import DatabaseLink
 from geraft.errors import ConfigError
-from geraft.pages.commands import NO_TOKEN, Kind
+from geraft.pages.commands import NO_TOKEN
 from geraft.structures import Structures
 from geraft.testing.cluster import free_addresses
 
@@ -75,9 +76,7 @@ def test_rule_28_commit_delayed_past_the_next_plan_is_rejected(connect: Connect,
         """Let lock and write lease expire after the check, and let the next holder read."""
         first._link.fences.clear()
         lose_lock(first._link)
-        assert first._lease is not None
-        first._link.keeper.forget(first._lease)
-        first._link._write(Kind.RELEASE, first._lease)
+        lose_lease(first)
         with ThreadPoolExecutor(1) as pool:
             planned.append(pool.submit(value_under_lock, second).result())
         first._link.fences.extend(checks)

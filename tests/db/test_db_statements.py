@@ -178,7 +178,7 @@ def test_connection_makes_exactly_the_documented_transitions(store: Any, name: s
             return result
 
     def lose_lease_to_a_writer() -> None:
-        lose_lease(store, connection)
+        lose_lease(connection)
         connect().execute("VACUUM")
 
     with closing(geraft.db.connect(store, name, factory=Recording, isolation_level=None)) as connection:

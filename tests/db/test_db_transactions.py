@@ -24,7 +24,7 @@ from geraft.db import Connection, Locked, TransactionAborted, Unavailable, keepe
 from geraft.errors import ConfigError, NoLeader, StorageFailed
 from geraft.kv import KeyValueApp
 from geraft.objects.app import ObjectApp
-from geraft.pages.commands import Kind, encode_request
+from geraft.pages.commands import Kind
 from geraft.pages.requests import may_have_committed, request_block
 from geraft.pages.store import PageStore
 from geraft.structures import Structures
@@ -44,9 +44,11 @@ def status(store: Any, name: str) -> Any:
     return next(one for one in store.node.status().databases if one.name == name)
 
 
-def lose_lease(store: Any, connection: Connection) -> None:
-    """End the lease as its expiry does, without the wait."""
-    store.node.apply(encode_request(Kind.RELEASE, connection._lease.name, connection._lease.token))
+def lose_lease(connection: Connection) -> None:
+    """End the lease as its expiry does, without the wait, and keep the process from renewing it."""
+    lease = connection._lease
+    lease.is_granted = False
+    connection._link._write(Kind.RELEASE, lease)
 
 
 def test_other_connections_see_a_transaction_from_its_commit_on(connect: Connect) -> None:
@@ -171,7 +173,7 @@ def test_refused_commit_leaves_no_page_and_no_schema_behind(store: Any, connect:
     loser = connect()
     loser.set_authorizer(lambda action, *_: for_pragmas if action == sqlite3.SQLITE_PRAGMA else sqlite3.SQLITE_OK)
     loser.executescript("BEGIN; UPDATE t SET v = 1; CREATE TABLE lost (x)")
-    lose_lease(store, loser)
+    lose_lease(loser)
     connect().executescript("BEGIN; UPDATE t SET v = 2; CREATE TABLE kept (y); COMMIT")
     for _ in range(2):  # a second attempt must not look like a success
         with pytest.raises(TransactionAborted):

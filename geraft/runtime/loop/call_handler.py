@@ -36,6 +36,7 @@ from geraft.errors import (
     OutcomeUnknown,
     ProposalDropped,
     ReadTimeout,
+    Rejected,
     StateDiverged,
 )
 from geraft.replicated import cluster_state, sessions
@@ -45,6 +46,7 @@ from geraft.runtime.applying.watchdog import Watchdog
 from geraft.runtime.key_authorizer import KeyAuthorizer
 from geraft.runtime.loop.callers import WaitingCallers
 from geraft.runtime.loop.feature_levels import FeatureLevels
+from geraft.runtime.loop.lease_handler import LeaseHandler
 from geraft.runtime.loop.raft_driver import PeerTransport, RaftDriver
 from geraft.runtime.reads.follower_reads import FollowerReads
 from geraft.runtime.reads.read_workers import ReadWorkers
@@ -78,6 +80,7 @@ class CallHandler:
     why_no_leader: a function that returns the explanation for NoLeader errors.
     cluster_level: a function that returns the cluster's feature level after the last applied entry.
     applied_birth: a function that returns the cluster's birth according to the applied entries.
+    make_leases: the app's method _geraft_write_leases; None if the app has no databases.
     level_allowed: the highest feature level that this node's settings permit.
     """
 
@@ -101,6 +104,7 @@ class CallHandler:
         cluster_level: Callable[[], int],
         applied_birth: Callable[[], Birth],
         level_allowed: int,
+        make_leases: Callable[..., LeaseHandler] | None = None,
         label: str,
     ) -> None:
         self._driver = driver
@@ -128,6 +132,9 @@ class CallHandler:
         )
         self.follower_reads = FollowerReads(driver, callers, inbox, transport, self._redirect)
         self.topic_waits = TopicWaits(driver, callers, key_authorizer)
+        self.leases = None
+        if make_leases is not None:
+            self.leases = make_leases(driver, callers, inbox, transport, self.levels, self._redirect)
         driver.add_handlers(
             {
                 ProposalAccepted: self._proposal_accepted,
@@ -151,12 +158,16 @@ class CallHandler:
             self._start_writes(callers.new_session_writes, EntryKind.SESSION)
         if callers.new_reads:
             self._start_reads()
+        if self.leases is not None:
+            self.leases.grant()
 
     def _start_writes(self, calls: list[Call], kind: EntryKind) -> None:
         """Propose new writes of one kind, as one batch if they fit into a message.
 
         A call stays in `calls` until it is proposed, so that it still gets an answer if the node loop ends meanwhile.
         """
+        if self.leases is not None:
+            self.leases.note_commands(calls)
         if self._raft.role is not Role.LEADER:
             self._redirect(_take(calls, len(calls)))
             return
@@ -169,6 +180,8 @@ class CallHandler:
             calls[:] = self._allowed(calls, rules)
         if kind is EntryKind.SESSION and not self.levels.level:
             calls[:] = self._readable_by_members(calls, self._callers.large_writes)
+        if self.leases is not None:
+            calls[:] = filter(None, map(self.leases.admit, calls))
         size_bytes = position = 0
         command_bytes_max = self._transport.command_bytes_max
         for call in calls[:]:
@@ -416,6 +429,8 @@ class CallHandler:
     def _proposal_accepted(self, effect: ProposalAccepted) -> None:
         if calls := self._callers.proposed.pop(effect.token):
             self._callers.writes.add(effect.term, effect.first_index, calls)
+            if self.leases is not None:
+                self.leases.appended(calls, effect.first_index)
         last_index = effect.first_index + effect.count - 1
         if (timings := self._driver.timings) is not None:
             timings.commit.begin(last_index)
@@ -508,6 +523,16 @@ class CallHandler:
             self.topic_waits.take(call)
         else:
             self._redirect([call])
+
+    def take_lease_call(self, call: Call) -> None:
+        """Handle a call for the write lease of a database."""
+        rules = self._key_authorizer.rules()
+        if self.leases is None:
+            fail([call], Rejected("the app of this node has no databases"))
+        elif rules is not None and (refusal := self._key_authorizer.refusal(rules, call)) is not None:
+            fail([call], refusal)
+        else:
+            self.leases.take(call)
 
     def _read_refused(self, effect: ReadRefused) -> None:
         for token in effect.tokens:

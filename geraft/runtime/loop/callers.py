@@ -208,6 +208,7 @@ class WaitingCallers:
     wait until this leader has applied all access rules.
     unprocessed: items that were taken from the inbox and are not handled yet.
     awaiting_topics: calls that wait in TopicWaits for a topic to be notified, by their id().
+    awaiting_lease: the calls of each writer of a database that this node knows (pages/leases/). A list may be empty.
     """
 
     writes: PendingWrites = field(default_factory=PendingWrites, metadata=MAYBE_APPLIED)
@@ -216,6 +217,7 @@ class WaitingCallers:
     transfers: dict[int, TransferRequest] = field(default_factory=dict, metadata=CHECK_MEMBERS)
     awaiting_read_index: dict[int, list[Call]] = field(default_factory=dict, metadata=NO_EFFECT)
     awaiting_topics: dict[int, Call] = field(default_factory=dict, metadata=NO_EFFECT)
+    awaiting_lease: dict[int, list[Call]] = field(default_factory=dict, metadata=NO_EFFECT)
     awaiting_leader: list[LeaderRequest] = field(default_factory=list, metadata=NO_EFFECT)
     parked: list[Call] = field(default_factory=list, metadata=NO_EFFECT)
     new_writes: list[Call] = field(default_factory=list, metadata=NO_EFFECT)

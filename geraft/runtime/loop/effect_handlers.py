@@ -105,6 +105,8 @@ class PeerHandler:
     def _leader_changed(self, effect: LeaderChanged) -> None:
         self._readiness.leader_changed()
         self._calls.topic_waits.reset()
+        if self._calls.leases is not None:
+            self._calls.leases.leader_changed()
         self._levels.became_leader = effect.leader == self._raft.id
         self._raft_signals.leader_changed(effect)
         if effect.leader or self._raft.is_removed:  # a removed node never learns of a leader

@@ -6,6 +6,7 @@ Only this greenlet calls Raft.step, so the core needs no locks. Other threads pu
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Any
 
 from geraft.calls.requests import (
@@ -113,6 +114,7 @@ class NodeLoop:
             MemberSupport: calls.levels.heard,
             EntryVerdict: calls.propose_verdict,
             NotifiedBatch: calls.topic_waits.notified,
+            partial: lambda run: run(),
         }
 
     def run(self) -> None:
@@ -141,6 +143,8 @@ class NodeLoop:
                         calls.take_index_call(item)
                     elif item.kind is CallKind.WAIT:
                         calls.take_wait(item)
+                    elif item.kind is CallKind.LEASE:
+                        calls.take_lease_call(item)
                     else:
                         (callers.new_writes if item.session is None else callers.new_session_writes).append(item)
                 elif kind in self._take:
@@ -160,6 +164,7 @@ class NodeLoop:
                 or raft.handed_to_app < raft.commit_index
                 or calls.holds_client_writes
                 or calls.levels.awaits_birth
+                or (calls.leases is not None and calls.leases.has_writers)
             )
             self._applier.allow_rest(
                 raft.role is Role.FOLLOWER
@@ -188,6 +193,8 @@ class NodeLoop:
             self._swept_at = now
             self.calls.sweep()
         self.calls.levels.tick()
+        if self.calls.leases is not None:
+            self.calls.leases.tick()
         self._monitor.look()
         self._ticked = True
 

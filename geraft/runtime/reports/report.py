@@ -216,7 +216,7 @@ class StatusReporter:
             hub_stalls=parts.stalls.count,
             hub_stalled_seconds=parts.stalls.seconds,
             feeds=feed_statuses(parts),
-            databases=databases_in(parts.app),
+            databases=tuple(map(leases.describe, databases_in(parts.app))) if (leases := parts.calls.leases) else (),
             app=_name_of(parts.app),
             log_size_bytes=int((raft.log.last_entry.index - raft.log.base.index) * parts.feed_retention.entry_bytes),
             release=__version__,

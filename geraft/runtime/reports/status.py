@@ -75,6 +75,9 @@ class FeedStatus:
 class DatabaseStatus:
     """Status of a database of geraft.db, according to the entries that the reporting node has applied.
 
+    The leader counts the writers of all machines. Another member counts those of its own machine, and large
+    transactions.
+
     commits: the number of write transactions since the database was created.
     waiting_writers: the number of connections that wait for the write lease.
     holder: the process that holds the write lease, as "host:pid"; "" if there is none. Clients supply this text, so

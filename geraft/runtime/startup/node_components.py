@@ -276,6 +276,7 @@ class NodeComponents:
             cluster_level=lambda: applier.cluster_state.feature_level,
             applied_birth=lambda: applier.cluster_state.birth_in(self.identity.cluster_id),
             level_allowed=settings.level_allowed,
+            make_leases=getattr(self.app, "_geraft_write_leases", None),
             label=label,
         )
         calls.follower_reads.enabled = settings.followers_read

@@ -111,7 +111,7 @@ def well_formed(kind: CallKind, session: SessionWrite | None) -> bool:
     if session is None:
         return kind in _WITHOUT_SESSION
     match kind:
-        case CallKind.READ | CallKind.INDEX | CallKind.READ_INDEX | CallKind.WAIT:
+        case CallKind.READ | CallKind.INDEX | CallKind.READ_INDEX | CallKind.WAIT | CallKind.LEASE:
             return False
         case CallKind.APPLY | CallKind.COMMIT:
             return session.session > 0 and session.number > 0

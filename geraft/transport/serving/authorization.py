@@ -70,6 +70,7 @@ CALL_ROLES: dict[CallKind, SecurityRole] = {
     CallKind.COMMIT: SecurityRole.WRITE,
     CallKind.OPEN_SESSION: SecurityRole.WRITE,
     CallKind.CLOSE_SESSION: SecurityRole.WRITE,
+    CallKind.LEASE: SecurityRole.WRITE,
     CallKind.MARK_FEED: SecurityRole.WRITE,
     CallKind.RECORD_ACT: SecurityRole.MEMBER,
 }

@@ -1,0 +1,252 @@
+"""WriteLeases: the node loop's handler for LEASE calls, and for the commands of databases on their way to the log."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+
+from google.protobuf.message import DecodeError
+
+from geraft.calls.requests import Call, CallKind, RemoteCall
+from geraft.core.reads import answer_follower
+from geraft.errors import ProposalDropped, Rejected
+from geraft.names import printable
+from geraft.pages.commands import (
+    DESCRIPTION_BYTES_MAX,
+    MARK,
+    NAME,
+    QUEUE_LEVEL,
+    TOKEN_BYTES,
+    WRITERS_MAX,
+    Kind,
+    Request,
+    decode_commit,
+    decode_request,
+    encode_request,
+)
+from geraft.pages.leases.local_writers import HOLDER, LocalWriters, Writer
+from geraft.pages.leases.write_queue import Place, WriteQueue
+from geraft.pages.state import DatabaseState
+from geraft.pb import geraft_pb2 as pb
+from geraft.runtime.loop.callers import WaitingCallers
+from geraft.runtime.loop.feature_levels import FeatureLevels
+from geraft.runtime.loop.raft_driver import PeerTransport, RaftDriver
+from geraft.runtime.reports.status import DatabaseStatus
+from geraft.threads.inbox import Inbox
+from geraft.threads.waiters import fail, finish
+
+GRANT_BYTES_MAX = 256 * 1024
+"""Size limit for the commits that a writer gets with its lease."""
+COLLECT_PART = 0.5
+LONE_COLLECT_SECONDS = 0.25
+"""How long a new leader grants no lease, so that the holder can present its own: a part of the election timeout, or a
+fixed time if all writers are on the leader's machine."""
+ABSENT = pb.LeaseRep(place=pb.LEASE_PLACE_ABSENT).SerializeToString()
+
+
+class WriteLeases:
+    """The LeaseHandler of a node. For the node loop only, except for `describe`.
+
+    state_of: a function that returns the applied state of a database, while the applier may be changing it.
+    redirect: a function that forwards calls to the leader.
+    """
+
+    def __init__(
+        self,
+        state_of: Callable[[str], DatabaseState],
+        driver: RaftDriver,
+        callers: WaitingCallers,
+        inbox: Inbox,
+        transport: PeerTransport,
+        levels: FeatureLevels,
+        redirect: Callable[[list[Call]], None],
+    ) -> None:
+        self._raft, self._clock, self._inbox = driver.raft, driver.clock, inbox
+        self._transport, self._levels = transport, levels
+        self._waiting, self._state_of, self._redirect = callers.awaiting_lease, state_of, redirect
+        self._local = LocalWriters(driver, state_of, self._waiting, self._send, inbox.put)
+        self._queues: dict[str, WriteQueue] = {}
+        self._leads_since: float | None = None
+        """When this leader had applied the entries of all earlier terms."""
+
+    @property
+    def has_writers(self) -> bool:
+        return any(queue.places for queue in self._queues.values())
+
+    @property
+    def _bytes_max(self) -> int:
+        return min(GRANT_BYTES_MAX, self._transport.command_bytes_max // 2)
+
+    def _queue_of(self, name: str) -> WriteQueue:
+        if name not in self._queues:
+            self._queues[name] = WriteQueue(self._raft, partial(self._state_of, name), self._waiting, self._inbox.put)
+        return self._queues[name]
+
+    # Calls for leases
+
+    def take(self, call: Call) -> None:
+        """Handle a LEASE call. One that was not forwarded comes from a writer that uses this node as its own."""
+        request = _parse(call.message)
+        if request is None:
+            fail([call], Rejected("the request for a write lease is invalid"))
+        elif len(self._waiting) >= WRITERS_MAX and request.action != pb.LEASE_ACTION_RELEASE:
+            fail([call], ProposalDropped(f"{WRITERS_MAX} transactions wait for write leases already"))
+        elif call.forwarded:
+            self._send(call)
+        else:
+            self._local.take(call, request)
+
+    def _send(self, call: Call) -> None:
+        if self._raft.leadership is None:
+            self._redirect([call])
+            return
+        request, now = pb.LeaseReq.FromString(call.message), self._clock()
+        queue = self._queue_of(request.database)
+        if request.action == pb.LEASE_ACTION_ACQUIRE:
+            place = queue.enter(request, call, now)
+            self._confirm(place, call.deadline)
+            self.grant()
+            queue.answer_if_due(place, now)
+        elif request.action == pb.LEASE_ACTION_RENEW:
+            finish([call], [HOLDER if queue.renew(request, call, now) else ABSENT])
+        else:
+            queue.leave(request.token)
+            self.grant()
+            finish([call], [ABSENT])
+
+    def _confirm(self, place: Place, deadline: float) -> None:
+        """Confirm that no later leader existed when the writer asked, in the ways of a linearizable read."""
+        request = place.request
+        if place.is_confirmed or answer_follower(self._raft, request.node, request.store, request.term).read_index:
+            place.is_confirmed = True
+            return
+
+        def answered(calls: Sequence[RemoteCall]) -> None:  # in the node loop, which calls `grant` in each turn
+            place.is_confirmed |= calls[0].error is None
+
+        question = RemoteCall(CallKind.READ_INDEX, b"", deadline=deadline, number=0, sink=answered, forwarded=True)
+        question.is_call = False
+        self._inbox.put(question)
+
+    def grant(self) -> None:
+        if self._queues and self._has_collected():
+            now, bytes_max = self._clock(), self._bytes_max
+            for queue in self._queues.values():
+                queue.grant(now, bytes_max)
+
+    def _has_collected(self) -> bool:
+        """Return whether this leader can know all earlier commits, and the leases that earlier leaders have granted."""
+        raft = self._raft
+        if raft.leadership is None or raft.last_applied < raft.leadership.noop_index:
+            return False
+        if self._leads_since is None:
+            self._leads_since = self._clock()
+        if self._levels.raised_index or self._levels.level < QUEUE_LEVEL:  # no earlier leader had a queue
+            return True
+        seconds = COLLECT_PART * raft.settings.election_timeout_seconds if raft.peer_ids else LONE_COLLECT_SECONDS
+        return self._clock() >= self._leads_since + seconds
+
+    # Commands
+
+    def note_commands(self, calls: list[Call]) -> None:
+        """End the leases of local writers whose commands are on their way to the log."""
+        for call in calls if self._local.writers else ():
+            if (request := _command_of(call)) is not None:
+                self._local.note_command(request, call.message)
+
+    def admit(self, call: Call) -> Call | None:
+        """Return the write that the leader proposes for this one; None if the write waits for its turn."""
+        request = _command_of(call)
+        if request is None or self._levels.level < QUEUE_LEVEL:
+            return call
+        kind, name, token, body_at = request
+        queue = self._queue_of(name)
+        if kind is Kind.ACQUIRE and not queue.has_lease(token) and (queue.places or not self._has_collected()):
+            description = call.message[body_at:][:DESCRIPTION_BYTES_MAX]
+            queue.enter(pb.LeaseReq(token=token, description=description), call, self._clock())
+            return None
+        if kind is Kind.COMMIT and call.session is not None and queue.is_held_by_other(token):
+            return _instead_of(call, encode_request(Kind.RELEASE, name, token))
+        return call
+
+    def appended(self, calls: list[Call], first_index: int) -> None:
+        """Note the writes that this leader has appended, and pass on the leases that they end."""
+        for index, call in enumerate(calls, first_index):
+            if (request := _command_of(call)) is not None:
+                self._queue_of(request.name).appended(request, call.message, index, self._clock(), self._bytes_max)
+        self.grant()
+
+    # Events
+
+    def leader_changed(self) -> None:
+        for queue in self._queues.values():
+            for token in list(queue.places):
+                queue.leave(token)
+        self._queues, self._leads_since = {}, None
+        self._local.leader_changed()
+
+    def tick(self) -> None:
+        now = self._clock()
+        self._has_collected()  # which notes the time
+        self._local.tick(now)  # first: after a stall of this process, it renews the leases that would expire here
+        for name, queue in list(self._queues.items()):
+            queue.tick(now)
+            if queue.is_empty:
+                del self._queues[name]
+
+    def describe(self, database: DatabaseStatus) -> DatabaseStatus:
+        """Add the writers that are not in the log: all of them on the leader, else those of this machine. Any
+        thread."""
+        queue = self._queues.get(database.name)
+        known: list[Place | Writer] = list(queue.places.values() if queue is not None else self._local.writers.values())
+        writers = [one for one in known if one.request.database == database.name]
+        holder = None if database.holder else next((one for one in writers if one.holds), None)
+        return replace(
+            database,
+            waiting_writers=database.waiting_writers + len(writers) - (holder is not None),
+            holder=printable(holder.request.description.decode(errors="replace")) if holder else database.holder,
+        )
+
+
+def _parse(message: bytes) -> pb.LeaseReq | None:
+    """Return the request of a LEASE call; None if it is invalid."""
+    try:
+        request = pb.LeaseReq.FromString(message)
+    except DecodeError:
+        return None
+    is_named = NAME.fullmatch(request.database) and len(request.token) == TOKEN_BYTES
+    are_times = all(one >= 0 for one in (request.waited_seconds, request.patience_seconds, request.idle_seconds))
+    is_known = request.action in pb.LeaseAction.values()
+    return (
+        request if is_named and are_times and is_known and len(request.description) <= DESCRIPTION_BYTES_MAX else None
+    )
+
+
+def _command_of(call: Call) -> Request | None:
+    """Return the command of a database that the write carries; None for another write or an invalid command."""
+    if call.message.startswith(MARK):
+        with suppress(ValueError):
+            request = decode_request(call.message)
+            if request.kind is Kind.COMMIT:
+                decode_commit(call.message)
+            return request
+    return None
+
+
+def _instead_of(call: Call, command: bytes) -> Call:
+    """Return a write of another command under the call's number in its session, which answers the call.
+
+    If an earlier attempt of the call was applied, the session returns the answer of that attempt.
+    """
+
+    def answered(calls: Sequence[RemoteCall]) -> None:
+        if calls[0].error is not None:
+            fail([call], calls[0].error)
+        else:
+            finish([call], [calls[0].value])
+
+    return RemoteCall(
+        call.kind, command, deadline=call.deadline, number=0, sink=answered, session=call.session, forwarded=True
+    )

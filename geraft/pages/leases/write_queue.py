@@ -1,0 +1,225 @@
+"""WriteQueue: the writers of one database in the order of their arrival, on the leader.
+
+The first writer gets the lease once a quorum has confirmed the leader, as for a read, and all earlier commits are
+applied. A writer that overlaps does not wait for these commits. Its place ends when its commit is appended.
+
+Writers that overlap and follow each other on one machine get the answer NEXT in advance. Their node then passes the
+lease on without a round trip to the leader (local_writers.py).
+
+A lease may also be in the log (pages/app.py): that of a large transaction, or of a process of release 0.3.0. Its
+ACQUIRE command takes its turn in this queue before it is appended, and no lease is granted here until it has ended.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from geraft.calls.requests import Call, CallKind, RemoteCaller
+from geraft.core.raft import Raft
+from geraft.errors import ProposalDropped
+from geraft.pages.commands import LEASE_SECONDS, Kind, Request, decode_commit
+from geraft.pages.leases.recent_commits import RecentCommits
+from geraft.pages.state import DatabaseState
+from geraft.pb import geraft_pb2 as pb
+from geraft.threads.waiters import fail, finish
+
+RECONNECT_SECONDS = 0.5
+"""How long a place is kept after the connection of its last request has ended, as when its node changes process."""
+
+
+@dataclass(eq=False, slots=True)
+class Place:
+    """A writer's place in the queue. All times are those of the node's clock.
+
+    since: when the writer began to wait. until: when the place expires, unless it is renewed.
+    answer_at: when the writer is to get the answer WAITING.
+    calls: the writer's unanswered call, if any.
+    is_confirmed: whether a quorum has confirmed this leader since the writer began to wait.
+    holds: whether the writer may be in its transaction. is_granted: whether that is so by an answer of this queue.
+    """
+
+    request: pb.LeaseReq
+    since: float
+    until: float = 0.0
+    answer_at: float = 0.0
+    caller: RemoteCaller | None = None
+    calls: list[Call] = field(default_factory=list)
+    is_confirmed: bool = False
+    holds: bool = False
+    is_granted: bool = False
+
+    def answer(self, reply: pb.LeaseRep) -> None:
+        finish([self.calls.pop()], [reply.SerializeToString()])
+
+    def drop_call(self, reason: str) -> None:
+        if self.calls:
+            fail([self.calls.pop()], ProposalDropped(reason))
+
+
+class WriteQueue:
+    """The queue of one database during one term. For the node loop only.
+
+    state: a function that returns the database's applied state, which the applier may be changing.
+    waiting: the calls of each place are registered in this dict, so that they fail when the node ends.
+    propose: a function that submits a write again.
+    """
+
+    def __init__(
+        self,
+        raft: Raft,
+        state: Callable[[], DatabaseState],
+        waiting: dict[int, list[Call]],
+        propose: Callable[[Call], None],
+    ) -> None:
+        self._raft, self._state, self._waiting, self._propose = raft, state, waiting, propose
+        self.places: dict[bytes, Place] = {}
+        self._commits = RecentCommits()
+        self._opaque_index = 0
+        """The last appended entry whose effect on the database is known only once it is applied."""
+        self._holder = b"", 0.0
+        """The token of the last holder, and the time since when it has held the lease."""
+
+    @property
+    def is_empty(self) -> bool:
+        return not (self.places or self._commits or self._opaque_index > self._raft.last_applied)
+
+    # Requests
+
+    def enter(self, request: pb.LeaseReq, call: Call, now: float) -> Place:
+        """Return the writer's place, in which its call now waits."""
+        place = self._place_of(request, call, now)
+        place.drop_call("the writer has asked again")
+        place.request, place.answer_at = request, now + request.patience_seconds
+        place.calls.append(call)
+        return place
+
+    def renew(self, request: pb.LeaseReq, call: Call, now: float) -> bool:
+        """Extend a lease, or take over one that is unknown here if no other writer has one. Return whether it holds."""
+        if not self._holds(request.token):
+            if request.token in self._commits or self.is_held_by_other(request.token) or self._state().writers:
+                return False
+            self._place_of(request, call, now).holds = True
+            self._sort()
+        self._place_of(request, call, now)
+        return True
+
+    def _place_of(self, request: pb.LeaseReq, call: Call, now: float) -> Place:
+        place = self.places.get(request.token)
+        if place is None:
+            last = next(reversed(self.places.values()), None)
+            place = self.places[request.token] = Place(request, now - request.waited_seconds)
+            self._waiting[id(place)] = place.calls
+            if last is not None and last.since > place.since:  # it has waited for an earlier leader
+                self._sort()
+        place.until, place.caller = now + LEASE_SECONDS, call.caller
+        return place
+
+    def _sort(self) -> None:
+        self.places = dict(
+            sorted(self.places.items(), key=lambda item: (0, 0.0) if item[1].holds else (1, item[1].since))
+        )
+
+    def leave(self, token: bytes) -> None:
+        if (place := self.places.pop(token, None)) is not None:
+            place.drop_call("the writer has lost its place in the queue")
+            del self._waiting[id(place)]
+
+    def _holds(self, token: bytes) -> bool:
+        return token in self.places and self.places[token].holds
+
+    def is_held_by_other(self, token: bytes) -> bool:
+        """Return whether another writer holds the lease, and this one has none, neither here nor in the log."""
+        return not self.has_lease(token) and any(place.holds for place in self.places.values())
+
+    def has_lease(self, token: bytes) -> bool:
+        return self._holds(token) or token in self._state().writers
+
+    # The log
+
+    def appended(self, request: Request, command: bytes, entry_index: int, now: float, bytes_max: int) -> None:
+        """Note a command of this database that the leader has appended."""
+        if request.kind is Kind.COMMIT and len(command) <= bytes_max:
+            self._commits.add(entry_index, now, decode_commit(command))
+        elif request.kind in (Kind.COMMIT, Kind.ACQUIRE):
+            self._opaque_index = entry_index
+        if request.kind is not Kind.RENEW:
+            self.leave(request.token)
+
+    # Answers
+
+    def grant(self, now: float, bytes_max: int) -> None:
+        """Answer the writers whose turn it is. bytes_max: the limit for the commits in an answer."""
+        before: Place | None = None
+        for place in self.places.values():
+            if place.calls and before is None:
+                self._grant_first(place, bytes_max)
+            elif place.calls and before is not None and _may_follow(place, before, now):
+                place.holds = place.is_granted = True
+                place.answer(self._reply(pb.LEASE_PLACE_NEXT, now, after=before.request.token))
+            if place.holds and before is None and self._holder[0] != place.request.token:
+                self._holder = place.request.token, now
+            if not place.is_granted:
+                break
+            before = place
+
+    def _grant_first(self, place: Place, bytes_max: int) -> None:
+        if place.calls[0].kind is not CallKind.LEASE:
+            place.holds = True
+            self._propose(place.calls.pop())
+            return
+        applied_index, state = self._raft.last_applied, self._state()  # the state is at least as new as the index
+        if not place.is_confirmed or applied_index < self._opaque_index or state.writers:
+            return
+        head = state.head  # after the writers, as the applier changes the head first
+        pending = self._commits.following(head, applied_index)
+        bytes_max -= sum(map(len, pending))
+        if pending and not (place.request.overlaps and bytes_max >= 0):
+            return
+        commits = self._commits.leading_to(head, place.request.version, bytes_max) + pending
+        place.holds = place.is_granted = True
+        place.answer(
+            pb.LeaseRep(
+                place=pb.LEASE_PLACE_HOLDER, version=head.version, entry_index=head.entry_index, commits=commits
+            )
+        )
+
+    def answer_if_due(self, place: Place, now: float) -> None:
+        """Answer WAITING if the writer's patience is over, and another writer is the reason for its wait."""
+        if not place.calls:
+            return
+        is_behind = place is not next(iter(self.places.values())) or self._state().writers
+        if place.calls[0].kind is CallKind.LEASE and now >= place.answer_at and is_behind:
+            place.answer(self._reply(pb.LEASE_PLACE_WAITING, now))
+        elif now >= place.calls[0].deadline:
+            place.drop_call("the write lease was not granted in time")
+
+    def _reply(self, place: pb.LeasePlace.ValueType, now: float, after: bytes = b"") -> pb.LeaseRep:
+        state = self._state()
+        logged = state.writers.get(state.holder or b"")
+        return pb.LeaseRep(
+            place=place,
+            version=state.head.version,
+            entry_index=state.head.entry_index,
+            holder=logged.description if logged else next(iter(self.places.values())).request.description,
+            held_seconds=now - self._holder[1] if self._holder[0] else 0.0,
+            after=after,
+        )
+
+    def tick(self, now: float) -> None:
+        """End the places that have expired, and answer the writers whose patience is over."""
+        self._commits.drop_old(self._raft.last_applied, now)
+        for token, place in list(self.places.items()):
+            if place.caller is not None and place.caller.gone:
+                place.until = min(place.until, now + RECONNECT_SECONDS)
+            if now > place.until:
+                self.leave(token)
+            else:
+                self.answer_if_due(place, now)
+
+
+def _may_follow(place: Place, before: Place, now: float) -> bool:
+    """Return whether the writer's node may give it the lease as soon as the writer before it has ended."""
+    request = place.request
+    is_beside = request.node and request.node == before.request.node
+    return bool(request.overlaps and is_beside and place.is_confirmed and now < place.answer_at)
