@@ -109,7 +109,7 @@ bench: $(VENV)/runtime ## Writes and reads per second, compared with the same co
 bench-peers: $(VENV)/peers ## geraft compared with etcd, ZooKeeper, PySyncObj and Redis, called from Python: about four minutes
 	$(BIN)/python benchmarks/peers.py $(ARGS)
 
-bench-models: $(VENV)/peers ## Django's ORM on geraft, compared with PostgreSQL and plain SQLite: about two minutes
+bench-models: $(VENV)/peers ## Django's ORM on geraft, compared with PostgreSQL and plain SQLite: about seven minutes
 	$(BIN)/python benchmarks/models.py $(ARGS)
 
 docs: $(VENV)/docs ## The pages of docs/ and the reference as HTML, in build/docs

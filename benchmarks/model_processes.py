@@ -10,7 +10,6 @@ import random
 import time
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
-from itertools import pairwise
 from threading import Event
 from typing import Any
 
@@ -28,8 +27,28 @@ PROBE_SECONDS = 0.02
 """Pause between two writes that measure how long writes wait."""
 
 
-def set_up_django(database: dict[str, Any], site: dict[str, Any] | None) -> None:
-    """database: the entry of DATABASES. site: the setting GERAFT, if the database is geraft's."""
+def use_proxies(routes: dict[str, str]) -> None:
+    """Make geraft connect to a proxy in place of each address in `routes`, with frames and with gRPC.
+
+    A site has no setting for this. With the proxies in MEMBERS, traffic within a machine would be delayed too.
+    """
+    from geraft.transport.protocol import dialer
+
+    connect = dialer.connect
+    dialer.connect = lambda address, timeout_seconds: connect(routes.get(address, address), timeout_seconds)
+    dialer.Dialer.reached_at = lambda self, address: routes.get(address, address)
+
+
+def set_up_django(
+    database: dict[str, Any], site: dict[str, Any] | None = None, routes: dict[str, str] | None = None
+) -> None:
+    """Configure Django for this process.
+
+    database: the entry of DATABASES. site: the setting GERAFT, if the database is geraft's.
+    routes: maps the addresses of the other machines to their proxies.
+    """
+    if routes:
+        use_proxies(routes)
     options = {} if site is None else {"INSTALLED_APPS": ["geraft_django"], "GERAFT": site}
     settings.configure(SECRET_KEY="k" * 50, DATABASES={"default": database}, **options)
     django.setup()
@@ -107,15 +126,17 @@ class Bank:
             target.save(update_fields=["cents"])
             self.Transfer.objects.create(source=source, target=target, cents=cents)
 
-    def time_transfers(self, seconds: float) -> dict[str, float]:
-        """Transfer for this long. The times are those of the machine's monotonic clock, which all processes share."""
+    def time_transfers(self, seconds: float) -> list[float]:
+        """Transfer for this long, and return the time of the start and of the end of each transfer.
+
+        The times are those of the machine's monotonic clock, which all processes share.
+        """
         connection.ensure_connection()
         times = [time.monotonic()]
         while times[-1] < times[0] + seconds:
             self.transfer()
             times.append(time.monotonic())
-        waits = [end - start for start, end in pairwise(times)]
-        return {"count": len(waits), "began": times[0], "ended": times[-1], "longest": max(waits)}
+        return times
 
     def audit(self) -> tuple[int, int]:
         """Return the number of recorded transfers, and of accounts whose balance does not follow from them."""
@@ -126,25 +147,6 @@ class Bank:
             expected[target] += cents
         balances = dict(self.Account.objects.values_list("pk", "cents"))
         return len(transfers), sum(balances.get(key) != cents for key, cents in expected.items())
-
-
-class FloorBank(Bank):
-    """The work on a local SQLite file, with as many calls to the cluster as geraft.db needs, but with no pages."""
-
-    def __init__(self) -> None:
-        from geraft_django import store
-
-        super().__init__()
-        self._calls = store().dict("calls")
-
-    def request(self) -> None:
-        self._calls.get("version")
-        super().request()
-
-    def transfer(self) -> None:
-        self._calls["lease"] = 1
-        super().transfer()
-        self._calls["version"] = 1
 
 
 class Shop:
@@ -203,17 +205,17 @@ class Shop:
 
 
 def serve_methods(work: Callable[[], object]) -> Callable[..., None]:
-    def run(database: dict[str, Any], site: dict[str, Any] | None = None) -> None:
-        set_up_django(database, site)
+    def run(*machine: Any) -> None:
+        set_up_django(*machine)
         worker = work()
         serve(lambda name, *arguments: getattr(worker, name)(*arguments))
 
     return run
 
 
-def run_node(database: dict[str, Any], site: dict[str, Any]) -> None:
+def run_node(*machine: Any) -> None:
     """Run the node of a site, as its first worker does. Answers with the leader's id and the term."""
-    set_up_django(database, site)
+    set_up_django(*machine)
     from geraft_django import store
 
     node = store().node
@@ -221,6 +223,4 @@ def run_node(database: dict[str, Any], site: dict[str, Any]) -> None:
 
 
 if __name__ == "__main__":
-    main(
-        {"node": run_node, "bank": serve_methods(Bank), "floor": serve_methods(FloorBank), "shop": serve_methods(Shop)}
-    )
+    main({"node": run_node, "bank": serve_methods(Bank), "shop": serve_methods(Shop)})

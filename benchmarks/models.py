@@ -1,33 +1,37 @@
-"""Django's ORM on geraft, on plain SQLite, and on PostgreSQL with a synchronous standby: `make bench-models`.
+"""Django's ORM on geraft, on PostgreSQL with a synchronous standby, and on plain SQLite: `make bench-models`.
 
-    python benchmarks/models.py [--rounds 5] [--seconds 1.5] [--processes 8] [--delay-ms 0]
+    python benchmarks/models.py [--delay-ms 0 1 5] [--only geraft overlap] [--no-reads] [--baseline TREE]
 
-geraft has three nodes, each in a process of a Django site; the workers are other processes, attached to a follower, and
-their reads are linearizable. The column "per request" is geraft with CONSISTENCY "request". SQLite is one file in WAL
-mode with `synchronous = FULL` and immediate transactions. PostgreSQL has a primary and two standbys on loopback, and a
-commit waits until one of them has synced it. Its workers use psycopg 3 over TCP without TLS, with Django's defaults.
+geraft has three nodes, each in a process of a Django site; the workers are other processes, attached to these nodes.
+The column "overlap" is geraft with that option, and "per-request" is geraft with CONSISTENCY "request". "baseline" is a
+second cluster whose nodes and workers run the code of another source tree, with its defaults. PostgreSQL has a primary
+and two standbys, and a commit waits until one of them has synced it. Its workers use psycopg 3 over TCP without TLS,
+with Django's defaults. SQLite is one file in WAL mode with `synchronous = FULL` and immediate transactions; it is
+measured only without a delay.
 
 --delay-ms is the time that bytes take from one machine to another, one way: a round trip takes twice as long. Each node
-and each server of PostgreSQL counts as a machine. The workers are on the machine of a follower or a standby, so they
-reach geraft's leader and PostgreSQL's primary with the delay. SQLite has none. relay.py describes the method.
+and each server of PostgreSQL counts as a machine, and each delay gets new servers and workers. A worker reaches the
+server of its own machine directly, and the others through the proxies of relay.py.
 
-The floor is what geraft would reach if its pages cost nothing: plain SQLite without syncs, with one linearizable read
-of a dict for each request, and two writes to it for each transfer. It has one process, as these writes are no lock.
+Transfers run in three layouts: one process on the machine of a follower or a standby, several processes there, and
+several spread over the three machines. Of eight spread processes, three are on the machine of the leader or primary.
+A transfer is one atomic() that reads two of 1,000 accounts with select_for_update(), saves both, and inserts a record.
+At the end, the records must match the answered transfers in number, and every balance must follow from them.
 
 A request makes ten reads between the signals request_started and request_finished: by primary key, by a unique column,
-with a join, of ten rows, and a count, each twice. A transfer is one atomic() that reads two of 1,000 accounts with
-select_for_update(), saves both, and inserts a record. At the end, the records must match the answered transfers in
-number, and every balance must follow from them.
+with a join, of ten rows, and a count, each twice. It runs in one process on the machine of a follower or a standby.
 
 The cells of a row are measured in turns, in an order that is reversed for each round. A figure is the median of the
-rounds; a ratio is the median of the ratios of each round, with minimum and maximum. If PostgreSQL or psycopg is not
-installed, it is left out, with the command that installs it. For root, PostgreSQL runs as the user nobody.
+rounds, but the slowest transfer is that of all rounds. A ratio is the median of the ratios of each round, with minimum
+and maximum. If PostgreSQL or psycopg is not installed, it is left out, with the command that installs it. For root,
+PostgreSQL runs as the user nobody.
 """
 
 from __future__ import annotations
 
 import argparse
 import contextlib
+import json
 import os
 import pwd
 import shutil
@@ -37,9 +41,11 @@ import subprocess
 import sys
 import time
 from collections import Counter, defaultdict
+from collections.abc import Sequence
 from importlib.util import find_spec
+from itertools import pairwise, product
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from nodes import IDS
 from relay import Relay
@@ -48,41 +54,83 @@ from web_worker import Process, Processes, free_ports
 
 from geraft.testing.cluster import free_addresses
 
-GERAFT, PER_REQUEST, FLOOR, SQLITE, POSTGRESQL = "geraft", "per request", "floor", "SQLite", "PostgreSQL"
+COLUMNS = ("geraft", "overlap", "per-request", "baseline", "PostgreSQL", "SQLite")
+GERAFT, OVERLAP, PER_REQUEST, BASELINE, POSTGRESQL, SQLITE = COLUMNS
 GERAFT_DATABASE = {"ENGINE": "geraft_django.db"}
 WAIT_SECONDS = 60.0
 MISSING = "" if all(map(find_spec, ("django", "geraft_django", "apsw"))) else "make .venv/peers"
 """The command that installs Django, its plugin and APSW; "" if they are installed."""
 
-PERSISTENT = "request with ten reads, ms"
-RECONNECTING = "  with CONN_MAX_AGE = 0, ms"
-ONE = "transfers/s, one process"
-MANY = "transfers/s, several processes"
-LONGEST = "  slowest of these transfers, ms"
+PERSISTENT, RECONNECTING = "request with ten reads", "  with CONN_MAX_AGE = 0"
+LAYOUTS = ONE, TOGETHER, SPREAD = "one process", "several on a follower", "several spread"
+RATE, MEDIAN, SLOWEST, REQUEST = "transfers/s", "median, ms", "slowest, ms", "ms"
 
-Figures = dict[str, dict[str, list[float]]]
-"""The figure of each round, by row and database."""
+BASELINE_TARGETS = (1.5, 1.3, 1.3)
+"""Least rate of geraft as a multiple of that of release 0.3.0, by layout."""
+POSTGRESQL_TARGETS = {0: (0.7, 0.5, 0.5), 1: (1.7, 0.7, 0.5), 5: (2.0, 1.2, 0.5)}
+"""Least rate with overlap as a multiple of PostgreSQL's, by milliseconds of delay and by layout."""
+
+Figures = dict[tuple[str, str], dict[str, list[float]]]
+"""The figure of each round, by row (a layout or a kind of request, and the quantity) and by column."""
+Workers = dict[str, list[Process]]
+"""The processes of one column, by layout."""
 
 
-def start_process(processes: Processes, kind: str, *arguments: object) -> Process:
-    return processes.start("thread", kind, *arguments, script="model_processes.py")
+def launch(processes: Processes, kind: str, *arguments: object, tree: Path | None = None) -> Process:
+    """Start a process of model_processes.py, whose first answer means that it is ready.
+
+    tree: the source tree whose geraft the process imports, instead of the installed one.
+    """
+    command = [sys.executable, str(Path(__file__).with_name("model_processes.py")), "thread", kind]
+    environment = os.environ | {"PYTHONDONTWRITEBYTECODE": ""}  # or each process would compile all modules again
+    if tree:
+        environment["PYTHONPATH"] = f"{tree}{os.pathsep}{tree / 'plugins' / 'geraft-django'}"
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    return Process(processes.run([*command, json.dumps(arguments)], env=environment, **pipes))
+
+
+def start_process(processes: Processes, kind: str, *arguments: object, tree: Path | None = None) -> Process:
+    """Start a process of model_processes.py, and block until it is ready."""
+    process = launch(processes, kind, *arguments, tree=tree)
+    process.answer()
+    return process
+
+
+class Machine(NamedTuple):
+    """The settings of the processes on one machine: the arguments of set_up_django in model_processes.py."""
+
+    database: dict[str, Any]
+    site: dict[str, Any] | None = None
+    routes: dict[str, str] | None = None
 
 
 class Cluster:
     """Three nodes, each in a process of a Django site. The constructor blocks until they have a leader."""
 
-    def __init__(self, processes: Processes, folder: Path, relay: Relay) -> None:
-        self.folder, self._listen = folder, dict(zip(IDS, free_addresses(3), strict=True))
-        self.members = {id: relay.route_to(address) for id, address in self._listen.items()}
-        self.nodes = {id: start_process(processes, "node", GERAFT_DATABASE, self.site(id, "own")) for id in IDS}
+    def __init__(self, processes: Processes, folder: Path, relay: Relay, tree: Path | None = None) -> None:
+        self.folder, self.members = folder, dict(zip(IDS, free_addresses(3), strict=True))
+        self._proxies = {id: relay.route_to(address) for id, address in self.members.items()}
+        self.nodes = {
+            id: start_process(processes, "node", GERAFT_DATABASE, self.site(id, "own"), self._routes(id), tree=tree)
+            for id in IDS
+        }
         self.leader, _ = self.nodes[IDS[0]].ask()
-        self.follower = next(id for id in IDS if id != self.leader)
+        self.follower, self._other_follower = (id for id in IDS if id != self.leader)
         self._election = self.nodes[self.leader].ask()
 
     def site(self, id: str, role: str) -> dict[str, Any]:
         """Return the setting GERAFT for a process of this member."""
-        member = {"DIRECTORY": str(self.folder / id), "ID": id, "LISTEN": self._listen[id], "MEMBERS": self.members}
+        member = {"DIRECTORY": str(self.folder / id), "ID": id, "MEMBERS": self.members}
         return {**member, "ROLE": role, "OPEN_TIMEOUT_SECONDS": WAIT_SECONDS}
+
+    def _routes(self, id: str) -> dict[str, str]:
+        """Return the proxies through which the machine of this member reaches the addresses of the others."""
+        return {self.members[other]: proxy for other, proxy in self._proxies.items() if other != id}
+
+    def machines(self, database: dict[str, Any], **site: str) -> list[Machine]:
+        """Return the settings for workers on the machines of a follower, the leader, and the other follower."""
+        ids = self.follower, self.leader, self._other_follower
+        return [Machine(GERAFT_DATABASE | database, self.site(id, "attach") | site, self._routes(id)) for id in ids]
 
     def count_elections(self) -> int:
         """Return the number of terms that have begun since the start."""
@@ -95,8 +143,11 @@ def find_postgresql() -> Path | None:
     return Path(found).resolve().parent if found and find_spec("psycopg") else None
 
 
-def start_postgresql(processes: Processes, folder: Path, programs: Path, relay: Relay) -> dict[str, Any]:
-    """Start a primary and two standbys, and return the entry of DATABASES once a commit waits for a standby."""
+def start_postgresql(processes: Processes, folder: Path, programs: Path, relay: Relay) -> list[Machine]:
+    """Start a primary and two standbys, and block until a commit waits for a standby.
+
+    Returns the settings for workers on the machines of a standby, the primary, and the other standby.
+    """
     import psycopg
 
     folder.mkdir()
@@ -104,7 +155,6 @@ def start_postgresql(processes: Processes, folder: Path, programs: Path, relay: 
     if os.geteuid() == 0:  # PostgreSQL refuses to run as root
         user = pwd.getpwnam("nobody")
         os.chown(folder, user.pw_uid, user.pw_gid)
-        folder.parent.chmod(0o711)
         options |= {"user": user.pw_uid, "group": user.pw_gid, "extra_groups": []}
     primary, *standbys = free_ports(3)
     host, _, routed_port = relay.route_to(f"127.0.0.1:{primary}").rpartition(":")
@@ -138,132 +188,175 @@ def start_postgresql(processes: Processes, folder: Path, programs: Path, relay: 
         start(port)
     wait_until("count(*) = 2 FROM pg_stat_replication WHERE state = 'streaming' AND sync_state = 'quorum'")
     os.sync()  # or the first round would wait for the files of the three servers
-    address = {"HOST": host, "PORT": routed_port, "USER": "bench", "NAME": "postgres"}
-    return {"ENGINE": "django.db.backends.postgresql", **address}
+    database = {"ENGINE": "django.db.backends.postgresql", "HOST": host, "USER": "bench", "NAME": "postgres"}
+    return [Machine(database | {"PORT": port}) for port in (routed_port, primary, routed_port)]
 
 
-def sqlite_database(path: Path, synchronous: str) -> dict[str, Any]:
-    pragmas = f"PRAGMA journal_mode = WAL; PRAGMA synchronous = {synchronous}"
+def sqlite_machine(path: Path) -> Machine:
+    pragmas = "PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL"
     options = {"init_command": pragmas, "transaction_mode": "IMMEDIATE", "timeout": WAIT_SECONDS}
-    return {"ENGINE": "django.db.backends.sqlite3", "NAME": str(path), "OPTIONS": options}
+    return Machine({"ENGINE": "django.db.backends.sqlite3", "NAME": str(path), "OPTIONS": options})
 
 
-def transfer(workers: list[Process], seconds: float) -> tuple[int, float, float]:
-    """Let the workers transfer at the same time; return the count, the rate, and the milliseconds of the slowest."""
+def start_workers(processes: Processes, machines: list[Machine], count: int, tree: Path | None = None) -> Workers:
+    """Start the processes of all layouts. The first machine is a follower's, and the layouts share its processes."""
+    together = [launch(processes, "bank", *machines[0], tree=tree) for _ in range(count)]
+    spread = []
+    for number, worker in enumerate(together):
+        place = number % len(machines)
+        spread.append(launch(processes, "bank", *machines[place], tree=tree) if place else worker)
+    for worker in {*together, *spread}:
+        worker.answer()
+    return {ONE: together[:1], TOGETHER: together} | ({SPREAD: spread} if len(machines) > 1 else {})
+
+
+def transfer(workers: list[Process], seconds: float) -> tuple[int, dict[str, float]]:
+    """Let the workers transfer at the same time. Returns the number of transfers, and the figures by quantity."""
     for worker in workers:
         worker.send("time_transfers", seconds)
-    results = [worker.answer() for worker in workers]
-    count = sum(result["count"] for result in results)
-    elapsed = max(result["ended"] for result in results) - min(result["began"] for result in results)
-    return count, count / elapsed, max(result["longest"] for result in results) * 1000
+    times = [worker.answer() for worker in workers]
+    elapsed = max(each[-1] for each in times) - min(each[0] for each in times)
+    waits_ms = [(end - start) * 1000 for each in times for start, end in pairwise(each)]
+    return len(waits_ms), {RATE: len(waits_ms) / elapsed, MEDIAN: statistics.median(waits_ms), SLOWEST: max(waits_ms)}
 
 
-def measure_rounds(workers: dict[str, list[Process]], rounds: int, seconds: float) -> Figures:
+def measure_rounds(workers: dict[str, Workers], given: argparse.Namespace) -> Figures:
     """Measure all rows, and check the balances."""
-    figures: Figures = {row: defaultdict(list) for row in (PERSISTENT, RECONNECTING, ONE, MANY, LONGEST)}
+    figures: Figures = defaultdict(lambda: defaultdict(list))
     answered: Counter[str] = Counter()
-    writers = {name: group for name, group in workers.items() if name != PER_REQUEST}  # it reads geraft's tables
-    for name, group in writers.items():
-        group[0].ask("create")
-        answered[name] += transfer(group, seconds / 2)[0]  # opens the connections and fills the caches
-    for number in range(rounds):
-        print(f"round {number + 1} of {rounds}", end="\r", file=sys.stderr, flush=True)
+    requests = {} if given.no_reads else {PERSISTENT: None, RECONNECTING: 0}
+    for name, layouts in workers.items():
+        layouts[ONE][0].ask("create")
+        everyone = list({worker for group in layouts.values() for worker in group})
+        answered[name] += transfer(everyone, given.seconds / 2)[0]  # opens the connections and fills the caches
+    for number in range(given.rounds):
+        print(f"round {number + 1} of {given.rounds}", end="\r", file=sys.stderr, flush=True)
         names = list(reversed(workers) if number % 2 else workers)
-        for row, max_age_seconds in ((RECONNECTING, 0), (PERSISTENT, None)):
-            for name in names:
-                figures[row][name].append(workers[name][0].ask("time_requests", max_age_seconds, seconds / 2))
-        for row in (ONE, MANY):
-            for name in names:
-                if name not in writers or (row == MANY and name == FLOOR):
-                    continue
-                count, rate, longest_ms = transfer(workers[name][: 1 if row == ONE else None], seconds)
+        for (row, max_age_seconds), name in product(requests.items(), names):
+            if name != OVERLAP:  # the option concerns only writers
+                median_ms = workers[name][ONE][0].ask("time_requests", max_age_seconds, given.seconds / 3)
+                figures[row, REQUEST][name].append(median_ms)
+        for layout, name in product(LAYOUTS, names):
+            if name != PER_REQUEST and layout in workers[name]:
+                count, quantities = transfer(workers[name][layout], given.seconds)
                 answered[name] += count
-                figures[row][name].append(rate)
-                if row == MANY:
-                    figures[LONGEST][name].append(longest_ms)
-    for name, group in writers.items():
-        recorded, wrong = group[0].ask("audit")
+                for quantity, figure in quantities.items():
+                    figures[layout, quantity][name].append(figure)
+    for name, layouts in workers.items():
+        recorded, wrong = layouts[ONE][0].ask("audit")
         if wrong or recorded != answered[name]:
             raise SystemExit(f"{name}: {recorded} of {answered[name]} transfers are recorded; {wrong} wrong balances")
     return figures
 
 
-def measure(
-    folder: Path, rounds: int, seconds: float, process_count: int, postgresql: Path | None, relay: Relay
-) -> Figures:
+def measure(folder: Path, names: list[str], relay: Relay, given: argparse.Namespace) -> Figures:
+    """Start the servers and workers of these columns, measure them, and end them."""
+    folder.mkdir()
+    for parent in (given.folder, folder):
+        parent.chmod(0o711)  # PostgreSQL may run as another user
     with Processes() as processes:
-        settings: dict[str, tuple[object, ...]] = {SQLITE: (sqlite_database(folder / "db.sqlite3", "FULL"),)}
-        if postgresql is not None:
-            settings[POSTGRESQL] = (start_postgresql(processes, folder / "postgresql", postgresql, relay),)
-        cluster = Cluster(processes, folder, relay)
-        site = cluster.site(cluster.follower, "attach")
-        settings[GERAFT] = GERAFT_DATABASE, site
-        workers = {
-            database: [start_process(processes, "bank", *arguments) for _ in range(process_count)]
-            for database, arguments in settings.items()
-        }
-        workers[PER_REQUEST] = [start_process(processes, "bank", GERAFT_DATABASE, site | {"CONSISTENCY": "request"})]
-        workers[FLOOR] = [start_process(processes, "floor", sqlite_database(folder / "floor.sqlite3", "OFF"), site)]
-        figures = measure_rounds(workers, rounds, seconds)
-        if cluster.count_elections():
+        machines = {SQLITE: [sqlite_machine(folder / "db.sqlite3")]}
+        clusters = []
+        if POSTGRESQL in names and (programs := find_postgresql()):
+            machines[POSTGRESQL] = start_postgresql(processes, folder / "postgresql", programs, relay)
+        if BASELINE in names:
+            clusters.append(cluster := Cluster(processes, folder / BASELINE, relay, given.baseline))
+            machines[BASELINE] = cluster.machines({})
+        if {GERAFT, OVERLAP, PER_REQUEST} & set(names):
+            clusters.append(cluster := Cluster(processes, folder / GERAFT, relay))
+            machines[GERAFT] = cluster.machines({})
+            machines[OVERLAP] = cluster.machines({"NAME": OVERLAP, "OPTIONS": {"overlap": True}})
+            machines[PER_REQUEST] = cluster.machines({"NAME": PER_REQUEST}, CONSISTENCY="request")
+        workers = {}
+        for name in names:
+            count = 1 if name == PER_REQUEST else given.processes
+            workers[name] = start_workers(
+                processes, machines[name], count, given.baseline if name == BASELINE else None
+            )
+        figures = measure_rounds(workers, given)
+        if any(cluster.count_elections() for cluster in clusters):
             raise SystemExit("the leader has changed during the measurement: run it again on an idle machine")
     return figures
 
 
-def print_target(title: str, dividends: list[float], divisors: list[float], least: float) -> None:
-    ratios = [dividend / divisor for dividend, divisor in zip(dividends, divisors, strict=True)]
-    median = statistics.median(ratios)
-    verdict = f"target {least:g}: {'met' if median >= least else 'MISSED'}"
-    print(f"  {title:52}{median:5.2f} ({min(ratios):.2f} to {max(ratios):.2f})  {verdict}")
+def print_figures(figures: Figures, names: list[str]) -> None:
+    print(" " * 38 + "".join(f"{name:>12}" for name in names))
+    for (row, quantity), columns in figures.items():
+        summarize = max if quantity == SLOWEST else statistics.median
+        cells = "".join(f"{summarize(columns[name]):12.1f}" if name in columns else " " * 12 for name in names)
+        print(f"  {row if quantity in (RATE, REQUEST) else '':24}{quantity:12}{cells}".rstrip())
 
 
-def print_figures(figures: Figures, process_count: int) -> None:
-    names = [name for name in (GERAFT, PER_REQUEST, FLOOR, POSTGRESQL, SQLITE) if name in figures[PERSISTENT]]
-    print(f"{'Django, medians':36}" + "".join(f"{name:>12}" for name in names))
-    for row, columns in figures.items():
-        digits = 2 if row in (PERSISTENT, RECONNECTING) else 0
-        cells = "".join(
-            f"{statistics.median(columns[name]):12.{digits}f}" if name in columns else " " * 12 for name in names
-        )
-        print(f"  {row.replace('several', str(process_count)):34}{cells}")
-    print("speed of geraft, median of the rounds (least to most)")
-    if POSTGRESQL in names:
-        for row, title in ((PERSISTENT, "requests"), (RECONNECTING, "requests with CONN_MAX_AGE = 0")):
-            print_target(f"{title}, to PostgreSQL", figures[row][POSTGRESQL], figures[row][GERAFT], 1.5)
-            print_target("  with one question per request", figures[row][POSTGRESQL], figures[row][PER_REQUEST], 1.5)
-        print_target("transfers of one process, to PostgreSQL", figures[ONE][GERAFT], figures[ONE][POSTGRESQL], 0.5)
-    print_target(f"transfers of {process_count} processes, to one", figures[MANY][GERAFT], figures[ONE][GERAFT], 1)
-    if POSTGRESQL in names:
-        print("speed of the floor")
-        print_target("requests, to PostgreSQL", figures[PERSISTENT][POSTGRESQL], figures[PERSISTENT][FLOOR], 1.5)
-        print_target("transfers of one process, to PostgreSQL", figures[ONE][FLOOR], figures[ONE][POSTGRESQL], 0.5)
-    print("each answered transfer is recorded once, and all balances follow from the records")
+def print_ratios(figures: Figures, name: str, other: str, targets: Sequence[float] = ()) -> None:
+    """Print how many times faster one column is than the other, in the rows that both have. targets: by layout."""
+    least = dict(zip(LAYOUTS, targets, strict=False))
+    for (row, quantity), columns in figures.items():
+        if quantity not in (RATE, REQUEST) or name not in columns or other not in columns:
+            continue
+        pairs = zip(columns[name], columns[other], strict=True)
+        ratios = [ours / theirs if quantity == RATE else theirs / ours for ours, theirs in pairs]
+        median = statistics.median(ratios)
+        verdict = f"  target {least[row]:g}: {'met' if median >= least[row] else 'MISSED'}" if row in least else ""
+        print(f"  {f'{name} to {other}':27}{row:24}{median:5.2f} ({min(ratios):.2f} to {max(ratios):.2f}){verdict}")
+
+
+def report_delay(delay_ms: float, names: list[str], given: argparse.Namespace) -> None:
+    """Measure the columns with this delay between the machines, and print the figures and ratios."""
+    relay = Relay(delay_ms / 1000)
+    round_trip_ms = relay.measure_round_trip_seconds() * 1000
+    print(f"\ndelay between the machines: {delay_ms:g} ms one way; a round trip took {round_trip_ms:.2f} ms")
+    figures = measure(given.folder / f"{delay_ms:g}ms", names, relay, given)
+    print_figures(figures, names)
+    print("ratios of speed: median of the rounds (least to most)")
+    print_ratios(figures, GERAFT, BASELINE, BASELINE_TARGETS)
+    print_ratios(figures, PER_REQUEST, BASELINE)
+    print_ratios(figures, OVERLAP, POSTGRESQL, POSTGRESQL_TARGETS.get(delay_ms, ()))
+    print_ratios(figures, OVERLAP, GERAFT)
+    print_ratios(figures, GERAFT, POSTGRESQL)
+    print_ratios(figures, PER_REQUEST, POSTGRESQL)
+
+
+def choose_columns(given: argparse.Namespace) -> list[str]:
+    """Return the requested columns that can be measured."""
+    from geraft_django.db.options import DEFAULTS
+
+    left_out = {BASELINE} if given.baseline is None else set()
+    left_out |= {OVERLAP} if "overlap" not in DEFAULTS else set()
+    if given.no_reads:
+        left_out.add(PER_REQUEST)
+    if POSTGRESQL in given.only and find_postgresql() is None:
+        print("PostgreSQL is left out: apt-get install postgresql, and make .venv/peers for psycopg")
+        left_out.add(POSTGRESQL)
+    return [name for name in COLUMNS if name in given.only and name not in left_out]
 
 
 def main() -> None:
     arguments = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     arguments.add_argument("--rounds", type=int, default=5)
-    arguments.add_argument("--seconds", type=float, default=1.5, help="for each cell of transfers; half for requests")
+    arguments.add_argument("--seconds", type=float, default=1.0, help="for a cell of transfers; a third for requests")
     arguments.add_argument("--processes", type=int, default=8, help="that transfer at the same time")
-    arguments.add_argument("--delay-ms", type=float, default=0.0, help="between the machines, one way")
+    arguments.add_argument("--delay-ms", type=float, nargs="+", default=[0, 1, 5], help="between machines, one way")
+    arguments.add_argument("--only", nargs="+", choices=COLUMNS, default=COLUMNS, help="the columns to measure")
+    arguments.add_argument("--no-reads", action="store_true", help="measure only transfers")
+    arguments.add_argument("--baseline", type=Path, metavar="TREE", help="the source of another version of geraft")
     given = parse_and_supervise(arguments)
     if given.rounds < 1 or not 1 <= given.processes <= 64 or not 0 < given.seconds <= 600:
         arguments.error("--rounds must be at least 1, --processes 1 to 64, and --seconds above 0 and at most 600")
-    if not 0 <= given.delay_ms <= 100:
+    if not all(0 <= delay_ms <= 100 for delay_ms in given.delay_ms):
         arguments.error("--delay-ms must be 0 to 100")
+    if given.baseline and not (given.baseline / "plugins" / "geraft-django" / "geraft_django").is_dir():
+        arguments.error(f"--baseline must be a source tree of geraft with its plugins, and {given.baseline} is not")
     if MISSING:
         raise SystemExit(f"Django, geraft-django or APSW is missing: {MISSING}")
-    if (postgresql := find_postgresql()) is None:
-        print("PostgreSQL is left out: apt-get install postgresql, and make .venv/peers for psycopg")
+    if not (names := choose_columns(given)):
+        arguments.error("no column of --only can be measured; baseline needs --baseline, and per-request needs reads")
     # PostgreSQL takes too long to end at SIGTERM, so this process must reach the clean-up that sends it SIGQUIT.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
-    relay = Relay(given.delay_ms / 1000)
-    if given.delay_ms:
-        round_trip_ms = relay.measure_round_trip_seconds() * 1000
-        print(f"delay between the machines: {given.delay_ms:g} ms one way; a round trip took {round_trip_ms:.1f} ms")
     load_before = os.getloadavg()[0]
-    figures = measure(given.folder, given.rounds, given.seconds, given.processes, postgresql, relay)
-    print_figures(figures, given.processes)
+    print(f"Django, medians of {given.rounds} rounds; several processes are {given.processes}")
+    for delay_ms in dict.fromkeys(given.delay_ms):
+        report_delay(delay_ms, [name for name in names if name != SQLITE or not delay_ms], given)
+    print("\neach answered transfer is recorded once, and all balances follow from the records")
     print(f"load average: {load_before:.2f} before, {os.getloadavg()[0]:.2f} after")
 
 

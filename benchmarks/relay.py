@@ -6,6 +6,7 @@ for each delay, which is 200 MB/s at 5 ms. The handshake of TCP is not delayed.
 
 from __future__ import annotations
 
+import selectors
 import socket
 import statistics
 import time
@@ -22,6 +23,8 @@ PROBE_SECONDS_MAX = 10.0
 
 def run_proxies(pipe: Connection, delay_seconds: float) -> None:
     """Answer each address from the pipe with the address of a new proxy for it."""
+    # epoll rounds each timeout up to a whole millisecond, which would nearly double a delay of 1 ms under load.
+    selectors.DefaultSelector = selectors.SelectSelector
     directions = [("client", "server"), ("server", "client")]
     with Links() as links, links.slow(directions, delay_seconds, delay_seconds), suppress(EOFError):
         while True:
