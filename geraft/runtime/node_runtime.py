@@ -36,6 +36,7 @@ from geraft.threads.backends import NATIVE_THREADS, ThreadBackend, user_code_bac
 from geraft.threads.hub import HubThread, acquire_hub, release_hub
 from geraft.threads.native import native_ident
 from geraft.threads.stalls import WatchedHub, stall_detector
+from geraft.threads.switch_interval import switch_interval
 from geraft.threads.uwsgi import check_threads_enabled
 from geraft.transport.clients.seeds import SeedClient
 from geraft.transport.protocol.grpc_mode import mode_for
@@ -135,8 +136,8 @@ class NodeRuntime:
         self._threads = self.local_reads.threads = shared.threads if shared is not None else user_code_backend()
         check_threads_enabled()
         hub = life.hub = self.hub = shared.hub if shared is not None else acquire_hub()
-        if shared is None:
-            life.release = partial(release_hub, hub)
+        life.release = partial(self._release, hub)
+        switch_interval.add_node(self)
         store_threads = NATIVE_THREADS if parts.storage.native else self._threads
         writer = parts.log_writer
         writer.start(store_threads)
@@ -167,6 +168,12 @@ class NodeRuntime:
             admission.request_membership(start.deadline)
         if self.spec.bootstrap is None:
             hub.spawn(admission.complete_membership, self._mark)
+
+    def _release(self, hub: HubThread, timeout_seconds: float) -> None:
+        """Release the node's claim on the short switch interval, and the hub unless it belongs to a host."""
+        switch_interval.discard_node(self)
+        if self._shared is None:
+            release_hub(hub, timeout_seconds)
 
     def _prepare_store(self, found: StoredState, start: StartDeadline) -> StoredState:
         """Check the store against the settings, or initialise an empty store with its identity. Return the resulting

@@ -16,6 +16,7 @@ backends.py         native threads or greenlets of the user hub, for user code
 worker.py           a thread with a queue: the base of most parts of a node
 pool.py             a thread pool that many nodes share
 yield_timer.py      yielding to other greenlets during long work
+switch_interval.py  a short switch interval of the interpreter while a node runs
 stalls.py           detects hubs and processes that make no progress
 stacks.py           reads the stack of another thread
 signal_handlers.py  recognises exceptions of signal handlers, and lets their exits end the program

@@ -42,7 +42,7 @@ SWITCHES_MIN = 5
 """Number of voluntary context switches from which the detector concludes that its own thread was waiting for the
 interpreter lock.
 
-A thread that waits for this lock wakes up every sys.getswitchinterval(), which is 200 times a second.
+A thread that waits for this lock wakes up every sys.getswitchinterval(), by default at least 200 times a second.
 """
 DESCRIPTIONS = {
     "hub": "the hub of a node",
