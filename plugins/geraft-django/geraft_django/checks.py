@@ -183,10 +183,10 @@ def _databases() -> Iterator[CheckMessage]:
                 options.name_of(alias, entry)
         except ImproperlyConfigured as error:
             yield Error(str(error), id="geraft.E008")
-        if entry.get("ATOMIC_REQUESTS"):
+        if entry.get("ATOMIC_REQUESTS") and not options.is_read_committed(entry):
             yield Warning(
                 f"with ATOMIC_REQUESTS for the database {alias!r}, the whole site serves one request at a time",
-                hint="Use transaction.atomic in the views that write instead.",
+                hint='Set "isolation_level": "read committed" in OPTIONS, so that only requests that write wait.',
                 id="geraft.W008",
             )
 

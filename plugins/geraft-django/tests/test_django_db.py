@@ -7,9 +7,10 @@ import io
 import json
 import sqlite3
 import threading
+import unittest
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from datetime import datetime
 from pathlib import Path
 from typing import Any
@@ -38,10 +39,11 @@ from django.db import (
     close_old_connections,
     connection,
     connections,
+    models,
     transaction,
 )
 from django.http import HttpRequest, HttpResponse
-from django.test import Client, override_settings
+from django.test import Client, TestCase, override_settings
 from django.test.utils import CaptureQueriesContext
 from django.urls import path
 from geraft_django import opened, store
@@ -54,6 +56,7 @@ from geraft.testing.cluster import free_addresses
 pytestmark = pytest.mark.slow  # the first test starts a node
 
 ENGINE = "geraft_django.db"
+READ_COMMITTED = {"isolation_level": "read committed"}
 
 
 @contextmanager
@@ -129,8 +132,8 @@ def test_management_commands_work_on_the_named_database(node: None, tmp_path: Pa
         assert stored("SELECT * FROM django_session", "shop") == []
         call_command("loaddata", tmp_path / "all.json", verbosity=0)
         assert Session.objects.get(expire_date__year=2030, pk__regex="^a$").expire_date.minute == 4
-        call_command("inspectdb", stdout=(models := io.StringIO()))
-    assert "session_key = models.CharField(primary_key=True, max_length=40)" in models.getvalue()
+        call_command("inspectdb", stdout=(source := io.StringIO()))
+    assert "session_key = models.CharField(primary_key=True, max_length=40)" in source.getvalue()
     assert stored("SELECT name FROM sqlite_master WHERE name = 'django_session'") == []
 
 
@@ -248,6 +251,177 @@ def test_reads_and_checks_do_not_wait_for_a_writer(counter: None) -> None:
             True,
             [(0,)],
         )
+
+
+# The deferred BEGIN, and read committed -------------------------------------------------------------------------------
+
+
+class Count(models.Model):  # type: ignore[misc]
+    id = models.AutoField(primary_key=True, db_column="rowid")
+    n = models.IntegerField()
+
+    class Meta:
+        app_label = "not_installed"
+        db_table = "counter"
+
+
+@pytest.fixture
+def read_committed(counter: None) -> Iterator[None]:
+    with database(OPTIONS={**READ_COMMITTED, "timeout": 0.2}):
+        yield
+
+
+@contextmanager
+def other_writer() -> Iterator[None]:
+    with closing(geraft.db.connect(store(), timeout=0.2)) as writer:
+        writer.execute("BEGIN IMMEDIATE")
+        writer.execute("UPDATE counter SET n = n")
+        yield
+
+
+def is_lease_held() -> bool:
+    with suppress(geraft.db.Locked), other_writer():
+        return False
+    return True
+
+
+@pytest.mark.parametrize("level", ["serializable", "READ COMMITTED"])
+def test_blocks_without_a_query_run_no_statement(counter: None, level: str) -> None:
+    ran: list[str] = []
+    with database(OPTIONS={"isolation_level": level, "timeout": 0.2}), other_writer():
+        connection.ensure_connection()
+        connection.connection.set_trace_callback(ran.append)
+        with CaptureQueriesContext(connection) as logged, transaction.atomic(), transaction.atomic():
+            transaction.on_commit(lambda: ran.append("hook"))
+            assert connection.connection.in_transaction
+        assert run("SELECT n FROM counter") == [(0,)]
+        assert [query["sql"].split()[0] for query in logged] == ["BEGIN", "SAVEPOINT", "RELEASE", "COMMIT"]
+    assert ran == ["hook", "SELECT n FROM counter"]
+
+
+def test_queries_before_the_first_write_see_each_commit_and_hold_nothing(read_committed: None) -> None:
+    with transaction.atomic(), transaction.atomic():
+        for n in (1, 2):
+            stored("UPDATE counter SET n = n + 1")
+            assert Count.objects.get_or_create(id=1)[0].n == n
+            assert run("/* a */ WITH c AS (SELECT n FROM counter) SELECT * FROM c") == [(n,)]
+            assert Count.objects.explain() and str(Count.objects.select_for_update().query)
+        stored("UPDATE counter SET n = n + 1")
+        Count.objects.update(n=models.F("n") * 10)
+        assert is_lease_held()
+    assert stored("SELECT n FROM counter") == [(30,)]
+
+
+@pytest.mark.parametrize("autocommit", [True, False])
+@pytest.mark.parametrize(
+    "write",
+    [
+        lambda cursor: cursor.execute("CREATE TABLE other (n)"),
+        lambda cursor: cursor.execute("WITH c AS (SELECT 5) REPLACE INTO counter SELECT * FROM c"),
+        lambda cursor: cursor.execute("/* SELECT */ delete FROM counter"),
+        lambda cursor: cursor.execute("PRAGMA user_version = 5"),
+        lambda cursor: cursor.executemany("INSERT INTO counter VALUES (%s)", [[5], [6]]),
+        lambda cursor: cursor.connection.execute("INSERT INTO counter VALUES (?)", [5]),
+        lambda cursor: Count.objects.select_for_update(nowait=True, of=["self"], no_key=True).get(),
+        lambda cursor: Count.objects.filter(id__in=Count.objects.select_for_update(skip_locked=True)[:1]).exists(),
+    ],
+)
+def test_first_write_takes_the_lease_and_is_rolled_back(
+    read_committed: None, write: Callable[[Any], object], autocommit: bool
+) -> None:
+    cursor = connection.cursor()
+    transaction.set_autocommit(autocommit)
+    with transaction.atomic():
+        run("SELECT n FROM counter")
+        stored("UPDATE counter SET n = 1")
+        write(cursor)
+        assert is_lease_held()
+        transaction.set_rollback(autocommit)
+    transaction.rollback()
+    assert stored("SELECT * FROM counter, pragma_user_version") == [(1, 0)]
+    assert stored("SELECT * FROM sqlite_schema WHERE name = 'other'") == []
+
+
+def test_earlier_cursor_of_the_driver_writes_within_the_block(counter: None) -> None:
+    connection.ensure_connection()
+    cursor = connection.connection.cursor()
+    with transaction.atomic():
+        cursor.execute("UPDATE counter SET n = ?", [5])
+        transaction.set_rollback(True)
+    assert stored("SELECT n FROM counter") == [(0,)]
+
+
+def test_rollback_to_a_deferred_savepoint_undoes_later_writes(read_committed: None) -> None:
+    hooks: list[str] = []
+    with transaction.atomic():
+        with transaction.atomic():
+            transaction.on_commit(lambda: hooks.append("kept"))
+        first = transaction.savepoint()
+        transaction.savepoint()
+        transaction.savepoint_rollback(first)
+        with suppress(IntegrityError), transaction.atomic():
+            transaction.on_commit(lambda: hooks.append("dropped"))
+            assert not is_lease_held()
+            Count.objects.create(n=1)
+            Count.objects.create(n=1)
+        assert Count.objects.count() == 1
+        Count.objects.create(n=2)
+        transaction.savepoint_rollback(first)
+        Count.objects.create(n=3)
+    assert (stored("SELECT n FROM counter"), hooks) == ([(0,), (3,)], ["kept"])
+
+
+def test_write_after_a_timeout_is_still_within_the_block(read_committed: None) -> None:
+    with transaction.atomic():
+        with other_writer(), pytest.raises(OperationalError, match="locked"), transaction.atomic():
+            Count.objects.create(n=1)
+        Count.objects.create(n=2)
+        transaction.set_rollback(True)
+    assert stored("SELECT n FROM counter") == [(0,)]
+
+
+def test_update_or_create_reads_with_the_lease(read_committed: None) -> None:
+    assert connection.features.has_select_for_update
+    Count.objects.update_or_create(id=1, defaults={"n": lambda: int(is_lease_held())})
+    with other_writer():
+        assert Count.objects.select_for_update().get().n == 1, "outside of a transaction it is a plain query"
+
+
+def test_iterator_continues_after_the_first_write(read_committed: None) -> None:
+    Count.objects.bulk_create(Count(n=n) for n in range(1, 500))
+    with transaction.atomic():
+        rows = Count.objects.order_by("id").iterator(chunk_size=10)
+        next(rows)
+        stored("INSERT INTO counter VALUES (500)")
+        assert sum(row.delete()[0] for row in rows) == 499
+    assert stored("SELECT n FROM counter") == [(0,), (500,)]
+
+
+def test_migrations_run_with_read_committed_and_leave_foreign_keys_on(node: None) -> None:
+    with database(NAME="committed", OPTIONS=READ_COMMITTED):
+        call_command("migrate", verbosity=0)
+        with transaction.atomic(), connection.constraint_checks_disabled():
+            Session.objects.create(session_key="a", expire_date="2030-01-02 03:04:05Z")
+        assert run("PRAGMA foreign_keys") == [(1,)]
+
+
+def test_test_case_rolls_back_a_local_database_with_read_committed(tmp_path: Path) -> None:
+    class Case(TestCase):  # type: ignore[misc]
+        def runTest(self) -> None:
+            Count.objects.update_or_create(n=1)
+
+    with database(NAME=str(tmp_path / "test.sqlite3"), OPTIONS=READ_COMMITTED, **{options.PLAIN: True}):
+        run("CREATE TABLE counter (n)")
+        assert unittest.TestSuite([Case()]).run(unittest.TestResult()).wasSuccessful()
+        assert run("SELECT * FROM counter") == []
+
+
+def test_check_of_atomic_requests_recommends_read_committed() -> None:
+    with database(ATOMIC_REQUESTS=True):
+        (found,) = run_checks(tags=["geraft"])
+    assert (found.id, '"isolation_level": "read committed"' in found.hint) == ("geraft.W008", True)
+    with database(ATOMIC_REQUESTS=True, OPTIONS=READ_COMMITTED):
+        assert run_checks(tags=["geraft"]) == []
 
 
 # Requests -------------------------------------------------------------------------------------------------------------
@@ -370,6 +544,7 @@ def test_each_read_asks_unless_the_consistency_is_stale(questions: list[object],
 def test_request_that_gets_no_turn_is_answered_with_503(counter: None, others: list[str]) -> None:
     with database(OPTIONS={"timeout": 0.2}), override_settings(MIDDLEWARE=[settings.MIDDLEWARE[0], *others]):
         with transaction.atomic():
+            run("SELECT n FROM counter")
             answer = in_thread(lambda: Client(raise_request_exception=False).get("/write"))
         assert (answer.status_code, answer["Retry-After"]) == (503, "1")
         assert Client().get("/write").status_code == 200
@@ -569,6 +744,9 @@ def test_dbshell_continues_after_an_error_at_a_terminal(
         ({"OPTIONS": {"timeout": "5"}}, "timeout must be a number of seconds"),
         ({"OPTIONS": {"idle_seconds": 0}}, "idle_seconds must be a number of seconds"),
         ({"OPTIONS": {"transaction_mode": "now"}}, "transaction_mode must be one of 'DEFERRED'"),
+        ({"OPTIONS": {"isolation_level": "repeatable read"}}, "must be 'serializable' or 'read committed', not 'rep"),
+        ({"OPTIONS": {**READ_COMMITTED, "transaction_mode": "deferred"}}, "Remove transaction_mode"),
+        ({"OPTIONS": {**READ_COMMITTED, "transaction_mode": None}}, "Remove transaction_mode"),
         ({"OPTIONS": {"init_command": ["PRAGMA a"]}}, "init_command must be text"),
     ],
 )

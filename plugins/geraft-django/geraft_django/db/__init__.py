@@ -2,10 +2,11 @@
 
     DATABASES = {"default": {"ENGINE": "geraft_django.db"}}
 
-base       DatabaseWrapper, which Django loads, and the scope of a request
-options    NAME and OPTIONS of an entry of DATABASES
-pool       connections that are kept for later requests
-migrating  the lock around manage.py migrate
-creation   test databases, which are local files
-client     manage.py dbshell
+base          DatabaseWrapper, which Django loads, and the scope of a request
+options       NAME and OPTIONS of an entry of DATABASES
+pool          connections that are kept for later requests
+transactions  the deferred BEGIN of atomic(), and the isolation level read committed
+migrating     the lock around manage.py migrate
+creation      test databases, which are local files
+client        manage.py dbshell
 """

@@ -13,6 +13,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.signals import request_finished, request_started
 from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.backends.sqlite3 import _functions, base, features, operations
+from django.db.backends.utils import debug_transaction
 from django.utils.asyncio import async_unsafe
 
 from geraft import ReplicatedObject
@@ -35,7 +36,8 @@ except ImportError as error:
 import geraft.db
 from geraft.db.adapter import SqliteConnection
 from geraft_django.db import migrating  # noqa: F401  # wraps the command
-from geraft_django.db.pool import PooledConnection
+from geraft_django.db.pool import FormatCursor, PooledConnection
+from geraft_django.db.transactions import LockingCompiler
 
 AnyConnection = TypeVar("AnyConnection", bound=SqliteConnection)
 
@@ -45,6 +47,11 @@ class DatabaseFeatures(features.DatabaseFeatures):  # type: ignore[misc]
 
     Django derives some flags from the SQLite of the standard library, which this backend does not use.
     """
+
+    @cached_property
+    def has_select_for_update(self) -> bool:
+        """Return True with read committed. Packages that read this flag would otherwise omit a lock that they need."""
+        return options.is_read_committed(self.connection.settings_dict)
 
     @cached_property
     def supports_aggregate_order_by_clause(self) -> bool:
@@ -61,6 +68,11 @@ class DatabaseFeatures(features.DatabaseFeatures):  # type: ignore[misc]
 
 
 class DatabaseOperations(operations.DatabaseOperations):  # type: ignore[misc]
+    def compiler(self, compiler_name: str) -> Any:
+        if compiler_name == "SQLCompiler" and options.is_read_committed(self.connection.settings_dict):
+            return LockingCompiler
+        return super().compiler(compiler_name)
+
     def _quote_params_for_last_executed_query(self, params: Iterable[Any]) -> tuple[str, ...]:
         """Quote the parameters without a call to the cluster. With DEBUG, Django calls this after each statement, and
         an error here would hide the statement's outcome.
@@ -95,6 +107,7 @@ class DatabaseWrapper(base.DatabaseWrapper):  # type: ignore[misc]
 
     def get_connection_params(self) -> dict[str, Any]:
         arguments = options.options_of(self.alias, self.settings_dict)
+        del arguments["isolation_level"]  # the argument of sqlite3 with this name has another meaning
         mode = arguments.pop("transaction_mode")
         self.transaction_mode = mode and mode.upper()
         self.init_commands = tuple(filter(None, map(str.strip, arguments.pop("init_command").split(";"))))
@@ -107,13 +120,14 @@ class DatabaseWrapper(base.DatabaseWrapper):  # type: ignore[misc]
 
     @async_unsafe  # type: ignore[untyped-decorator]
     def get_new_connection(self, conn_params: dict[str, Any]) -> Any:
+        is_read_committed = options.is_read_committed(self.settings_dict)
         if not self.is_replicated:
-            connection = PooledConnection(None, partial(self._connect_locally, **conn_params))
+            connection = PooledConnection(None, partial(self._connect_locally, **conn_params), is_read_committed)
             connection.prevent_reuse()
             return connection
         store = self.store()
         key = (store.node, self.init_commands, *conn_params.items())
-        connection = PooledConnection(key, partial(self._connect, store, conn_params))
+        connection = PooledConnection(key, partial(self._connect, store, conn_params), is_read_committed)
         if not all(command[:6].upper() == "PRAGMA" for command in self.init_commands):
             connection.prevent_reuse()  # it may have temporary tables
         return connection
@@ -161,7 +175,17 @@ class DatabaseWrapper(base.DatabaseWrapper):  # type: ignore[misc]
         super().ensure_connection()
 
     def create_cursor(self, name: str | None = None) -> Any:
-        return self.connection.format_cursor()
+        return self.connection.cursor(FormatCursor)
+
+    def _start_transaction_under_autocommit(self) -> None:
+        begin = f"BEGIN {self.transaction_mode or ''}".strip()
+        with debug_transaction(self, begin), self.wrap_database_errors:
+            self.connection.deferred.defer(begin)
+
+    def _set_autocommit(self, autocommit: bool) -> None:
+        if autocommit:  # sqlite3 commits here
+            self.connection.deferred.discard()
+        super()._set_autocommit(autocommit)
 
     def is_usable(self) -> bool:
         """Return False if the connection has a failed transaction and so rejects all statements. Django then closes

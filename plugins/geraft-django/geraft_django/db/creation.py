@@ -54,7 +54,7 @@ class DatabaseCreation(creation.DatabaseCreation):  # type: ignore[misc]
         entry = self.connection.settings_dict
         entry[PLAIN] = primary_settings_dict.get(PLAIN, False)
         # TestCase begins a transaction on each alias, and the mirror's would wait for that of its primary.
-        entry["OPTIONS"] = {**entry["OPTIONS"], "transaction_mode": "DEFERRED"}
+        entry["OPTIONS"] = {**entry["OPTIONS"], "transaction_mode": "DEFERRED", "isolation_level": "serializable"}
 
     def destroy_test_db(self, old_database_name: Any = None, *arguments: Any, **options: Any) -> None:
         self._close()

@@ -21,8 +21,11 @@ _unlocked_handle = Command.handle
 @wraps(_unlocked_handle)
 def _handle(command: Command, *arguments: Any, **options: Any) -> Any:
     wrapper = connections[options["database"]]
-    # Within atomic(), the plan and the migrations are one serializable transaction, which needs no lock.
-    if not getattr(wrapper, "is_replicated", False) or wrapper.in_atomic_block or _only_reports(options):
+    if not getattr(wrapper, "is_replicated", False) or _only_reports(options):
+        return _unlocked_handle(command, *arguments, **options)
+    if wrapper.in_atomic_block:  # the plan and the migrations are one serializable transaction, which needs no lock
+        with wrapper.wrap_database_errors:
+            wrapper.connection.deferred.begin()
         return _unlocked_handle(command, *arguments, **options)
     name = wrapper.get_connection_params()["name"]
     # Django's own connection begins with a query, which would not wait for machines that start later.

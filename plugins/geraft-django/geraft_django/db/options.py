@@ -17,9 +17,12 @@ DEFAULTS: dict[str, Any] = {
     "idle_seconds": 60.0,
     "init_command": "",
     "cached_statements": 128,
+    "isolation_level": "serializable",
 }
 """All OPTIONS with their defaults."""
 TRANSACTION_MODES = ("DEFERRED", "EXCLUSIVE", "IMMEDIATE")
+READ_COMMITTED = "read committed"
+ISOLATION_LEVELS = ("serializable", READ_COMMITTED)
 SECONDS_MAX = 1e8
 NAME = re.compile(r"[A-Za-z0-9_-]{1,64}")
 PLAIN = "GERAFT_PLAIN_SQLITE"
@@ -38,6 +41,10 @@ def is_plain(entry: Mapping[str, Any]) -> bool:
 
 def is_in_memory(name: object) -> bool:
     return isinstance(name, str) and (name == ":memory:" or "mode=memory" in name)
+
+
+def is_read_committed(entry: Mapping[str, Any]) -> bool:
+    return str((entry.get("OPTIONS") or {}).get("isolation_level")).lower() == READ_COMMITTED
 
 
 def prepare(entry: dict[str, Any]) -> None:
@@ -80,7 +87,13 @@ def options_of(alias: str, entry: Mapping[str, Any]) -> dict[str, Any]:
     for key, value in given.items():
         if refusal := _refusal_of(key, value):
             raise ImproperlyConfigured(f"the OPTIONS of the database {alias!r}: {refusal}")
-    return {**DEFAULTS, **given}
+    checked = {**DEFAULTS, **given}
+    if is_read_committed(entry) and (checked["transaction_mode"] or "DEFERRED").upper() == "DEFERRED":
+        raise ImproperlyConfigured(
+            f"the OPTIONS of the database {alias!r}: with the transaction_mode {checked['transaction_mode']!r},"
+            " select_for_update() would lock nothing under read committed. Remove transaction_mode"
+        )
+    return checked
 
 
 def _refusal_of(key: str, value: Any) -> str:
@@ -89,6 +102,9 @@ def _refusal_of(key: str, value: Any) -> str:
         case "transaction_mode":
             is_valid = value is None or (isinstance(value, str) and value.upper() in TRANSACTION_MODES)
             wanted = f"one of {', '.join(map(repr, TRANSACTION_MODES))} or None"
+        case "isolation_level":
+            is_valid = isinstance(value, str) and value.lower() in ISOLATION_LEVELS
+            wanted = " or ".join(map(repr, ISOLATION_LEVELS))
         case "timeout" | "idle_seconds":
             is_valid, wanted = is_seconds, "a number of seconds above 0"
         case "init_command":
