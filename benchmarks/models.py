@@ -318,10 +318,7 @@ def report_delay(delay_ms: float, names: list[str], given: argparse.Namespace) -
 
 def choose_columns(given: argparse.Namespace) -> list[str]:
     """Return the requested columns that can be measured."""
-    from geraft_django.db.options import DEFAULTS
-
     left_out = {BASELINE} if given.baseline is None else set()
-    left_out |= {OVERLAP} if "overlap" not in DEFAULTS else set()
     if given.no_reads:
         left_out.add(PER_REQUEST)
     if POSTGRESQL in given.only and find_postgresql() is None:

@@ -114,7 +114,7 @@ class DatabaseWrapper(base.DatabaseWrapper):  # type: ignore[misc]
         # Django itself checks which threads may use a connection.
         arguments |= {"detect_types": sqlite3.PARSE_DECLTYPES | sqlite3.PARSE_COLNAMES, "check_same_thread": False}
         if not self.is_replicated:
-            del arguments["idle_seconds"]
+            del arguments["idle_seconds"], arguments["overlap"]
             return {**arguments, "database": self.settings_dict["NAME"]}
         return {**arguments, "name": options.name_of(self.alias, self.settings_dict)}
 

@@ -18,6 +18,7 @@ DEFAULTS: dict[str, Any] = {
     "init_command": "",
     "cached_statements": 128,
     "isolation_level": "serializable",
+    "overlap": False,
 }
 """All OPTIONS with their defaults."""
 TRANSACTION_MODES = ("DEFERRED", "EXCLUSIVE", "IMMEDIATE")
@@ -107,6 +108,8 @@ def _refusal_of(key: str, value: Any) -> str:
             wanted = " or ".join(map(repr, ISOLATION_LEVELS))
         case "timeout" | "idle_seconds":
             is_valid, wanted = is_seconds, "a number of seconds above 0"
+        case "overlap":
+            is_valid, wanted = type(value) is bool, "True or False"
         case "init_command":
             is_valid, wanted = isinstance(value, str), "text with SQL statements"
         case "cached_statements":
