@@ -293,3 +293,17 @@ def test_stale_read_beside_a_half_read_cursor_sees_what_its_node_has(late: LateF
     with closing(geraft.db.connect(stores.attached)) as other_process:
         assert value(other_process) == NEW
     assert (value(reader), half_read.fetchone()) == (NEW, (OLD,))
+
+
+def test_writer_gets_the_newest_commit_with_its_lease(late: LateFollower) -> None:
+    writer = late.connect()
+    late.miss()
+    writer.execute("BEGIN IMMEDIATE")
+    assert (value(writer), late.may_apply.is_set()) == (NEW, False)
+
+
+def test_writer_waits_for_a_commit_that_is_too_large_to_come_with_its_lease(late: LateFollower) -> None:
+    writer = late.connect()
+    late.miss(f"BEGIN; {UPDATE}; CREATE TABLE added AS SELECT randomblob(400000); COMMIT")
+    writer.execute("BEGIN IMMEDIATE")
+    assert (value(writer), late.may_apply.is_set()) == (NEW, True)

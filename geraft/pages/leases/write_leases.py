@@ -165,7 +165,7 @@ class WriteLeases:
         queue = self._queue_of(name)
         if kind is Kind.ACQUIRE and not queue.has_lease(token) and (queue.places or not self._has_collected()):
             description = call.message[body_at:][:DESCRIPTION_BYTES_MAX]
-            queue.enter(pb.LeaseReq(token=token, description=description), call, self._clock())
+            queue.enter(pb.LeaseReq(database=name, token=token, description=description), call, self._clock())
             return None
         if kind is Kind.COMMIT and call.session is not None and queue.is_held_by_other(token):
             return _instead_of(call, encode_request(Kind.RELEASE, name, token))

@@ -1,0 +1,343 @@
+"""The queue of writers in the leader's memory, and writers that overlap. tests/simulation has them under faults."""
+
+from __future__ import annotations
+
+import math
+import os
+import signal
+import socket
+import subprocess
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+import sqlalchemy as sa
+from test_db_transactions import lose_lease, rows, status
+
+import geraft
+import geraft.db
+from geraft import MemoryStorage, RaftNode, to_raft_app
+from geraft.calls.requests import Call, CallKind, RemoteCaller
+from geraft.db import Connection, Locked, TransactionAborted
+from geraft.db.keeper import WriteLease
+from geraft.errors import AccessDenied, ConfigError, Rejected
+from geraft.kv import KeyValueApp
+from geraft.pages.app import DatabasesApp
+from geraft.pages.commands import LEASE_SECONDS, QUEUE_LEVEL
+from geraft.pb import geraft_pb2 as pb
+from geraft.rights import changed
+from geraft.runtime.key_authorizer import KeyAuthorizer
+from geraft.structures import Structures
+from geraft.testing.cluster import free_addresses, wait_until
+from geraft.threads.native import monotonic
+
+Connect = Callable[..., Connection]
+LONE = {"id": "n1", "members": {"n1": "127.0.0.1:0"}}
+ANY_THREAD: dict[str, Any] = {"isolation_level": None, "check_same_thread": False}
+APPEND = "UPDATE t SET v = v || ?"
+
+
+@pytest.fixture
+def pool() -> Iterator[ThreadPoolExecutor]:
+    with ThreadPoolExecutor(8) as threads:
+        yield threads
+
+
+def test_small_transaction_takes_one_entry_and_one_that_only_reads_none(store: Any, connect: Connect) -> None:
+    connection = connect()
+    before = store.node.status().last_log_index
+    with patch("geraft.db.keeper.TICK_SECONDS", math.inf):
+        connection.executescript("BEGIN IMMEDIATE; SELECT * FROM t; COMMIT; BEGIN; DELETE FROM t; ROLLBACK")
+        connection.executescript("BEGIN IMMEDIATE; UPDATE t SET v = 1; INSERT INTO t VALUES (2, 0); COMMIT")
+    assert store.node.status().last_log_index == before + 1
+
+
+def test_timeout_names_the_holder_and_its_time(connect: Connect) -> None:
+    connect().execute("BEGIN IMMEDIATE")
+    with pytest.raises(Locked, match=rf"process {os.getpid()} on {socket.gethostname()} has held for (?!0\.0)[\d.]+ s"):
+        connect(timeout=0.2).execute("BEGIN IMMEDIATE")
+
+
+def test_writer_that_has_lost_its_lease_does_not_fail_the_next_holder(connect: Connect) -> None:
+    late, holder = connect(), connect()
+    late.executescript("BEGIN; UPDATE t SET v = 1")
+    lose_lease(late)
+    holder.executescript("BEGIN; UPDATE t SET v = 2")
+    with pytest.raises(TransactionAborted):
+        late.commit()
+    holder.commit()
+    assert rows(holder) == [(1, 2)]
+
+
+def test_leases_in_the_log_and_in_memory_take_turns(
+    store: Any, name: str, connect: Connect, pool: ThreadPoolExecutor
+) -> None:
+    """A process of 0.3.0 has its lease in the log."""
+    holder, link, logged = connect(), connect()._link, WriteLease(name)
+    holder.executescript("BEGIN; UPDATE t SET v = 1")
+    granted = pool.submit(link._acquire_in_log, logged, 30)
+    wait_until("the writer waits", lambda: status(store, name).waiting_writers == 1)
+    holder.commit()
+    assert granted.result().version == link.seen_version
+    with pytest.raises(Locked, match=f"process {os.getpid()} "):
+        connect(timeout=0).execute("BEGIN IMMEDIATE")
+    link.release(logged)
+    assert rows(connect(timeout=0), "UPDATE t SET v = v + 1 RETURNING v") == [(2,)]
+
+
+def test_writers_queue_in_the_log_until_the_level_rises(tmp_path: Path, pool: ThreadPoolExecutor) -> None:
+    config = geraft.Config(feature_level_max=QUEUE_LEVEL - 1)
+    with geraft.open(tmp_path, Structures, **LONE, config=config) as store, ExitStack() as stack:
+        holder, waiting = (stack.enter_context(closing(geraft.db.connect(store, **ANY_THREAD))) for _ in range(2))
+        holder.executescript("CREATE TABLE t AS SELECT '' AS v; BEGIN; UPDATE t SET v = 'a'")
+        done = pool.submit(waiting.execute, APPEND, ("b",))
+        wait_until("the writer waits", lambda: status(store, "default").waiting_writers == 1)
+        assert (holder._lease.is_logged, holder._lease.is_queued) == (True, False)
+        holder.commit()
+        done.result()
+        assert rows(holder) == [("ab",)]
+
+
+# Invalid calls
+
+
+def call_for_lease(node: Any, message: bytes) -> Any:
+    return node._slot().route.attempt(CallKind.LEASE, message, None, monotonic() + 5)
+
+
+@pytest.mark.parametrize(
+    "wrong",
+    [{"database": "../a"}, {"token": b"t"}, {"description": bytes(101)}, {"idle_seconds": math.nan}, {"action": 9}],
+    ids=lambda wrong: next(iter(wrong)),
+)
+def test_invalid_request_for_a_lease_is_rejected(store: Any, wrong: dict[str, Any]) -> None:
+    for message in (pb.LeaseReq(**{"database": "a", "token": bytes(16), **wrong}).SerializeToString(), b"\xff"):
+        with pytest.raises(Rejected, match="invalid"):
+            call_for_lease(store.node, message)
+
+
+def test_node_without_databases_rejects_a_request_for_a_lease() -> None:
+    node = RaftNode(to_raft_app(KeyValueApp()), MemoryStorage(), id="n1", bootstrap=LONE["members"])
+    with node, pytest.raises(Rejected, match="no databases"):
+        call_for_lease(node, b"")
+
+
+def test_client_with_a_rule_for_keys_gets_no_lease() -> None:
+    rules = changed(None, pb.AccessRule(client="web", write=["web/"]))
+    call = Call(CallKind.LEASE, b"", deadline=0, caller=RemoteCaller("web"))
+    assert isinstance(KeyAuthorizer().refusal(rules, call), AccessDenied)
+
+
+def test_overlap_must_be_a_truth_value(store: Any) -> None:
+    with pytest.raises(ConfigError, match="overlap"):
+        geraft.db.connect(store, overlap="no")
+    with pytest.raises(sa.exc.ArgumentError, match="overlap"):
+        sa.create_engine("sqlite+geraft://?overlap=no")
+    engine = sa.create_engine("sqlite+geraft://?overlap=true", connect_args={"store": store})
+    with engine.connect() as connection:
+        assert connection.connection.dbapi_connection._overlaps is True
+    engine.dispose()
+
+
+# Commits that are not durable yet
+
+
+@contextmanager
+def undurable(writer: Connection, script: str, pool: ThreadPoolExecutor, *, is_lost: bool) -> Iterator[threading.Event]:
+    """Append the commit of the script, and keep it from being applied until the event is set or the block ends."""
+    has_arrived, may_apply, commit = threading.Event(), threading.Event(), DatabasesApp._commit
+
+    def commit_late(*arguments: Any) -> bool:
+        if not has_arrived.is_set():
+            has_arrived.set()
+            assert may_apply.wait(30)
+            if is_lost:
+                return False
+        return commit(*arguments)
+
+    with patch.object(DatabasesApp, "_commit", commit_late):
+        done = pool.submit(writer.executescript, f"BEGIN; {script}; COMMIT")
+        assert has_arrived.wait(30)
+        try:
+            yield may_apply
+        finally:
+            may_apply.set()
+        assert isinstance(done.exception(), TransactionAborted) is is_lost
+
+
+def test_rule_29_only_a_writer_that_overlaps_reads_an_undurable_commit(
+    store: Any, name: str, connect: Connect, pool: ThreadPoolExecutor
+) -> None:
+    overlapping, plain = connect(overlap=True, consistency="stale"), connect()
+    with undurable(connect(), "UPDATE t SET v = 1", pool, is_lost=True):
+        assert rows(overlapping) == [(1, 0)]
+        read = pool.submit(plain.execute, "BEGIN IMMEDIATE")
+        wait_until("the writer waits", lambda: status(store, name).waiting_writers == 1)
+    read.result()
+    assert rows(plain) == [(1, 0)]
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+@pytest.mark.parametrize("ending", ["INSERT INTO added VALUES (2); COMMIT", "COMMIT", "ROLLBACK"])
+def test_rule_29_transaction_ends_only_when_what_it_has_read_is_durable(
+    connect: Connect, pool: ThreadPoolExecutor, ending: str, is_lost: bool
+) -> None:
+    overlapping = connect(overlap=True)
+    with undurable(connect(), "CREATE TABLE added AS SELECT 1 AS v", pool, is_lost=is_lost):
+        overlapping.execute("BEGIN IMMEDIATE")
+        assert rows(overlapping, "SELECT v FROM added") == [(1,)]
+        ended = pool.submit(lambda: [overlapping.execute(sql) for sql in ending.split(";")])
+        with pytest.raises(TimeoutError):
+            ended.result(0.05)
+    if is_lost:
+        assert isinstance(ended.exception(), TransactionAborted)
+        overlapping.rollback()
+        connect().execute("CREATE TABLE added AS SELECT 5 AS other")  # has the schema cookie of the lost commit
+        assert rows(overlapping, "SELECT other FROM added") == [(5,)]
+    else:
+        ended.result()
+        assert rows(connect(), "SELECT v FROM added") == [(1,), (2,)][: 1 + ending.startswith("INSERT")]
+
+
+def test_rule_29_error_of_a_statement_is_not_based_on_a_lost_row(connect: Connect, pool: ThreadPoolExecutor) -> None:
+    overlapping, insert = connect(overlap=True), "INSERT INTO t VALUES (?, 1)"
+    overlapping.execute(insert, (3,))  # a prepared statement takes the lease without a read before it
+    with undurable(connect(), "INSERT INTO t VALUES (2, 0)", pool, is_lost=True) as may_apply:
+        confirm = overlapping._link.confirm
+        with (
+            patch.object(overlapping._link, "confirm", lambda lease: (may_apply.set(), confirm(lease))),
+            pytest.raises(TransactionAborted, match="overlap"),
+        ):
+            overlapping.execute(insert, (2,))
+
+
+def test_writers_that_overlap_build_on_commits_that_cut_and_grow_the_file(
+    store: Any, name: str, connect: Connect, pool: ThreadPoolExecutor
+) -> None:
+    connect().executescript("PRAGMA auto_vacuum = FULL; VACUUM; INSERT INTO t VALUES (2, randomblob(20000))")
+    writers = [connect(overlap=True) for _ in range(3)]
+    changes = ["INSERT INTO t VALUES (3, zeroblob(20000))", "UPDATE t SET v = 1 WHERE id = 1", "SELECT 1"]
+    ended: list[Future[Any]] = []
+    with undurable(connect(), "DELETE FROM t WHERE id = 2", pool, is_lost=False):
+        for writer, change in zip(writers, changes, strict=True):
+            writer.executescript(f"BEGIN IMMEDIATE; {change}")
+            seen = rows(writer), rows(writer, "PRAGMA integrity_check")
+            ended.append(pool.submit(writer.commit))
+    for one in ended:
+        one.result()
+    assert seen == (rows(connect()), [("ok",)]) == ([(1, 1), (3, bytes(20000))], [("ok",)])
+
+
+# The process of the holder
+
+HOLDER = """
+import sys, geraft, geraft.db, geraft.structures
+store = geraft.open(sys.argv[1], geraft.structures.Structures, role="attach")
+connection = geraft.db.connect(store, idle_seconds=float(sys.argv[2]))
+connection.execute("UPDATE t SET v = v || 'holder'")
+print("holds", flush=True)
+sys.stdin.readline()
+connection.commit()
+"""
+
+
+@contextmanager
+def attached_holder(directory: Path, idle_seconds: float = 60.0) -> Iterator[subprocess.Popen[str]]:
+    command = [sys.executable, "-c", HOLDER, str(directory), str(idle_seconds)]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            assert process.stdout.readline() == "holds\n"
+            yield process
+        finally:
+            process.kill()
+
+
+@pytest.fixture
+def lone(tmp_path: Path) -> Iterator[Any]:
+    with geraft.open(tmp_path, Structures, **LONE) as opened:
+        with closing(geraft.db.connect(opened)) as connection:
+            connection.execute("CREATE TABLE t AS SELECT '' AS v")
+        yield opened
+
+
+def append(store: Any, text: str, **options: Any) -> list[Any]:
+    with closing(geraft.db.connect(store, isolation_level=None, **options)) as connection:
+        return connection.execute(f"{APPEND} RETURNING v", (text,)).fetchall()
+
+
+@pytest.mark.slow
+def test_lease_of_a_killed_process_ends_before_it_would_expire(lone: Any, tmp_path: Path) -> None:
+    with attached_holder(tmp_path) as holder:
+        holder.kill()
+        assert append(lone, "next", timeout=LEASE_SECONDS / 2) == [("next",)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("idle_seconds", [60.0, 1.0])
+def test_silent_process_keeps_its_lease_for_its_idle_seconds(lone: Any, tmp_path: Path, idle_seconds: float) -> None:
+    with (
+        patch("geraft.pages.leases.local_writers.LEASE_SECONDS", 0.5),
+        patch("geraft.pages.leases.write_queue.LEASE_SECONDS", 0.5),
+        patch("geraft.db.link.PATIENCE_SECONDS", 0.1),
+        attached_holder(tmp_path, idle_seconds) as holder,
+    ):
+        holder.send_signal(signal.SIGSTOP)
+        if idle_seconds == 1.0:
+            assert append(lone, "next") == [("next",)]
+            return
+        with pytest.raises(Locked, match=f"process {holder.pid} "):
+            append(lone, "next", timeout=1.5)
+        holder.send_signal(signal.SIGCONT)
+        holder.communicate("\n")
+    assert append(lone, "") == [("holder",)]
+
+
+@pytest.mark.slow
+def test_open_transaction_survives_a_restart_of_its_node(tmp_path: Path, pool: ThreadPoolExecutor) -> None:
+    with ExitStack() as stack:
+        with geraft.open(tmp_path, Structures, **LONE) as first, closing(geraft.db.connect(first)) as connection:
+            connection.execute("CREATE TABLE t AS SELECT '' AS v")
+            holder = stack.enter_context(attached_holder(tmp_path))
+        stack.enter_context(patch("geraft.pages.leases.write_leases.LONE_COLLECT_SECONDS", 2.0))  # for a busy machine
+        store = stack.enter_context(geraft.open(tmp_path, Structures, **LONE))
+        appended = pool.submit(append, store, "next")
+        wait_until("the lease is known", lambda: f":{holder.pid}" in str(store.node.status().databases))
+        holder.communicate("\n")
+        assert appended.result() == [("holdernext",)]
+
+
+# A change of the leader
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("overlap", [False, True])
+def test_holder_and_the_order_of_writers_survive_a_change_of_the_leader(
+    tmp_path: Path, pool: ThreadPoolExecutor, overlap: bool
+) -> None:
+    members = dict(zip(("n1", "n2", "n3"), free_addresses(3), strict=True))
+    with ExitStack() as stack:
+        stores = {
+            id: stack.enter_context(geraft.open(tmp_path / id, Structures, id=id, members=members)) for id in members
+        }
+        leader = stores.pop(stores["n1"].node.wait_for_leader(30))
+        wait_until("the level has risen", lambda: leader.node.status().feature_level >= QUEUE_LEVEL)
+        one, other = stores.values()
+        holder = stack.enter_context(closing(geraft.db.connect(one, **ANY_THREAD)))
+        holder.executescript("CREATE TABLE t AS SELECT '' AS v; BEGIN; UPDATE t SET v = 'a'")
+        waiting = []
+        for text, store in zip("bcde", (other, one, one, other), strict=True):
+            waiting.append(pool.submit(append, store, text, overlap=overlap))
+            wait_until("the writer waits", lambda: status(leader, "default").waiting_writers == len(waiting))
+            with pytest.raises(TimeoutError):  # a gap, as the next leader learns the order from the waiting times
+                waiting[-1].result(0.2)
+        leader.node.stop()
+        with pytest.raises(Locked):
+            append(other, "late", timeout=1.5)
+        holder.commit()
+        assert [done.result() for done in waiting] == [[("abcde"[:end],)] for end in range(2, 6)]
