@@ -1,0 +1,312 @@
+"""Runs six workers (list_worker.py) on three nodes under faults, and checks their history (list_history.py).
+
+Two workers open each node's directory: one runs the node, and the other is attached. The seed decides the plan of
+faults, not their effects. After a failure, the directory with history.jsonl and the logs is kept.
+"""
+
+from __future__ import annotations
+
+import argparse
+import hashlib
+import json
+import math
+import os
+import shutil
+import signal
+import sqlite3
+import sys
+import tempfile
+import time
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
+from functools import partial
+from itertools import pairwise, permutations
+from pathlib import Path
+from random import Random
+from typing import Any, NamedTuple
+
+import list_worker
+from list_history import Checker, Read, Transaction
+
+import geraft
+import geraft.db
+from geraft.errors import GeraftError
+from geraft.structures import Structures
+from geraft.testing.cluster import free_addresses, wait_until
+from geraft.testing.fork_server import MODULES, start_forked
+from geraft.testing.links import Links
+
+MODES = ("default", "overlap", "mixed", "read committed")
+FAULTS = (
+    *("kill leader", "stop leader", "cut leader", "kill holder", "stop holder", "kill leader", "kill follower"),
+    *("stop follower", "cut follower", "kill attached", "stop attached", "mute leader", "kill machine"),
+)
+"""An action and its victim. "cut" holds back all traffic between a node and the others, and "mute" what the node
+receives, so that others store its entries without its knowledge. A holder is just before its commit."""
+COMMITS_BETWEEN_FAULTS = 10
+FAULT_SECONDS_MAX = 3.5
+PATIENCE_SECONDS = 60.0
+
+
+def plan_faults(count: int, seed: int) -> list[str]:
+    return Random(seed).sample([FAULTS[number % len(FAULTS)] for number in range(count)], count)
+
+
+class Outcome(NamedTuple):
+    """counts: of outcomes, errors, faults and events. longest_pause_seconds: between two commits of appends."""
+
+    violations: list[str]
+    counts: dict[str, int]
+    longest_pause_seconds: float
+
+
+class WorkerProcess:
+    """One start of a worker, with the content of its journal so far."""
+
+    def __init__(self, settings: list_worker.Settings) -> None:
+        self.settings, self.node = settings, Path(settings.directory).name
+        self.log = Path(f"{settings.directory}-{settings.name}.log")
+        self.transactions: dict[str, Transaction] = {}
+        self.counts: Counter[str] = Counter()
+        self._journal, self._read_bytes = self.log.with_suffix(".journal"), 0
+        self._journal.touch()
+        tests = Path(__file__).resolve().parent.parent
+        paths = [Path(geraft.__file__).parent.parent, tests / "db", tests, tests.parent / "plugins/geraft-django"]
+        with self.log.open("a") as errors:
+            self.process = start_forked(
+                [json.dumps(settings)],
+                {**os.environ, "PYTHONPATH": os.pathsep.join(map(str, paths))},
+                errors.fileno(),
+                program=list_worker.__file__,
+                modules=(*MODULES, "geraft.db", "geraft.opening", "geraft.pages.app"),
+            )
+
+    def read_journal(self) -> None:
+        with self._journal.open("rb") as journal:
+            journal.seek(self._read_bytes)
+            *lines, _ = journal.read().split(b"\n")  # a kill may cut the last line
+        self._read_bytes += sum(len(line) + 1 for line in lines)
+        for line in map(json.loads, lines):
+            if "event" in line:
+                self.counts[line["event"]] += 1
+            else:
+                one = self.transactions[line["id"]] = Transaction.from_json(line)
+                self.counts["committed writes"] += one.outcome == "committed" and bool(one.appends)
+
+    def is_idle(self) -> bool:
+        return all(one.ended < math.inf for one in self.transactions.values())
+
+    def order(self, word: str) -> None:
+        print(word, file=self.process.stdin, flush=True)
+
+    def kill(self) -> None:
+        self.process.kill()
+        self.process.wait(PATIENCE_SECONDS)
+        self.process.stdin.close()
+        self.process.stdout.close()
+
+
+class Run:
+    """mutations: arguments of break_in_one_place for all workers."""
+
+    def __init__(self, directory: Path, mode: str, seed: int, mutations: Sequence[list[str]] = ()) -> None:
+        self._directory, self._mode, self._seed, self._mutations = directory, mode, seed, list(mutations)
+        self._random = Random(seed)
+        self._members = dict(zip(("n1", "n2", "n3"), free_addresses(3), strict=True))
+        self._started: list[WorkerProcess] = []
+        self._workers: list[WorkerProcess] = []
+        self._faults: Counter[str] = Counter()
+
+    def run(self, faults: Iterable[str]) -> Outcome:
+        """Inject the faults. It is a violation if a worker fails, or if too few writes commit after a fault."""
+        members, found = self._members, []
+        with Links() as self._links, geraft.Client(list(members.values())) as self._client, ExitStack() as stack:
+            stack.callback(lambda: self._kill(*self._workers))
+            self._dial: dict[str, dict[str, str]] = {id: {} for id in members}
+            for id, other in permutations(members, 2):
+                self._dial[id][members[other]] = self._links.add(id, other, members[other])
+            for place in range(list_worker.WORKERS):
+                self._start(place)
+            try:
+                self._wait_until("the tables exist", self._create_tables)
+                self._order("work")
+                self._wait_for_commits()
+                for fault in faults:
+                    print(f"{time.monotonic():.1f} {fault}", flush=True)  # the clock of the history
+                    self._inject(*fault.split())
+                    self._faults[fault] += 1
+                    self._wait_for_commits()
+                self._rest(self._workers)
+            except AssertionError as error:
+                found.append(f"no progress: {error}")
+            return self._judge(found)
+
+    def _start(self, place: int) -> None:
+        id = f"n{place % 3 + 1}"
+        mode = ("default", "overlap")[place % 2] if self._mode == "mixed" else self._mode
+        name, directory = f"w{len(self._started)}", str(self._directory / id)
+        settings = name, place, self._seed, mode, directory, self._members, self._dial[id], self._mutations
+        self._started.append(WorkerProcess(list_worker.Settings(*settings)))
+        self._workers.append(self._started[-1])
+
+    def _kill(self, *workers: WorkerProcess) -> None:
+        for worker in workers:
+            worker.kill()
+            self._workers.remove(worker)
+
+    def _order(self, word: str) -> None:
+        for worker in self._workers:
+            worker.order(word)
+
+    @contextmanager
+    def _connect(self, id: str) -> Iterator[geraft.db.Connection]:
+        with (
+            geraft.open(self._directory / id, Structures, role="attach") as store,
+            closing(geraft.db.connect(store, isolation_level=None)) as connection,
+        ):
+            yield connection
+
+    def _create_tables(self) -> bool:
+        with suppress(geraft.db.ClusterError), self._connect("n1") as connection:
+            connection.executescript(list_worker.SCHEMA)
+            return True
+        return False
+
+    def _wait_until(self, what: str, condition: Callable[[], Any]) -> Any:
+        def look() -> Any:
+            for worker in self._workers:
+                assert worker.process.poll() is None, f"{worker.log} ends with:\n{worker.log.read_text()[-2000:]}"
+                worker.read_journal()
+                assert not worker.counts["apply_failed"], f"a node can't apply an entry: see {worker.log}"
+            return condition()
+
+        return wait_until(what, look, PATIENCE_SECONDS)
+
+    def _wait_for_commits(self) -> None:
+        def count() -> int:
+            return 1 + sum(worker.counts["committed writes"] for worker in self._started)
+
+        wanted = self._wait_until("the journals are read", count) + COMMITS_BETWEEN_FAULTS
+        self._wait_until("writes commit", lambda: count() >= wanted)
+
+    def _rest(self, workers: Sequence[WorkerProcess]) -> None:
+        for worker in workers:
+            worker.order("rest")
+        time.sleep(0.2)  # the order is not acknowledged; a transaction that begins later is checked all the same
+        self._wait_until("the workers rest", lambda: all(worker.is_idle() for worker in workers))
+
+    # Faults
+
+    def _inject(self, action: str, victim: str) -> None:
+        seconds = self._random.uniform(0.3, FAULT_SECONDS_MAX)
+        # The lease of an attached holder may last as long as its connection, so only a node's process is stopped.
+        roles = {"holder": ["follower", "leader"] + ["attached"] * (action == "kill"), "machine": ["follower"]}
+        role = self._random.choice(roles.get(victim, [victim]))
+        worker = self._random.choice(self._wait_until(f"a {role} runs", lambda: list(self._find(role))))
+        if victim == "holder":
+            before = worker.counts["freezes"]
+            if action == "stop":  # the other worker of a stopped node would take the lease, and delay each writer
+                self._rest([one for one in self._workers if one.node == worker.node and one is not worker])
+            worker.order("freeze")
+            self._wait_until("the holder has stopped", lambda: worker.counts["freezes"] > before)
+        if action == "kill":
+            killed = [one for one in self._workers if one.node == worker.node] if victim == "machine" else [worker]
+            self._kill(*killed)
+            if victim == "machine":
+                self._compact_logs_without(worker.node)
+            for one in killed:
+                self._start(one.settings.place)
+            self._order("work")
+        elif victim == "holder":
+            self._resume_after_other_commits(worker)
+        elif action == "stop":
+            worker.process.send_signal(signal.SIGSTOP)
+            time.sleep(seconds)  # the duration of the fault
+            worker.process.send_signal(signal.SIGCONT)
+        else:
+            pairs = permutations(self._members, 2)
+            with self._links.cut(pair for pair in pairs if worker.node in (pair if action == "cut" else pair[1:])):
+                time.sleep(seconds)  # the duration of the fault
+
+    def _find(self, role: str) -> Iterator[WorkerProcess]:
+        for id, address in self._members.items():
+            with suppress(GeraftError):  # the node is being taken over
+                status = self._client.status(address, 0.5)
+                for worker in self._workers:
+                    is_owner = worker.process.pid == status.process_id
+                    if worker.node == id and role == (status.role if is_owner else "attached"):
+                        yield worker
+
+    def _compact_logs_without(self, id: str) -> None:
+        """Make the node need a snapshot. The others keep their logs from the older of two snapshots on."""
+        for _ in range(2):
+            self._wait_for_commits()
+            for other in self._members.keys() - {id}:
+                self._wait_until("a snapshot", partial(self._client.take_snapshot, self._members[other], 2.0))
+
+    def _resume_after_other_commits(self, holder: WorkerProcess) -> None:
+        """Let the holder commit when its base is outdated and no other writer is in its way."""
+        self._wait_for_commits()
+        self._rest([worker for worker in self._workers if worker is not holder])
+        holder.process.send_signal(signal.SIGCONT)
+        self._rest([holder])
+        self._order("work")
+
+    # The result
+
+    def _read_node(self, id: str) -> tuple[Transaction, bytes]:
+        """Return a transaction that reads all lists, and a hash of the pages."""
+        with self._connect(id) as connection:
+            began = time.monotonic()
+            rows = connection.execute("SELECT id, items FROM lists").fetchall()
+            reads = [Read(key, items.split(), began) for key, items in rows]
+            last = Transaction(id, began, time.monotonic(), "committed", reads=reads)
+            if (report := connection.execute("PRAGMA integrity_check").fetchall()) != [("ok",)]:
+                raise sqlite3.DatabaseError(report)
+            return last, hashlib.sha256(connection.serialize()).digest()
+
+    def _judge(self, found: list[str]) -> Outcome:
+        last_reads, digests = [], set()
+        for id in self._members:
+            try:
+                last, digest = self._read_node(id)
+                last_reads.append(last)
+                digests.add(digest)
+            except (sqlite3.Error, GeraftError) as error:
+                found.append(f"unreadable node: {id} raises {error!r}")
+        if len(digests) > 1:
+            found.append("unequal pages: the nodes have different hashes")
+        for worker in self._started:
+            worker.read_journal()
+        history = [one for worker in self._started for one in worker.transactions.values()] + last_reads
+        history.sort(key=lambda one: one.began)
+        (self._directory / "history.jsonl").write_text("".join(f"{json.dumps(vars(one))}\n" for one in history))
+        if last_reads:
+            checker = Checker(history, {read.key: read.values for read in last_reads[-1].reads})
+            found += checker.violations(is_read_committed=self._mode == "read committed")
+        counts = sum((one.counts for one in self._started), self._faults + Counter(one.outcome for one in history))
+        found += [f"{name}: {counts[name]} times" for name in ("state_diverged", "apply_failed") if counts[name]]
+        commits = sorted(one.ended for one in history if one.outcome == "committed" and one.appends)
+        pause = max((later - earlier for earlier, later in pairwise(commits)), default=math.inf)
+        return Outcome(found, dict(sorted(counts.items())), round(pause, 1))
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--mode", choices=MODES, default="default")
+    parser.add_argument("--faults", type=int, default=10)
+    parser.add_argument("--seed", type=int, default=1)
+    given = parser.parse_args()
+    directory = Path(tempfile.mkdtemp(prefix="geraft-lists-"))
+    outcome = Run(directory, given.mode, given.seed).run(plan_faults(given.faults, given.seed))
+    print(f"{outcome.counts}\nlongest pause: {outcome.longest_pause_seconds} s")
+    if outcome.violations:
+        print(*outcome.violations[:20], f"{len(outcome.violations)} violations: see {directory}", sep="\n")
+        return 1
+    shutil.rmtree(directory)
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,109 @@
+"""Histories of appends to lists on real processes under faults (list_run.py), and the proof that the check can fail."""
+
+from __future__ import annotations
+
+from importlib.util import find_spec
+from pathlib import Path
+
+import pytest
+from broken_package import ROOT, module_of
+from list_history import Checker, Read, Transaction
+from list_run import MODES, Run, plan_faults
+
+RENUMBER = [
+    "pages/app.py",
+    "if store.head.version < head.version:",
+    "if store.head.version < (head := head._replace(version=database.head.version + 1)).version:",
+]
+"""A mutation that gives a commit the next version. Without it, the page store detects an outdated commit itself."""
+
+
+@pytest.mark.slow
+@pytest.mark.linux
+def test_mixed_writers_survive_a_muted_leader_a_killed_leader_and_a_killed_machine(tmp_path: Path) -> None:
+    outcome = Run(tmp_path, "mixed", seed=1).run(["mute leader", "kill leader", "kill machine"])
+    assert outcome.violations == []
+    assert outcome.counts["snapshot_installed"]
+
+
+@pytest.mark.long
+@pytest.mark.linux
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("mode", MODES)
+def test_history_has_no_violation_under_50_faults(tmp_path: Path, mode: str) -> None:
+    if mode == "read committed" and not find_spec("django"):
+        pytest.skip("make .venv/dev installs Django")
+    outcome = Run(tmp_path, mode, seed=2).run(plan_faults(50, seed=2))
+    print(outcome)
+    assert outcome.violations == []
+
+
+@pytest.mark.long
+@pytest.mark.linux
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(("further", "expected"), [([], "apply_failed"), ([RENUMBER], "lost append")])
+def test_run_detects_nodes_that_accept_a_commit_on_any_base_version(
+    tmp_path: Path, further: list[list[str]], expected: str
+) -> None:
+    """A stopped holder commits after later transactions. The attempt fails if another writer is in its way."""
+    mutations = module_of(str(ROOT / "tests/pages/page_mutations.py")).MUTATIONS
+    (mutation,) = [one for one in mutations if one.name == "a commit is accepted on any base version"]
+    for seed in range(15):
+        (directory := tmp_path / str(seed)).mkdir()
+        run = Run(directory, "default", seed, [[f"pages/{mutation.file}", mutation.old, mutation.new], *further])
+        found = kinds_of(run.run(["stop holder"]).violations)
+        print(found)
+        if expected in found:
+            return
+    pytest.fail(f"no run has found: {expected}")
+
+
+def kinds_of(violations: list[str]) -> set[str]:
+    return {violation.partition(":")[0] for violation in violations}
+
+
+def ran(*steps: str, at: float = 0, outcome: str = "committed", overlaps: bool = False) -> Transaction:
+    """Return a transaction of one second. "1+a" appends a to list 1, and "1=ab" reads [a, b] from it."""
+    one = Transaction(f"{steps} at {at}", at, at + 1, outcome, overlaps=overlaps)
+    for step in steps:
+        key, values = int(step[0]), step[2:]
+        if step[1] == "+":
+            one.appends.append((key, values))
+        else:
+            one.reads.append(Read(key, list(values), at, len(one.appended_to(key))))
+    return one
+
+
+@pytest.mark.parametrize(
+    ("history", "lists", "serializable", "read_committed"),
+    [
+        ([ran("1+a", "1=a"), ran("1="), ran("1=a", "1+b", at=2)], ["ab"], "", ""),
+        ([ran("1+a", outcome="unknown"), ran("1=", at=2), ran("1+b", outcome="unknown")], ["a"], "", ""),
+        ([ran("1+a", outcome="failed"), ran("1=a", outcome="failed", overlaps=True)], [""], "", ""),
+        ([ran("1+a")], [""], "lost append", "lost append"),
+        ([ran("1+a")], ["aa"], "duplicated append", "duplicated append"),
+        ([ran("1+a", outcome="failed")], ["a"], "uncommitted append", "uncommitted append"),
+        ([ran("1+a", "2+b", outcome="unknown")], ["a", ""], "lost append", "lost append"),
+        ([ran("1+a", "1=")], ["a"], "own append not read", "own append not read"),
+        ([ran("1+a", outcome="unknown"), ran("1=a", outcome="failed")], [""], "aborted read", "aborted read"),
+        (
+            [ran("1+a", outcome="failed"), ran("1=a", outcome="rolled back", overlaps=True)],
+            [""],
+            "aborted read",
+            "aborted read",
+        ),
+        ([ran("1+a", "1+b"), ran("1=a")], ["ab"], "intermediate read", "intermediate read"),
+        ([ran("1+a"), ran("1+b"), ran("1=ba")], ["ab"], "incompatible order", "incompatible order"),
+        ([ran("1+a", "2+b"), ran("1+c", "2+d")], ["ac", "db"], "G0", "G0"),
+        ([ran("1+a", "2=b"), ran("2+b", "1=a")], ["a", "b"], "G1c", "G1c"),
+        ([ran("1=", "2+b"), ran("2=", "1+a")], ["a", "b"], "G2", ""),
+        ([ran("1+a"), ran("1+b", at=2)], ["ba"], "real time", "real time"),
+        ([ran("1+a"), ran("1=", at=2, outcome="rolled back")], ["a"], "real time", "stale read"),
+    ],
+)
+def test_checker_names_each_kind_of_violation(
+    history: list[Transaction], lists: list[str], serializable: str, read_committed: str
+) -> None:
+    checker = Checker(history, {key: list(values) for key, values in enumerate(lists, 1)})
+    assert kinds_of(checker.violations()) == {serializable} - {""}
+    assert kinds_of(checker.violations(is_read_committed=True)) == {read_committed} - {""}
