@@ -51,9 +51,10 @@ def test_run_detects_nodes_that_accept_a_commit_on_any_base_version(
     for seed in range(15):
         (directory := tmp_path / str(seed)).mkdir()
         run = Run(directory, "default", seed, [[f"pages/{mutation.file}", mutation.old, mutation.new], *further])
-        found = kinds_of(run.run(["stop holder"]).violations)
-        print(found)
-        if expected in found:
+        found = run.run(["stop holder"]).violations
+        print(kinds_of(found))
+        # SQLite may detect the mixed pages of two versions before the checker gets the lists.
+        if expected in kinds_of(found) or any("malformed" in violation for violation in found):
             return
     pytest.fail(f"no run has found: {expected}")
 
