@@ -163,7 +163,7 @@ class RouteSlot:
 
     # For a WriteSession. Its name and numbers are replicated state, so each attempt may take another route.
 
-    def attempt(self, kind: CallKind, command: bytes, session: SessionWrite, deadline: float) -> Any:
+    def attempt(self, kind: CallKind, command: bytes, session: SessionWrite | None, deadline: float) -> Any:
         return self.route.attempt(kind, command, session, deadline)
 
     def attempt_all(self, calls: list[Call]) -> list[Any]:

@@ -415,7 +415,7 @@ class Connection(SqliteConnection):
         if not is_committed and file.has_commit():
             raise TransactionAborted("nothing was committed, because SQLite has ended the transaction without a sync")
         if is_committed:
-            file.cached_token = lease.token
+            file.keep_as_committed(lease.token)
         file.end()
         if not is_committed and lease.undurable_base:
             self._link.confirm(lease)

@@ -32,9 +32,10 @@ class WriteLease:
         self.renewed_at = monotonic()
         self.is_granted = False
         self.is_queued = False
-        """Whether the transaction has asked for a place in the leader's memory (pages/leases/)."""
+        """Whether the transaction has asked for a place in the leader's memory (pages/leases/), and has not moved
+        it to the log."""
         self.is_logged = False
-        """Whether it has asked for a place in the log (pages/app.py), which replaces the other one."""
+        """Whether it has asked for a place in the log (pages/app.py)."""
         self.has_ended = False
         """Whether the cluster has answered a commit or a release."""
         self.was_renewed = False
@@ -131,7 +132,7 @@ class Keeper:
                         self._tell(lease, pb.LEASE_ACTION_RELEASE)
                 if lease.is_logged and not lease.has_ended:
                     commands.append(encode_request(Kind.RELEASE, lease.name, lease.token))
-            elif not lease.is_logged:
+            elif lease.is_queued:
                 if lease.is_granted and now >= lease.renewed_at + TICK_SECONDS:  # a waiting writer asks by itself
                     lease.was_renewed = True
                     with contextlib.suppress(GeraftError):

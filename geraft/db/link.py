@@ -21,11 +21,13 @@ from geraft.errors import (
     CommandTooLarge,
     ConfigError,
     GeraftError,
+    NodeStopped,
     NothingHappened,
     OutcomeUnknown,
     ReadFailed,
     ReadTimeout,
     StorageError,
+    Unreachable,
 )
 from geraft.names import printable
 from geraft.node.opened_node import OpenedNode
@@ -70,7 +72,9 @@ PATIENCE_SECONDS = 1.0
 """How often a waiting writer asks for the lease again, which renews its place in the queue."""
 CATCH_UP_SECONDS = 1.0
 """How long a reader waits for the node of this machine before it asks the cluster for the version again."""
-POLL_SECONDS = 0.005
+POLL_SECONDS = 0.0005
+"""First pause of a reader whose node has applied a commit, but has not written it yet. The pauses grow."""
+POLLS_AT_HOME = 5
 OUTDATED_SECONDS = 0.1
 """How often a waiting writer checks that the version which it has read is still the newest."""
 FIRST_LEVEL_SECONDS = 5.0
@@ -214,8 +218,9 @@ class DatabaseLink:
         while not file.begin(version, commits):
             if monotonic() > deadline:
                 raise Unavailable(f"the node of this machine has not reached version {version} of the database in time")
-            if attempts:  # another node has answered, or the cluster was restored and has lower versions
-                Waiter().wait(min(POLL_SECONDS * attempts, CATCH_UP_SECONDS / 4))
+            if attempts:
+                Waiter().wait(min(POLL_SECONDS * attempts**2, CATCH_UP_SECONDS / 4))
+            if attempts > POLLS_AT_HOME:  # the cluster may have been restored, and have lower versions
                 with translating_errors():
                     self._query()
                 if self._seen[0] > generation:
@@ -226,9 +231,15 @@ class DatabaseLink:
 
     # Writing
 
-    def _attempt(self, kind: CallKind, message: bytes, session: SessionWrite | None, deadline: float) -> Any:
+    def _attempt_at_home(self, kind: CallKind, message: bytes, session: SessionWrite | None, deadline: float) -> Any:
         """Send a call through the node of this machine, which thus sees where each of its leases begins and ends."""
         return self._slot.call(lambda route: route.attempt_at_home(kind, message, session, deadline))
+
+    def _attempt(self, kind: CallKind, message: bytes, session: SessionWrite | None, deadline: float) -> Any:
+        """Send a call of a holder. It goes to the leader itself while no process runs the node of this machine."""
+        with contextlib.suppress(NodeStopped, Unreachable):
+            return self._attempt_at_home(kind, message, session, deadline)
+        return self._slot.attempt(kind, message, session, deadline)
 
     def _may_retry(self, error: BaseException) -> bool:
         return self._slot.may_retry(error)
@@ -255,7 +266,7 @@ class DatabaseLink:
         try:
             self._attempt(CallKind.LEASE, message, None, monotonic() + RELEASE_SECONDS)
         except ReadTimeout:
-            self._slot.route.attempt(CallKind.LEASE, message, None, monotonic() + RELEASE_SECONDS)
+            self._slot.attempt(CallKind.LEASE, message, None, monotonic() + RELEASE_SECONDS)
 
     def acquire(self, lease: WriteLease, timeout_seconds: float, read_version: int | None = None) -> Grant:
         """Wait in the queue until the lease is granted.
@@ -274,7 +285,9 @@ class DatabaseLink:
             message = self._encode(
                 lease, pb.LEASE_ACTION_ACQUIRE, waited_seconds=now - began_at, patience_seconds=seconds
             )
-            return pb.LeaseRep.FromString(self._attempt(CallKind.LEASE, message, None, now + seconds + ATTEMPT_SECONDS))
+            return pb.LeaseRep.FromString(
+                self._attempt_at_home(CallKind.LEASE, message, None, now + seconds + ATTEMPT_SECONDS)
+            )
 
         self._slot.route.check_message(b"")  # rejects a call from the app itself
         while True:
@@ -315,7 +328,7 @@ class DatabaseLink:
                 reply = wait_for(look, topic, until, self._structures, answered=until < deadline)
         if reply is None:
             raise Locked(f"database is locked: other transactions held the write lease for {timeout_seconds:g} s")
-        lease.is_granted = True
+        lease.is_granted, lease.is_queued = True, False
         return reply
 
     def check_writable(self) -> None:

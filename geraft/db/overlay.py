@@ -20,7 +20,6 @@ class Overlay:
         self._stored_count = stored.page_count
         """The number of stored pages that no commit has cut off."""
         self._deltas: dict[int, list[Delta]] = {}
-        self._pages: dict[int, bytes] = {}
         for commit in map(decode_commit, commits):
             if (commit.base_version, commit.base_token) != self.head[:2] or commit.staged_count:
                 continue
@@ -32,9 +31,7 @@ class Overlay:
             self.head = Head(commit.base_version + 1, commit.token, 0, commit.page_count)
 
     def page(self, number: int, read_stored: Callable[[int], bytes]) -> bytes:
-        page = self._pages.get(number)
-        if page is None:
-            page = read_stored(number) if number <= self._stored_count else EMPTY_PAGE
-            for delta in self._deltas.get(number, ()):
-                page = self._pages[number] = delta.apply_to(page)
+        page = read_stored(number) if number <= self._stored_count else EMPTY_PAGE
+        for delta in self._deltas.get(number, ()):
+            page = delta.apply_to(page)
         return page

@@ -22,6 +22,7 @@ import weakref
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import islice
 from typing import Any, Protocol
 
 import apsw
@@ -48,6 +49,7 @@ CHANGE_COUNTER = slice(24, 28)
 """The bytes of page 1 that SQLite changes with each commit (https://www.sqlite.org/fileformat2.html, section 1.3)."""
 PAGE_SIZE = slice(16, 18)
 PAGE_COUNT = slice(28, 32)
+CACHED_PAGES_MAX = 32
 HEADER = 100, 0
 """Size and offset of the header, which SQLite reads when it opens the file."""
 FILE_VERSIONS = 16, 24
@@ -118,8 +120,9 @@ class DatabaseFile(_VirtualFile):
         self.page_count = 0
         self.overlay: Overlay | None = None
         """The commits by which `head` is ahead of the page store; None if there are none."""
-        self._first_page = Head(), EMPTY_PAGE
-        """A cached copy of page 1, with its version. SQLite reads a part of this page for each statement."""
+        self._cache: tuple[bytes, dict[int, bytes]] = b"", {}
+        """The token of a version, and the first pages that were read from it. SQLite reads a part of page 1 for each
+        statement, and a commit compares each written page with the committed one."""
         self.written: WrittenPages | None = None
         """The pages of the transaction; None unless it holds the write lease."""
         self.error: BaseException | None = None
@@ -224,14 +227,21 @@ class DatabaseFile(_VirtualFile):
             raise apsw.IOError("the transaction has ended")
         if self._reader is None or number > self.head.page_count:
             return EMPTY_PAGE
-        if number > 1:
-            return self._read_page(self._reader, number)
-        if self._first_page[0] != self.head:
-            self._first_page = self.head, self._read_page(self._reader, 1)
-        return self._first_page[1]
+        token, pages = self._cache
+        if token != self.head.token:
+            _, pages = self._cache = self.head.token, {}
+        page = pages.get(number)
+        if page is None:
+            page = self._reader.page(number) if self.overlay is None else self.overlay.page(number, self._reader.page)
+            if len(pages) < CACHED_PAGES_MAX:
+                pages[number] = page
+        return page
 
-    def _read_page(self, reader: PageReader, number: int) -> bytes:
-        return reader.page(number) if self.overlay is None else self.overlay.page(number, reader.page)
+    def keep_as_committed(self, token: bytes) -> None:
+        """Note that the written pages are now those of the version with this token."""
+        assert self.written is not None, "the transaction has not ended"
+        self.cached_token = token
+        self._cache = token, dict(islice(self.written.items(), CACHED_PAGES_MAX))
 
     def take_error(self) -> BaseException:
         error, self.error = self.error, None

@@ -11,7 +11,7 @@ from geraft.calls.requests import LOCAL_CONSISTENCIES, AdminRequest, CallKind, C
 from geraft.client.client import Client
 from geraft.client.remote_route import RemoteRoute
 from geraft.client.retry import RETRY_SECONDS, AttemptTime, retry_until
-from geraft.errors import NodeFull, NodeStopped, NothingHappened, ReadTimeout, Unreachable
+from geraft.errors import NodeFull, NodeStopped, NothingHappened, ReadTimeout
 from geraft.node.candidates import why_none_runs
 from geraft.storage.store_lock import holder_of
 from geraft.threads.native import monotonic
@@ -92,9 +92,11 @@ class AttachedRoute(RemoteRoute):
         try:
             home = self._home = self._home or self.find_home()
             return self.attempt(kind, command, session, deadline, address=home, may_forward=True)
-        except (NodeFull, NodeStopped, Unreachable):
+        except NodeFull:
+            return self.attempt(kind, command, session, deadline)
+        except NothingHappened:
             self._home = ""
-        return self.attempt(kind, command, session, deadline)
+            raise
 
     def ask_feed(self, ask: FeedRequest) -> FeedPage:
         return self.ask_feed_at(self.find_home(), ask)

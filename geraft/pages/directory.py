@@ -63,6 +63,10 @@ class PageStores:
         for store in self.stores.values():
             store.resume()
 
+    def write_behind(self) -> None:
+        for store in self.stores.values():
+            store.write_behind()
+
     def remove(self, name: str) -> None:
         """Delete the store of a database whose first transaction did not commit."""
         if name in self.stores:

@@ -10,6 +10,7 @@ import os
 import sqlite3
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
+from itertools import chain
 from typing import Any, Literal, NamedTuple
 
 from geraft.errors import StorageCorrupt, StorageFailed
@@ -25,6 +26,8 @@ WRITE_HEAD = "UPDATE head SET (version, token, entry_index, page_count, checksum
 PAGES_SUM = "SELECT sum(checksum) FROM pages"
 STAGED_SUM = "SELECT sum(number + checksum) FROM staged"
 DELETED_AT_ONCE = 4096
+BATCH_COMMITS_MAX = 16
+"""Maximum number of commits that are written behind in one transaction."""
 UNFINISHED = "-new"
 """Suffix of a page store that is being built."""
 UNSYNCED_PAGES_MAX = 2048
@@ -43,7 +46,8 @@ class PageStore(StoreFile):
 
     Each method that writes is one transaction, and may be repeated after an error. All methods raise StorageError.
 
-    head: the database version that the file holds. It lags while commits are postponed (checkpoints.py).
+    head: the database version that the file holds. It lags while commits are postponed: until `write_behind` is
+    called, or during a pause (checkpoints.py).
     checksum: the sum of the checksums of that version's pages.
     """
 
@@ -103,25 +107,25 @@ class PageStore(StoreFile):
         finally:
             self.connection.rollback()
 
-    def _postpone(self, head: Head, deltas: Sequence[Delta]) -> bool:
-        if self._checkpoints.is_paused:
-            self._postponed.append((head, deltas))
-            return True
-        return False
-
     def resume(self) -> None:
-        """End a pause, and write the commits that were postponed during it. Any thread."""
+        """End a pause, and write the postponed commits in one transaction. Any thread."""
 
         def write() -> None:
             self._checkpoints.is_paused = False
-            while self._postponed:
-                head, deltas = self._postponed[0]
-                self.checksum = self._transaction(self._commit, head, deltas, 0)
-                self.head = head
-                self._postponed.popleft()
+            if commits := list(self._postponed):
+                self.checksum = self._transaction(self._commit, commits, 0)
+                self.head = commits[-1][0]
+                for _ in commits:
+                    self._postponed.popleft()
 
         if self._checkpoints.is_paused or self._postponed:
             self.call(write)
+
+    def write_behind(self) -> None:
+        """Write the postponed commits, unless the store pauses. The end of a pause writes them too."""
+        if self._postponed and not self._checkpoints.is_paused:
+            self.resume()
+            self._checkpoints.after_write(self, self.resume)
 
     def stage(self, deltas: Sequence[Delta]) -> None:
         """Store pages for the next commit as staged pages. Their page numbers must be higher than those of the pages
@@ -130,7 +134,7 @@ class PageStore(StoreFile):
         def change() -> int:
             self._delete("staged", "number >= ?", deltas[0].number)  # left by an attempt that failed after its commit
             stored = self._stored_pages([delta for delta in deltas if delta.mask != WHOLE])
-            return _insert(self.connection, "staged", [(delta.number, _changed(delta, stored)) for delta in deltas])
+            return _insert(self.connection, "staged", _changed(deltas, stored).items())
 
         self._staged_sum += self._write(change) + sum(delta.number for delta in deltas)
 
@@ -141,19 +145,37 @@ class PageStore(StoreFile):
             pass
         self._staged_sum = 0
 
-    def commit(self, head: Head, deltas: Sequence[Delta], staged_count: int) -> None:
-        """Commit the next version, `head`, which consists of the changes in `deltas` or of the staged pages."""
-        if self._checkpoints.is_paused and not staged_count and self.call(self._postpone, head, deltas):
+    def commit(self, head: Head, deltas: Sequence[Delta], staged_count: int, may_postpone: bool = False) -> None:
+        """Commit the next version, `head`, which consists of the changes in `deltas` or of the staged pages.
+
+        may_postpone: whether the caller calls `write_behind` afterwards.
+        """
+        if len(self._postponed) >= BATCH_COMMITS_MAX:
+            self.write_behind()
+        if not staged_count and self._postpone(head, deltas, may_postpone):
             return
-        self.checksum = self._write(self._commit, head, deltas, staged_count)
+        self.checksum = self._write(self._commit, [(head, deltas)], staged_count)
         self.head = head
         if staged_count:
             self._staged_sum = 0
 
-    def _commit(self, head: Head, deltas: Sequence[Delta], staged_count: int) -> int:
+    def _postpone(self, head: Head, deltas: Sequence[Delta], may_postpone: bool) -> bool:
+        """Keep the commit in memory if possible. One that cuts pages off can't share a transaction with others."""
+
+        def postpone() -> bool:
+            last = self._postponed[-1][0] if self._postponed else self.head
+            if is_possible := (may_postpone or self._checkpoints.is_paused) and head.page_count >= last.page_count:
+                self._postponed.append((head, deltas))
+            return is_possible
+
+        return bool(self.call(postpone) if self._checkpoints.is_paused or self._postponed else postpone())
+
+    def _commit(self, commits: Sequence[tuple[Head, Sequence[Delta]]], staged_count: int) -> int:
         self._read_head()
+        head = commits[-1][0]
         if self.head == head:  # an earlier attempt failed after its commit
             return self.checksum
+        deltas = list(chain.from_iterable(some for made, some in commits if made.version > self.head.version))
         total, stored = self.checksum, self._stored_pages(deltas)
         if staged_count or head.page_count < self.head.page_count:
             self._verify_sum()
@@ -161,8 +183,8 @@ class PageStore(StoreFile):
             if staged_count:
                 self._move_staged()
             total = self._sum(PAGES_SUM)
-        for delta in deltas:
-            total += self._put(delta.number, _changed(delta, stored), stored.get(delta.number))
+        for number, page in _changed(deltas, stored).items():
+            total += self._put(number, page, stored.get(number))
         self.connection.execute(WRITE_HEAD, sealed(*head, total))
         return total
 
@@ -188,7 +210,7 @@ class PageStore(StoreFile):
         A valid commit may leave a page out, although geraft.db never does. So a missing page counts as lost only if
         the pages that can be found do not have the sum in the header row.
         """
-        stored = {delta.number: page for delta in deltas if (page := self._stored_page(delta.number))}
+        stored = {number: page for number in {delta.number for delta in deltas} if (page := self._stored_page(number))}
         if any(delta.number <= self.head.page_count and delta.number not in stored for delta in deltas):
             pages = (self._stored_page(number) for (number,) in self.query("SELECT number FROM pages"))
             if sum(page.checksum for page in pages if page) != self.checksum:
@@ -271,10 +293,14 @@ class NewPageStore(StoreFile):
         remove_store(self.path)
 
 
-def _changed(delta: Delta, stored: dict[int, StoredPage]) -> bytes:
-    if delta.mask == WHOLE:
-        return delta.blocks
-    return delta.apply_to(stored[delta.number].data if delta.number in stored else EMPTY_PAGE)
+def _changed(deltas: Sequence[Delta], stored: dict[int, StoredPage]) -> dict[int, bytes]:
+    """Return the pages that result from the deltas, by number. Several deltas may change one page."""
+    pages: dict[int, bytes] = {}
+    for delta in deltas:
+        number = delta.number
+        before = pages.get(number) or (stored[number].data if number in stored else EMPTY_PAGE)
+        pages[number] = delta.blocks if delta.mask == WHOLE else delta.apply_to(before)
+    return pages
 
 
 def _insert(connection: sqlite3.Connection, table: str, pages: Iterable[tuple[int, bytes]]) -> int:

@@ -174,7 +174,7 @@ def test_keeper_renews_and_releases_a_lease_although_its_calls_fail(
     connection, (send, commit, tell) = connect(), (Mock(side_effect=NoLeader("")) for _ in range(3))
     connection.executescript(WRITE)
     keeper, lease = Keeper(send, commit, tell), connection._lease
-    lease.is_logged = is_logged
+    lease.is_logged, lease.is_queued = is_logged, not is_logged
     keeper.keep(lease, connection)
     for _ in range(2):  # as the holder, and as a waiting writer
         lease.renewed_at = -math.inf
@@ -189,7 +189,7 @@ def test_keeper_renews_and_releases_a_lease_although_its_calls_fail(
     kinds = [decode_request(call.args[0][0]).kind for call in send.call_args_list]
     actions = [call.args[1] for call in tell.call_args_list]
     if is_logged:
-        assert (commit.call_count, kinds, actions) == (1, [Kind.RENEW, Kind.RELEASE], [pb.LEASE_ACTION_RELEASE])
+        assert (commit.call_count, kinds, actions) == (1, [Kind.RENEW, Kind.RELEASE], [])
     else:
         assert (commit.call_count, kinds, actions) == (0, [], [pb.LEASE_ACTION_RENEW, pb.LEASE_ACTION_RELEASE])
 

@@ -167,6 +167,9 @@ Under a stream of writes, the pause delays a follower's stale reads, its watches
 campaigns, or more than RESTING_ENTRIES_MAX entries wait.
 """
 
+UNWRITTEN_ITEMS_MAX = 8
+"""Number of work items after which the app makes its postponed writes, although further items wait."""
+
 APP_ERRORS = (Exception, gevent.Timeout, gevent.GreenletExit)
 """Errors after which the same entry is retried. gevent.Timeout and GreenletExit are not subclasses of Exception."""
 
@@ -292,6 +295,8 @@ class Applier(WorkerThread):
         self.state_error = ""
         self._fetch_error = ""  # of the last failed fetch
         self._postponed: deque[Any] = deque()  # items that were taken from the queue before their turn
+        self._write_behind: Callable[[], None] | None = None
+        self._unwritten_count = 0
         self._costly = CostlyEntries(storage, self._pause_for_verdict)
         if hasattr(app, "leader_first"):
             app.leader_first = self._costly
@@ -305,6 +310,8 @@ class Applier(WorkerThread):
         self._events = events
         self._snapshots = snapshots
         self._costly.cluster = cluster
+        if cluster is not None and isinstance(self._app, AppWithFiles):
+            self._write_behind = self._app._geraft_write_behind()
 
     @property
     def position(self) -> int:
@@ -404,7 +411,18 @@ class Applier(WorkerThread):
         was_last = super()._take(item)
         while self._postponed and not was_last:
             was_last = super()._take(self._postponed.popleft())
+        self._unwritten_count += 1
+        self._write_files()
         return was_last
+
+    def _write_files(self) -> None:
+        """Let the app make its postponed writes, unless further entries may soon be written together with them."""
+        if self._write_behind is not None and (self.queue.empty() or self._unwritten_count >= UNWRITTEN_ITEMS_MAX):
+            self._unwritten_count = 0
+            try:
+                self._retry_until_done("writing the files", self._write_behind, self._applied_index)
+            except _Stopped:
+                self._write_behind, self._dropping = None, True
 
     def after_end(self) -> None:
         self.drop_queue()
@@ -526,6 +544,8 @@ class Applier(WorkerThread):
         if replies is not None:
             for proposal in work.proposals:
                 answer_calls(proposal, replies, work.first_index, some_failed=self._some_failed)
+        else:
+            self._write_files()  # on a follower, it is reads that wait for these entries
         if self._user_class is not None:
             self.on_outcomes()
         if self._wants_time:

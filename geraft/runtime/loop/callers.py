@@ -267,7 +267,7 @@ def _take_all(waiting: Any) -> list[Waiter]:
     if isinstance(waiting, dict):
         taken: list[Any] = []
         for each in waiting.values():
-            taken += each if isinstance(each, list) else [each]
+            taken += _take_all(each) if isinstance(each, list) else [each]
     else:
         taken = [item for item in waiting if isinstance(item, Waiter)]
     if isinstance(waiting, list | dict):
