@@ -70,6 +70,10 @@ class Route(ABC):
         """Send a call once like `attempt`, but through the node of this machine if there is one."""
         return self.attempt(kind, command, session, deadline)
 
+    def attempt_from_home(self, kind: CallKind, command: bytes, session: SessionWrite | None, deadline: float) -> Any:
+        """Like `attempt_at_home`, but send the call to the leader too if that node does not answer soon."""
+        return self.attempt(kind, command, session, deadline)
+
     @abstractmethod
     def attempt_all(self, calls: list[Call]) -> list[Any]:
         """Send each write once, and return the answer or the error of each. Raises an error only if no write was
@@ -163,7 +167,7 @@ class RouteSlot:
 
     # For a WriteSession. Its name and numbers are replicated state, so each attempt may take another route.
 
-    def attempt(self, kind: CallKind, command: bytes, session: SessionWrite | None, deadline: float) -> Any:
+    def attempt(self, kind: CallKind, command: bytes, session: SessionWrite, deadline: float) -> Any:
         return self.route.attempt(kind, command, session, deadline)
 
     def attempt_all(self, calls: list[Call]) -> list[Any]:

@@ -21,13 +21,11 @@ from geraft.errors import (
     CommandTooLarge,
     ConfigError,
     GeraftError,
-    NodeStopped,
     NothingHappened,
     OutcomeUnknown,
     ReadFailed,
     ReadTimeout,
     StorageError,
-    Unreachable,
 )
 from geraft.names import printable
 from geraft.node.opened_node import OpenedNode
@@ -44,6 +42,7 @@ from geraft.pages.commands import (
     QueuePlace,
     Reply,
     decode_commit,
+    decode_request,
     encode_request,
     turn_topic,
 )
@@ -231,15 +230,12 @@ class DatabaseLink:
 
     # Writing
 
-    def _attempt_at_home(self, kind: CallKind, message: bytes, session: SessionWrite | None, deadline: float) -> Any:
-        """Send a call through the node of this machine, which thus sees where each of its leases begins and ends."""
-        return self._slot.call(lambda route: route.attempt_at_home(kind, message, session, deadline))
-
     def _attempt(self, kind: CallKind, message: bytes, session: SessionWrite | None, deadline: float) -> Any:
-        """Send a call of a holder. It goes to the leader itself while no process runs the node of this machine."""
-        with contextlib.suppress(NodeStopped, Unreachable):
-            return self._attempt_at_home(kind, message, session, deadline)
-        return self._slot.attempt(kind, message, session, deadline)
+        """Send a call of a holder through the node of this machine, which must see where each of its leases ends."""
+        is_staging = kind is CallKind.APPLY and decode_request(message).kind is Kind.STAGE
+        return self._slot.call(
+            lambda route: (route.attempt if is_staging else route.attempt_from_home)(kind, message, session, deadline)
+        )
 
     def _may_retry(self, error: BaseException) -> bool:
         return self._slot.may_retry(error)
@@ -261,12 +257,8 @@ class DatabaseLink:
         ).SerializeToString()
 
     def _tell(self, lease: WriteLease, action: pb.LeaseAction.ValueType) -> None:
-        """Renew or release a lease that is not in the log, at the leader itself if this machine's node is silent."""
-        message = self._encode(lease, action)
-        try:
-            self._attempt(CallKind.LEASE, message, None, monotonic() + RELEASE_SECONDS)
-        except ReadTimeout:
-            self._slot.attempt(CallKind.LEASE, message, None, monotonic() + RELEASE_SECONDS)
+        """Renew or release a lease that is not in the log."""
+        self._attempt(CallKind.LEASE, self._encode(lease, action), None, monotonic() + RELEASE_SECONDS)
 
     def acquire(self, lease: WriteLease, timeout_seconds: float, read_version: int | None = None) -> Grant:
         """Wait in the queue until the lease is granted.
@@ -285,9 +277,10 @@ class DatabaseLink:
             message = self._encode(
                 lease, pb.LEASE_ACTION_ACQUIRE, waited_seconds=now - began_at, patience_seconds=seconds
             )
-            return pb.LeaseRep.FromString(
-                self._attempt_at_home(CallKind.LEASE, message, None, now + seconds + ATTEMPT_SECONDS)
-            )
+            limit = now + seconds + ATTEMPT_SECONDS
+            # Without the node of its machine, a writer could not read the pages, and would hold up all others.
+            answer = self._slot.call(lambda route: route.attempt_at_home(CallKind.LEASE, message, None, limit))
+            return pb.LeaseRep.FromString(answer)
 
         self._slot.route.check_message(b"")  # rejects a call from the app itself
         while True:

@@ -11,7 +11,7 @@ from geraft.calls.requests import LOCAL_CONSISTENCIES, AdminRequest, CallKind, C
 from geraft.client.client import Client
 from geraft.client.remote_route import RemoteRoute
 from geraft.client.retry import RETRY_SECONDS, AttemptTime, retry_until
-from geraft.errors import NodeFull, NodeStopped, NothingHappened, ReadTimeout
+from geraft.errors import GeraftError, NodeFull, NodeStopped, NothingHappened, OutcomeUnknown, ReadTimeout, Unreachable
 from geraft.node.candidates import why_none_runs
 from geraft.storage.store_lock import holder_of
 from geraft.threads.native import monotonic
@@ -96,6 +96,17 @@ class AttachedRoute(RemoteRoute):
             return self.attempt(kind, command, session, deadline)
         except NothingHappened:
             self._home = ""
+            raise
+
+    def attempt_from_home(self, kind: CallKind, command: bytes, session: SessionWrite | None, deadline: float) -> Any:
+        now = monotonic()
+        try:
+            return self.attempt_at_home(kind, command, session, now + min((deadline - now) / 2, HOME_READ_SECONDS))
+        except (NodeStopped, ReadTimeout, Unreachable):
+            return self.attempt(kind, command, session, deadline)
+        except OutcomeUnknown:
+            with suppress(GeraftError):  # no error proves that the first attempt had no effect
+                return self.attempt(kind, command, session, deadline)
             raise
 
     def ask_feed(self, ask: FeedRequest) -> FeedPage:

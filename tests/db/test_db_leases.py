@@ -14,7 +14,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from typing import Any
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 import sqlalchemy as sa
@@ -26,8 +26,18 @@ from geraft import MemoryStorage, RaftNode, to_raft_app
 from geraft.calls.requests import Call, CallKind, RemoteCaller
 from geraft.db import Connection, Locked, TransactionAborted
 from geraft.db.keeper import WriteLease
-from geraft.errors import AccessDenied, ConfigError, Rejected
+from geraft.errors import (
+    AccessDenied,
+    ConfigError,
+    GeraftError,
+    NoLeader,
+    OutcomeUnknown,
+    Rejected,
+    SessionExpired,
+    Unreachable,
+)
 from geraft.kv import KeyValueApp
+from geraft.node.attached_routes import AttachedRoute
 from geraft.pages.app import DatabasesApp
 from geraft.pages.commands import LEASE_SECONDS, QUEUE_LEVEL
 from geraft.pb import geraft_pb2 as pb
@@ -89,6 +99,42 @@ def test_leases_in_the_log_and_in_memory_take_turns(
         connect(timeout=0).execute("BEGIN IMMEDIATE")
     link.release(logged)
     assert rows(connect(timeout=0), "UPDATE t SET v = v + 1 RETURNING v") == [(2,)]
+
+
+def test_writer_that_asks_through_the_log_keeps_its_timeout(name: str, connect: Connect) -> None:
+    connect().execute("BEGIN IMMEDIATE")
+    with patch("geraft.pages.leases.write_leases.LOGGED_PATIENCE_SECONDS", 0.0), pytest.raises(Locked):
+        connect()._link._acquire_in_log(WriteLease(name), 0)
+
+
+@pytest.mark.parametrize("ending", ["ROLLBACK", "INSERT INTO t VALUES (2, randomblob(600000)); COMMIT"])
+def test_late_renewal_does_not_revive_a_lease(connect: Connect, ending: str) -> None:
+    connection = connect()
+    connection.execute("BEGIN IMMEDIATE")
+    lease = connection._lease
+    for sql in ending.split(";"):
+        connection.execute(sql)
+    connection._link._tell(lease, pb.LEASE_ACTION_RENEW)
+    connect(timeout=0).execute("BEGIN IMMEDIATE")
+
+
+@pytest.mark.parametrize(
+    ("at_home", "at_leader", "outcome"),
+    [
+        (Unreachable(""), b"answer", b"answer"),
+        (OutcomeUnknown(""), b"answer", b"answer"),
+        (Unreachable(""), NoLeader(""), NoLeader),
+        (OutcomeUnknown(""), NoLeader(""), OutcomeUnknown),
+        (OutcomeUnknown(""), SessionExpired(""), OutcomeUnknown),
+    ],
+)
+def test_commit_goes_to_the_leader_if_its_node_is_silent(at_home: Exception, at_leader: Any, outcome: Any) -> None:
+    route = Mock(attempt_at_home=Mock(side_effect=at_home), attempt=Mock(side_effect=[at_leader]))
+    try:
+        found = AttachedRoute.attempt_from_home(route, CallKind.APPLY, b"", None, monotonic() + 5)
+    except GeraftError as error:
+        found = type(error)
+    assert found == outcome
 
 
 def test_writers_queue_in_the_log_until_the_level_rises(tmp_path: Path, pool: ThreadPoolExecutor) -> None:

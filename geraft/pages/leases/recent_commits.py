@@ -31,9 +31,6 @@ class RecentCommits:
     def __bool__(self) -> bool:
         return bool(self._appended)
 
-    def __contains__(self, token: bytes) -> bool:
-        return any(one.commit.token == token for one in self._appended)
-
     def add(self, entry_index: int, now: float, commit: Commit) -> None:
         self._appended.append(_Appended(entry_index, now, commit))
 

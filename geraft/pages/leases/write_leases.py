@@ -27,7 +27,7 @@ from geraft.pages.commands import (
     encode_request,
 )
 from geraft.pages.leases.local_writers import HOLDER, LocalWriters, Writer
-from geraft.pages.leases.write_queue import Place, WriteQueue
+from geraft.pages.leases.write_queue import Place, WriteQueue, instead_of
 from geraft.pages.state import DatabaseState
 from geraft.pb import geraft_pb2 as pb
 from geraft.runtime.loop.callers import WaitingCallers
@@ -43,6 +43,8 @@ COLLECT_PART = 0.5
 LONE_COLLECT_SECONDS = 0.25
 """How long a new leader grants no lease, so that the holder can present its own: a part of the election timeout, or a
 fixed time if all writers are on the leader's machine."""
+LOGGED_PATIENCE_SECONDS = 1.0
+"""How long an ACQUIRE command waits for its turn. Its writer then learns that it has no place, and asks again."""
 ABSENT = pb.LeaseRep(place=pb.LEASE_PLACE_ABSENT).SerializeToString()
 
 
@@ -112,7 +114,7 @@ class WriteLeases:
         elif request.action == pb.LEASE_ACTION_RENEW:
             finish([call], [HOLDER if queue.renew(request, call, now) else ABSENT])
         else:
-            queue.leave(request.token)
+            queue.end(request.token, now)
             self.grant()
             finish([call], [ABSENT])
 
@@ -164,11 +166,13 @@ class WriteLeases:
         kind, name, token, body_at = request
         queue = self._queue_of(name)
         if kind is Kind.ACQUIRE and not queue.has_lease(token) and (queue.places or not self._has_collected()):
-            description = call.message[body_at:][:DESCRIPTION_BYTES_MAX]
-            queue.enter(pb.LeaseReq(database=name, token=token, description=description), call, self._clock())
+            asking = pb.LeaseReq(database=name, token=token, patience_seconds=LOGGED_PATIENCE_SECONDS)
+            asking.description = call.message[body_at:][:DESCRIPTION_BYTES_MAX]
+            queue.enter(asking, call, self._clock())
             return None
-        if kind is Kind.COMMIT and call.session is not None and queue.is_held_by_other(token):
-            return _instead_of(call, encode_request(Kind.RELEASE, name, token))
+        # A new leader may hear of a holder before it gets the commit on which that holder has built.
+        if kind is Kind.COMMIT and call.session is not None and queue.is_held_by_other(token) and self._has_collected():
+            return instead_of(call, encode_request(Kind.RELEASE, name, token))
         return call
 
     def appended(self, calls: list[Call], first_index: int) -> None:
@@ -233,20 +237,3 @@ def _command_of(call: Call) -> Request | None:
                 decode_commit(call.message)
             return request
     return None
-
-
-def _instead_of(call: Call, command: bytes) -> Call:
-    """Return a write of another command under the call's number in its session, which answers the call.
-
-    If an earlier attempt of the call was applied, the session returns the answer of that attempt.
-    """
-
-    def answered(calls: Sequence[RemoteCall]) -> None:
-        if calls[0].error is not None:
-            fail([call], calls[0].error)
-        else:
-            finish([call], [calls[0].value])
-
-    return RemoteCall(
-        call.kind, command, deadline=call.deadline, number=0, sink=answered, session=call.session, forwarded=True
-    )

@@ -12,13 +12,14 @@ ACQUIRE command takes its turn in this queue before it is appended, and no lease
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from itertools import takewhile
 
-from geraft.calls.requests import Call, CallKind, RemoteCaller
+from geraft.calls.requests import Call, CallKind, RemoteCall, RemoteCaller
 from geraft.core.raft import Raft
 from geraft.errors import ProposalDropped
-from geraft.pages.commands import LEASE_SECONDS, Kind, Request, decode_commit
+from geraft.pages.commands import LEASE_SECONDS, Kind, Request, decode_commit, encode_request
 from geraft.pages.leases.recent_commits import RecentCommits
 from geraft.pages.state import DatabaseState
 from geraft.pb import geraft_pb2 as pb
@@ -75,6 +76,8 @@ class WriteQueue:
         self._raft, self._state, self._waiting, self._propose = raft, state, waiting, propose
         self.places: dict[bytes, Place] = {}
         self._commits = RecentCommits()
+        self._ended: dict[bytes, float] = {}
+        """The tokens of the leases that have ended lately, with the times. A late renewal must not revive them."""
         self._opaque_index = 0
         """The last appended entry whose effect on the database is known only once it is applied."""
         self._holder = b"", 0.0
@@ -82,7 +85,7 @@ class WriteQueue:
 
     @property
     def is_empty(self) -> bool:
-        return not (self.places or self._commits or self._opaque_index > self._raft.last_applied)
+        return not (self.places or self._ended or self._commits or self._opaque_index > self._raft.last_applied)
 
     # Requests
 
@@ -97,7 +100,7 @@ class WriteQueue:
     def renew(self, request: pb.LeaseReq, call: Call, now: float) -> bool:
         """Extend a lease, or take over one that is unknown here if no other writer has one. Return whether it holds."""
         if not self._holds(request.token):
-            if request.token in self._commits or self.is_held_by_other(request.token) or self._state().writers:
+            if request.token in self._ended or self.is_held_by_other(request.token) or self._state().writers:
                 return False
             self._place_of(request, call, now).holds = True
             self._sort()
@@ -119,6 +122,11 @@ class WriteQueue:
         self.places = dict(
             sorted(self.places.items(), key=lambda item: (0, 0.0) if item[1].holds else (1, item[1].since))
         )
+
+    def end(self, token: bytes, now: float) -> None:
+        """Remove the place of a writer whose transaction has ended."""
+        self._ended.setdefault(token, now)
+        self.leave(token)
 
     def leave(self, token: bytes) -> None:
         if (place := self.places.pop(token, None)) is not None:
@@ -143,8 +151,10 @@ class WriteQueue:
             self._commits.add(entry_index, now, decode_commit(command))
         elif request.kind in (Kind.COMMIT, Kind.ACQUIRE):
             self._opaque_index = entry_index
-        if request.kind is not Kind.RENEW:
+        if request.kind is Kind.ACQUIRE:
             self.leave(request.token)
+        elif request.kind is not Kind.RENEW:
+            self.end(request.token, now)
 
     # Answers
 
@@ -185,14 +195,18 @@ class WriteQueue:
         )
 
     def answer_if_due(self, place: Place, now: float) -> None:
-        """Answer WAITING if the writer's patience is over, and another writer is the reason for its wait."""
+        """Answer a writer whose patience is over, if another writer is the reason for its wait."""
         if not place.calls:
             return
         is_behind = place is not next(iter(self.places.values())) or self._state().writers
-        if place.calls[0].kind is CallKind.LEASE and now >= place.answer_at and is_behind:
+        if now < place.answer_at or not is_behind:
+            if now >= place.calls[0].deadline:
+                place.drop_call("the write lease was not granted in time")
+        elif place.calls[0].kind is CallKind.LEASE:
             place.answer(self._reply(pb.LEASE_PLACE_WAITING, now))
-        elif now >= place.calls[0].deadline:
-            place.drop_call("the write lease was not granted in time")
+        else:
+            release = encode_request(Kind.RELEASE, place.request.database, place.request.token)
+            self._propose(instead_of(place.calls.pop(), release))
 
     def _reply(self, place: pb.LeasePlace.ValueType, now: float, after: bytes = b"") -> pb.LeaseRep:
         state = self._state()
@@ -209,6 +223,8 @@ class WriteQueue:
     def tick(self, now: float) -> None:
         """End the places that have expired, and answer the writers whose patience is over."""
         self._commits.drop_old(self._raft.last_applied, now)
+        for token in list(takewhile(lambda token: self._ended[token] < now - LEASE_SECONDS, self._ended)):
+            del self._ended[token]
         for token, place in list(self.places.items()):
             if place.caller is not None and place.caller.gone:
                 place.until = min(place.until, now + RECONNECT_SECONDS)
@@ -223,3 +239,20 @@ def _may_follow(place: Place, before: Place, now: float) -> bool:
     request = place.request
     is_beside = request.node and request.node == before.request.node
     return bool(request.overlaps and is_beside and place.is_confirmed and now < place.answer_at)
+
+
+def instead_of(call: Call, command: bytes) -> Call:
+    """Return a write of another command under the call's number in its session, which answers the call.
+
+    If an earlier attempt of the call was applied, the session returns the answer of that attempt.
+    """
+
+    def answered(calls: Sequence[RemoteCall]) -> None:
+        if calls[0].error is not None:
+            fail([call], calls[0].error)
+        else:
+            finish([call], [calls[0].value])
+
+    return RemoteCall(
+        call.kind, command, deadline=call.deadline, number=0, sink=answered, session=call.session, forwarded=True
+    )
