@@ -1,0 +1,113 @@
+"""The write leases of databases keep their guarantees in a simulated cluster, and each broken rule is found."""
+
+from __future__ import annotations
+
+import inspect
+import re
+import textwrap
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+import pytest
+from writers_cluster import run_seeds
+
+from geraft.pages.app import DatabasesApp
+from geraft.pages.leases.local_writers import LocalWriters
+from geraft.pages.leases.write_leases import WriteLeases
+from geraft.pages.leases.write_queue import WriteQueue
+from geraft.pages.state import DatabaseState
+
+pytestmark = pytest.mark.slow
+LONG = [pytest.mark.long, pytest.mark.timeout(1800)]
+ORDINARY = ("committed", "read", "grant on pending commits", "local pass", "logged ACQUIRE that waited")
+RARE = ("lease presented to a new leader", "commit replaced by a release", "lost commit that a writer had read")
+
+
+@pytest.mark.parametrize("seeds", [range(3), pytest.param(range(3, 300), marks=LONG)])
+def test_writers_take_turns_in_order_without_faults(seeds: Sequence[int]) -> None:
+    counts = run_seeds("calm", seeds)
+    assert [situation for situation in ORDINARY if not counts[situation]] == []
+
+
+@pytest.mark.parametrize("seeds", [range(3), pytest.param(range(3, 300), marks=LONG)])
+def test_open_transaction_survives_a_change_of_the_leader(seeds: Sequence[int]) -> None:
+    assert run_seeds("handovers", seeds)["lease presented to a new leader"] >= len(seeds)
+
+
+@pytest.mark.parametrize("seeds", [range(8), pytest.param(range(8, 1500), marks=LONG)])
+def test_transactions_are_serializable_in_real_time_order_under_faults(seeds: Sequence[int]) -> None:
+    counts = run_seeds("faults", seeds)
+    assert [situation for situation in (*ORDINARY, *RARE, "aborted") if not counts[situation]] == []
+
+
+class Mutation(NamedTuple):
+    """`old` must occur once in the method. The search for the violation begins at `seed`, which finds it fast."""
+
+    method: Callable[..., Any]
+    old: str
+    new: str
+    violation: str
+    mode: str
+    seed: int
+
+
+MUTATIONS = {
+    "pending commits for a writer that does not overlap": Mutation(
+        WriteQueue._grant_first, "place.request.overlaps and ", "", "reads a version that is not committed", "calm", 0
+    ),
+    "local pass to a writer that does not overlap": Mutation(
+        WriteQueue.grant,
+        "_may_follow(place, before, now)",
+        "place.request.node == before.request.node != ''",
+        "reads a version that is not committed",
+        "calm",
+        0,
+    ),
+    "no confirmation of the leader": Mutation(
+        WriteLeases._confirm, "if place.is_confirmed or", "if True or", "misses an answered commit", "faults", 35
+    ),
+    "no collection by a new leader": Mutation(
+        WriteLeases._has_collected, "self._leads_since + seconds", "0", "does not survive", "handovers", 25
+    ),
+    "release with a token is always accepted": Mutation(
+        DatabasesApp._prepare, "self._state_of(name).head.token == request[at:]", "True", "is not durable", "faults", 1
+    ),
+    "no check of the base version": Mutation(
+        DatabaseState.may_commit, "return is_current and", "return", "breaks the chain", "faults", 2
+    ),
+    "newest writer goes first": Mutation(
+        WriteQueue._place_of,
+        "if last is not None and last.since > place.since:",
+        "place.since = -now\n            if True:",
+        "overtakes",
+        "calm",
+        0,
+    ),
+    "node renews the lease of a dead writer": Mutation(
+        LocalWriters.tick, "now > writer.until", "False", "makes no progress|are left", "faults", 2
+    ),
+}
+
+
+def break_method(mutation: Mutation, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Give the method the changed code until the test ends."""
+    method, source = mutation.method, inspect.getsource(mutation.method)
+    assert source.count(mutation.old) == 1, f"{method.__qualname__} has changed: update the mutation"
+    defined: dict[str, Any] = {}
+    exec(textwrap.dedent(source.replace(mutation.old, mutation.new)), method.__globals__, defined)
+    monkeypatch.setattr(method, "__code__", defined[method.__name__].__code__)
+
+
+@pytest.mark.parametrize("name", MUTATIONS)
+def test_simulated_writers_find_a_broken_rule(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    mutation = MUTATIONS[name]
+    break_method(mutation, monkeypatch)
+    found = []
+    for seed in range(mutation.seed, mutation.seed + 150):
+        try:
+            run_seeds(mutation.mode, [seed])
+        except AssertionError as error:
+            if re.search(mutation.violation, str(error)):
+                return
+            found.append(str(error))
+    pytest.fail(f"no seed has the violation {mutation.violation!r}; others: {found}")
