@@ -111,9 +111,10 @@ class WriteQueue:
         place = self.places.get(request.token)
         if place is None:
             last = next(reversed(self.places.values()), None)
-            place = self.places[request.token] = Place(request, now - request.waited_seconds)
+            since = min(now - request.waited_seconds, self._ended.get(request.token, now))
+            place = self.places[request.token] = Place(request, since)
             self._waiting[id(place)] = place.calls
-            if last is not None and last.since > place.since:  # it has waited for an earlier leader
+            if last is not None and last.since > place.since:  # it has waited for an earlier leader, or has asked before
                 self._sort()
         place.until, place.caller = now + LEASE_SECONDS, call.caller
         return place
