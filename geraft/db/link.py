@@ -73,9 +73,8 @@ CATCH_UP_SECONDS = 1.0
 """How long a reader waits for the node of this machine before it asks the cluster for the version again."""
 POLL_SECONDS = 0.0005
 """First pause of a reader whose node has applied a commit, but has not written it yet. The pauses grow."""
-POLLS_AT_HOME = 5
 OUTDATED_SECONDS = 0.1
-"""How often a waiting writer checks that the version which it has read is still the newest."""
+"""How long a caller waits before it checks that the version which it has read, or waits for, is still the newest."""
 FIRST_LEVEL_SECONDS = 5.0
 """How long a writer waits for the cluster to leave feature level 1. A new cluster stays at that level until its leader
 has learnt the levels of all members.
@@ -206,7 +205,7 @@ class DatabaseLink:
         has_asked: False for a stale read. It asks only if the node has no commit, as the node may be new or rebuilding
         its file.
         """
-        deadline = monotonic() + CALL_SECONDS
+        began_at = monotonic()
         if not has_asked and not self.seen_version:
             if file.begin(1):
                 return
@@ -215,11 +214,11 @@ class DatabaseLink:
         generation, version, entry_index = self._seen
         attempts = 0
         while not file.begin(version, commits):
-            if monotonic() > deadline:
+            if monotonic() > began_at + CALL_SECONDS:
                 raise Unavailable(f"the node of this machine has not reached version {version} of the database in time")
             if attempts:
                 Waiter().wait(min(POLL_SECONDS * attempts**2, CATCH_UP_SECONDS / 4))
-            if attempts > POLLS_AT_HOME:  # the cluster may have been restored, and have lower versions
+            if monotonic() > began_at + OUTDATED_SECONDS:  # the cluster may have been restored, and have lower versions
                 with translating_errors():
                     self._query()
                 if self._seen[0] > generation:

@@ -158,6 +158,10 @@ class SessionTable:
     def __len__(self) -> int:
         return len(self._sessions)
 
+    def __contains__(self, id: int) -> bool:
+        """Return whether the session is open. Any thread."""
+        return id in self._sessions
+
     def apply_write(
         self,
         index: int,

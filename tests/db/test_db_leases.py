@@ -23,7 +23,7 @@ from test_db_transactions import lose_lease, rows, status
 import geraft
 import geraft.db
 from geraft import MemoryStorage, RaftNode, to_raft_app
-from geraft.calls.requests import Call, CallKind, RemoteCaller
+from geraft.calls.requests import Call, CallKind, RemoteCaller, SessionWrite
 from geraft.db import Connection, Locked, TransactionAborted
 from geraft.db.keeper import WriteLease
 from geraft.errors import (
@@ -83,6 +83,20 @@ def test_writer_that_has_lost_its_lease_does_not_fail_the_next_holder(connect: C
         late.commit()
     holder.commit()
     assert rows(holder) == [(1, 2)]
+
+
+@pytest.mark.parametrize("overlap", [False, True])
+def test_expired_session_fails_neither_the_holder_nor_the_next_writer(
+    store: Any, name: str, connect: Connect, pool: ThreadPoolExecutor, overlap: bool
+) -> None:
+    holder = connect()
+    holder.executescript("BEGIN; UPDATE t SET v = 'a'")
+    waiting = pool.submit(rows, connect(overlap=overlap), "UPDATE t SET v = v || 'b' RETURNING v")
+    wait_until("the writer waits", lambda: status(store, name).waiting_writers == 1)
+    session = SessionWrite(holder._link._session.name, 0, 0)
+    store.node._slot().attempt(CallKind.CLOSE_SESSION, b"", session, monotonic() + 5)
+    holder.commit()
+    assert waiting.result() == [("ab",)]
 
 
 def test_leases_in_the_log_and_in_memory_take_turns(

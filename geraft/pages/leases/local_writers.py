@@ -138,10 +138,14 @@ class LocalWriters:
         writer.reply, writer.renew_at = reply, self._clock() + RENEW_SECONDS
         finish([writer.calls.pop()], [reply.SerializeToString()])
 
-    def note_command(self, request: Request, command: bytes) -> None:
-        """End the lease of a writer whose command passes this node on its way to the log."""
+    def note_command(self, request: Request, command: bytes, *, may_pass: bool) -> None:
+        """End the lease of a writer whose command passes this node on its way to the log.
+
+        may_pass: False if the leader may reject the command, so that the next writer must not build on it.
+        """
         if request.kind is not Kind.RENEW:
-            self._end(request.token, {Kind.COMMIT: command, Kind.RELEASE: b""}.get(request.kind))
+            passed = {Kind.COMMIT: command, Kind.RELEASE: b""} if may_pass else {}
+            self._end(request.token, passed.get(request.kind))
 
     def _end(self, token: bytes, commit: bytes | None) -> None:
         """Remove a writer, and answer the local writer that follows it.

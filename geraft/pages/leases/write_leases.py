@@ -11,7 +11,7 @@ from google.protobuf.message import DecodeError
 
 from geraft.calls.requests import Call, CallKind, RemoteCall
 from geraft.core.reads import answer_follower
-from geraft.errors import ProposalDropped, Rejected
+from geraft.errors import ProposalDropped, Rejected, SessionExpired
 from geraft.names import printable
 from geraft.pages.commands import (
     DESCRIPTION_BYTES_MAX,
@@ -52,12 +52,14 @@ class WriteLeases:
     """The LeaseHandler of a node. For the node loop only, except for `describe`.
 
     state_of: a function that returns the applied state of a database, while the applier may be changing it.
+    has_session: a function that returns whether a session is open in the applied state.
     redirect: a function that forwards calls to the leader.
     """
 
     def __init__(
         self,
         state_of: Callable[[str], DatabaseState],
+        has_session: Callable[[int], bool],
         driver: RaftDriver,
         callers: WaitingCallers,
         inbox: Inbox,
@@ -67,6 +69,7 @@ class WriteLeases:
     ) -> None:
         self._raft, self._clock, self._inbox = driver.raft, driver.clock, inbox
         self._transport, self._levels = transport, levels
+        self._has_session = has_session
         self._waiting, self._state_of, self._redirect = callers.awaiting_lease, state_of, redirect
         self._local = LocalWriters(driver, state_of, self._waiting, self._send, inbox.put)
         self._queues: dict[str, WriteQueue] = {}
@@ -156,10 +159,13 @@ class WriteLeases:
         """End the leases of local writers whose commands are on their way to the log."""
         for call in calls if self._local.writers else ():
             if (request := _command_of(call)) is not None:
-                self._local.note_command(request, call.message)
+                self._local.note_command(request, call.message, may_pass=not self._has_expired(call))
+
+    def _has_expired(self, call: Call) -> bool:
+        return call.session is not None and not self._has_session(call.session.session)
 
     def admit(self, call: Call) -> Call | None:
-        """Return the write that the leader proposes for this one; None if the write waits for its turn."""
+        """Return the write that the leader proposes for this one; None if the write waits, or has failed."""
         request = _command_of(call)
         if request is None or self._levels.level < QUEUE_LEVEL:
             return call
@@ -169,6 +175,9 @@ class WriteLeases:
             asking = pb.LeaseReq(database=name, token=token, patience_seconds=LOGGED_PATIENCE_SECONDS)
             asking.description = call.message[body_at:][:DESCRIPTION_BYTES_MAX]
             queue.enter(asking, call, self._clock())
+            return None
+        if self._has_expired(call) and self._has_collected():  # in the log it would end the lease, and have no effect
+            fail([call], SessionExpired("the session has expired: this attempt of its write is not applied"))
             return None
         # A new leader may hear of a holder before it gets the commit on which that holder has built.
         if kind is Kind.COMMIT and call.session is not None and queue.is_held_by_other(token) and self._has_collected():

@@ -114,7 +114,9 @@ class WriteQueue:
             since = min(now - request.waited_seconds, self._ended.get(request.token, now))
             place = self.places[request.token] = Place(request, since)
             self._waiting[id(place)] = place.calls
-            if last is not None and last.since > place.since:  # it has waited for an earlier leader, or has asked before
+            if (
+                last is not None and last.since > place.since
+            ):  # it has waited for an earlier leader, or has asked before
                 self._sort()
         place.until, place.caller = now + LEASE_SECONDS, call.caller
         return place

@@ -80,7 +80,7 @@ class CallHandler:
     why_no_leader: a function that returns the explanation for NoLeader errors.
     cluster_level: a function that returns the cluster's feature level after the last applied entry.
     applied_birth: a function that returns the cluster's birth according to the applied entries.
-    make_leases: the app's method _geraft_write_leases; None if the app has no databases.
+    make_leases: a function that creates the LeaseHandler; None if the app has no databases.
     level_allowed: the highest feature level that this node's settings permit.
     """
 

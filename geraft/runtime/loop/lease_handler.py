@@ -22,7 +22,7 @@ class LeaseHandler(Protocol):
         """Note the writes that pass this node on their way to the log."""
 
     def admit(self, call: Call) -> Call | None:
-        """Return the write that the leader proposes for this one; None if the write waits for its turn."""
+        """Return the write that the leader proposes for this one; None if the write waits, or has failed."""
 
     def appended(self, calls: list[Call], first_index: int) -> None:
         """Note the writes that this leader has appended."""

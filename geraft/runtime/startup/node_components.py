@@ -261,6 +261,7 @@ class NodeComponents:
             driver, dispatcher, watchdog, readiness, applier, log_writer, snapshots, self.stalls, label
         )
 
+        make_leases = getattr(self.app, "_geraft_write_leases", None)
         self.calls = calls = CallHandler(
             driver,
             callers,
@@ -276,7 +277,7 @@ class NodeComponents:
             cluster_level=lambda: applier.cluster_state.feature_level,
             applied_birth=lambda: applier.cluster_state.birth_in(self.identity.cluster_id),
             level_allowed=settings.level_allowed,
-            make_leases=getattr(self.app, "_geraft_write_leases", None),
+            make_leases=make_leases and partial(make_leases, lambda id: id in applier.cluster_state.sessions),
             label=label,
         )
         calls.follower_reads.enabled = settings.followers_read
