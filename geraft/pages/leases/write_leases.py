@@ -54,6 +54,7 @@ class WriteLeases:
     state_of: a function that returns the applied state of a database, while the applier may be changing it.
     has_session: a function that returns whether a session is open in the applied state.
     redirect: a function that forwards calls to the leader.
+    propose: a function that appends writes of sessions at once.
     """
 
     def __init__(
@@ -66,10 +67,11 @@ class WriteLeases:
         transport: PeerTransport,
         levels: FeatureLevels,
         redirect: Callable[[list[Call]], None],
+        propose: Callable[[list[Call]], None],
     ) -> None:
         self._raft, self._clock, self._inbox = driver.raft, driver.clock, inbox
         self._transport, self._levels = transport, levels
-        self._has_session = has_session
+        self._has_session, self._propose = has_session, propose
         self._waiting, self._state_of, self._redirect = callers.awaiting_lease, state_of, redirect
         self._local = LocalWriters(driver, state_of, self._waiting, self._send, inbox.put)
         self._queues: dict[str, WriteQueue] = {}
@@ -77,8 +79,8 @@ class WriteLeases:
         """When this leader had applied the entries of all earlier terms."""
 
     @property
-    def has_writers(self) -> bool:
-        return any(queue.places for queue in self._queues.values())
+    def awaits_app(self) -> bool:
+        return any(queue.awaits_app for queue in self._queues.values())
 
     @property
     def _bytes_max(self) -> int:
@@ -164,25 +166,28 @@ class WriteLeases:
     def _has_expired(self, call: Call) -> bool:
         return call.session is not None and not self._has_session(call.session.session)
 
-    def admit(self, call: Call) -> Call | None:
-        """Return the write that the leader proposes for this one; None if the write waits, or has failed."""
+    def admit(self, call: Call) -> list[Call]:
         request = _command_of(call)
         if request is None or self._levels.level < QUEUE_LEVEL:
-            return call
+            return [call]
         kind, name, token, body_at = request
         queue = self._queue_of(name)
         if kind is Kind.ACQUIRE and not queue.has_lease(token) and (queue.places or not self._has_collected()):
             asking = pb.LeaseReq(database=name, token=token, patience_seconds=LOGGED_PATIENCE_SECONDS)
             asking.description = call.message[body_at:][:DESCRIPTION_BYTES_MAX]
             queue.enter(asking, call, self._clock())
-            return None
-        if self._has_expired(call) and self._has_collected():  # in the log it would end the lease, and have no effect
-            fail([call], SessionExpired("the session has expired: this attempt of its write is not applied"))
-            return None
-        # A new leader may hear of a holder before it gets the commit on which that holder has built.
-        if kind is Kind.COMMIT and call.session is not None and queue.is_held_by_other(token) and self._has_collected():
-            return instead_of(call, encode_request(Kind.RELEASE, name, token))
-        return call
+            return []
+        if call.session is None:
+            return [call]
+        if self._has_collected():  # before that, a holder may be known sooner than the commit on which it has built
+            if self._has_expired(call):  # in the log it would end the lease, and have no effect
+                fail([call], SessionExpired("the session has expired: this attempt of its write is not applied"))
+                return []
+            if kind is Kind.COMMIT and queue.hold(token, call, self._clock(), self._bytes_max):
+                return []
+            if kind is Kind.COMMIT and queue.is_held_by_other(token):
+                call = instead_of(call, encode_request(Kind.RELEASE, name, token))
+        return [*queue.take_held(), call]
 
     def appended(self, calls: list[Call], first_index: int) -> None:
         """Note the writes that this leader has appended, and pass on the leases that they end."""
@@ -195,6 +200,7 @@ class WriteLeases:
 
     def leader_changed(self) -> None:
         for queue in self._queues.values():
+            fail(queue.take_held(), ProposalDropped("the leader has changed"))
             for token in list(queue.places):
                 queue.leave(token)
         self._queues, self._leads_since = {}, None
@@ -205,6 +211,8 @@ class WriteLeases:
         self._has_collected()  # which notes the time
         self._local.tick(now)  # first: after a stall of this process, it renews the leases that would expire here
         for name, queue in list(self._queues.items()):
+            if held := queue.take_held():
+                self._propose(held)
             queue.tick(now)
             if queue.is_empty:
                 del self._queues[name]

@@ -3,6 +3,9 @@
 The first writer gets the lease once a quorum has confirmed the leader, as for a read, and all earlier commits are
 applied. A writer that overlaps does not wait for these commits. Its place ends when its commit is appended.
 
+While such writers wait, the leader holds their commits back until its next tick, so that they share one message and
+one sync.
+
 Writers that overlap and follow each other on one machine get the answer NEXT in advance. Their node then passes the
 lease on without a round trip to the leader (local_writers.py).
 
@@ -14,7 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from itertools import takewhile
+from itertools import islice, takewhile
 
 from geraft.calls.requests import Call, CallKind, RemoteCall, RemoteCaller
 from geraft.core.raft import Raft
@@ -76,12 +79,19 @@ class WriteQueue:
         self._raft, self._state, self._waiting, self._propose = raft, state, waiting, propose
         self.places: dict[bytes, Place] = {}
         self._commits = RecentCommits()
+        self._held: list[Call] = []
+        """The commits that have ended their leases, and are not appended yet."""
         self._ended: dict[bytes, float] = {}
         """The tokens of the leases that have ended lately, with the times. A late renewal must not revive them."""
         self._opaque_index = 0
         """The last appended entry whose effect on the database is known only once it is applied."""
         self._holder = b"", 0.0
         """The token of the last holder, and the time since when it has held the lease."""
+
+    @property
+    def awaits_app(self) -> bool:
+        """Whether the first writer may be waiting until an entry is applied."""
+        return any(place.calls for place in islice(self.places.values(), 1))
 
     @property
     def is_empty(self) -> bool:
@@ -114,9 +124,7 @@ class WriteQueue:
             since = min(now - request.waited_seconds, self._ended.get(request.token, now))
             place = self.places[request.token] = Place(request, since)
             self._waiting[id(place)] = place.calls
-            if (
-                last is not None and last.since > place.since
-            ):  # it has waited for an earlier leader, or has asked before
+            if last is not None and last.since > place.since:  # it has asked before, perhaps an earlier leader
                 self._sort()
         place.until, place.caller = now + LEASE_SECONDS, call.caller
         return place
@@ -147,6 +155,23 @@ class WriteQueue:
         return self._holds(token) or token in self._state().writers
 
     # The log
+
+    def hold(self, token: bytes, commit: Call, now: float, bytes_max: int) -> bool:
+        """Hold the commit of the first writer back if two more are soon to follow. Return whether it is held."""
+        first = list(islice(self.places.values(), 3))
+        is_busy = len(first) == 3 and all(place.request.overlaps for place in first)
+        size_bytes = sum(len(call.message) for call in (*self._held, commit))
+        if not is_busy or first[0].request.token != token or not first[0].holds or size_bytes > bytes_max // 4:
+            return False
+        self._held.append(commit)
+        self._waiting[id(self)] = self._held
+        self.end(token, now)
+        return True
+
+    def take_held(self) -> list[Call]:
+        held, self._held = self._held, []
+        self._waiting.pop(id(self), None)
+        return held
 
     def appended(self, request: Request, command: bytes, entry_index: int, now: float, bytes_max: int) -> None:
         """Note a command of this database that the leader has appended."""
@@ -185,7 +210,7 @@ class WriteQueue:
         if not place.is_confirmed or applied_index < self._opaque_index or state.writers:
             return
         head = state.head  # after the writers, as the applier changes the head first
-        pending = self._commits.following(head, applied_index)
+        pending = self._commits.following(head, applied_index) + [call.message for call in self._held]
         bytes_max -= sum(map(len, pending))
         if pending and not (place.request.overlaps and bytes_max >= 0):
             return

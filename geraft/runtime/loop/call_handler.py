@@ -6,6 +6,7 @@ It proposes writes, confirms reads, forwards calls to the leader, and parks (que
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 from geraft.calls.requests import (
     LOCAL_CONSISTENCIES,
@@ -134,7 +135,8 @@ class CallHandler:
         self.topic_waits = TopicWaits(driver, callers, key_authorizer)
         self.leases = None
         if make_leases is not None:
-            self.leases = make_leases(driver, callers, inbox, transport, self.levels, self._redirect)
+            propose = partial(self._propose, kind=EntryKind.SESSION)
+            self.leases = make_leases(driver, callers, inbox, transport, self.levels, self._redirect, propose)
         driver.add_handlers(
             {
                 ProposalAccepted: self._proposal_accepted,
@@ -181,7 +183,7 @@ class CallHandler:
         if kind is EntryKind.SESSION and not self.levels.level:
             calls[:] = self._readable_by_members(calls, self._callers.large_writes)
         if self.leases is not None:
-            calls[:] = filter(None, map(self.leases.admit, calls))
+            calls[:] = [admitted for call in calls for admitted in self.leases.admit(call)]
         size_bytes = position = 0
         command_bytes_max = self._transport.command_bytes_max
         for call in calls[:]:

@@ -12,8 +12,8 @@ class LeaseHandler(Protocol):
     """An app with databases creates it in its method _geraft_write_leases. No method blocks."""
 
     @property
-    def has_writers(self) -> bool:
-        """Whether a writer is in a queue of this leader, so that the progress of the app may end its wait."""
+    def awaits_app(self) -> bool:
+        """Whether the progress of the app may end the wait of a writer."""
 
     def take(self, call: Call) -> None:
         """Handle a LEASE call."""
@@ -21,8 +21,8 @@ class LeaseHandler(Protocol):
     def note_commands(self, calls: list[Call]) -> None:
         """Note the writes that pass this node on their way to the log."""
 
-    def admit(self, call: Call) -> Call | None:
-        """Return the write that the leader proposes for this one; None if the write waits, or has failed."""
+    def admit(self, call: Call) -> list[Call]:
+        """Return the writes that the leader now proposes in place of this one, which may wait or fail instead."""
 
     def appended(self, calls: list[Call], first_index: int) -> None:
         """Note the writes that this leader has appended."""

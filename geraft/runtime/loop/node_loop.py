@@ -164,7 +164,7 @@ class NodeLoop:
                 or raft.handed_to_app < raft.commit_index
                 or calls.holds_client_writes
                 or calls.levels.awaits_birth
-                or (calls.leases is not None and calls.leases.has_writers)
+                or (calls.leases is not None and calls.leases.awaits_app)
             )
             self._applier.allow_rest(
                 raft.role is Role.FOLLOWER
