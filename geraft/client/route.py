@@ -70,6 +70,10 @@ class Route(ABC):
         """Send a call once like `attempt`, but through the node of this machine if there is one."""
         return self.attempt(kind, command, session, deadline)
 
+    def submit_at_home(self, call: Call) -> None:
+        """Send a call to the node of this machine, and do not wait for its answer. Raises NothingHappened errors."""
+        raise NodeStopped("this process has no node")
+
     def attempt_from_home(self, kind: CallKind, command: bytes, session: SessionWrite | None, deadline: float) -> Any:
         """Like `attempt_at_home`, but send the call to the leader too if that node does not answer soon."""
         return self.attempt(kind, command, session, deadline)

@@ -10,7 +10,9 @@ connection  Connection: transactions, and what happens after an exception
 state       the states of a connection, with their transitions
 restarts    starts a statement again without a trace of the first attempt
 link        the calls to the cluster: the newest version, the write lease, the commit
+write_lease the state of one transaction's lease
 keeper      the thread that renews leases and ends idle transactions
+kept_lease  the spare lease of a process that commits in a loop
 vfs         the file on which the caller's SQLite works
 overlay     the commits that come with a lease, laid over the page store
 spill       the pages and the journal of a transaction, in memory or on disk

@@ -37,12 +37,12 @@ from geraft.common.forks import never_free
 from geraft.db import vfs
 from geraft.db.adapter import LEGACY_TRANSACTION_CONTROL, SqliteConnection, callbacks
 from geraft.db.errors import ClusterError, CommitUnknown, Locked, TransactionAborted, Unavailable
-from geraft.db.keeper import WriteLease
 from geraft.db.link import DatabaseLink, Progress, ReadConsistency
 from geraft.db.restarts import start_again
 from geraft.db.spill import WrittenPages
 from geraft.db.state import ABANDONED, ABORTED, COMMITTED, COMMITTING, FAILED, READY, WRITING
 from geraft.db.vfs import VFS_NAME, DatabaseFile
+from geraft.db.write_lease import WriteLease
 from geraft.errors import ConfigError, StorageError
 from geraft.pages.commands import check_name
 from geraft.pages.deltas import PAGE_BYTES
@@ -416,9 +416,11 @@ class Connection(SqliteConnection):
             raise TransactionAborted("nothing was committed, because SQLite has ended the transaction without a sync")
         if is_committed:
             file.keep_as_committed(lease.token)
+        base = file.head
         file.end()
-        if not is_committed and lease.undurable_base:
-            self._link.confirm(lease)
+        is_in_doubt = lease.has_undurable_base or (lease.is_kept and self._statement.keyword != "ROLLBACK")
+        if is_in_doubt and base is not None and not is_committed:
+            self._link.confirm(lease, base)
         self._lease = None
         if not is_committed:
             self._state = READY
@@ -482,8 +484,8 @@ class Connection(SqliteConnection):
             granted = link.acquire(lease, self._timeout_seconds, read_version)
             if read_version is None:
                 self._begin_reading(granted.commits)
-                if file.overlay is not None and file.overlay.head.version > granted.durable_version:
-                    lease.undurable_base = file.overlay.head.token
+                if file.overlay is not None:
+                    lease.has_undurable_base = file.overlay.head.version > granted.durable_version
             elif granted.version != read_version:
                 raise _outdated()
         except sqlite3.Error as error:

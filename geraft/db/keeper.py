@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import contextlib
-import math
-import secrets
 import weakref
 from collections.abc import Callable
 from typing import Protocol
 
+from geraft.db.kept_lease import KeptLease
+from geraft.db.write_lease import WriteLease
 from geraft.errors import GeraftError
-from geraft.pages.commands import LEASE_SECONDS, TOKEN_BYTES, Kind, encode_request
+from geraft.pages.commands import LEASE_SECONDS, Kind, encode_request
 from geraft.pb import geraft_pb2 as pb
 from geraft.threads.native import monotonic, native_lock, start_native_thread
 from geraft.threads.waiters import Waiter
@@ -19,29 +19,10 @@ RENEW_SECONDS = LEASE_SECONDS / 4
 """Interval at which a lease in the log is renewed."""
 TICK_SECONDS = 0.1
 """Interval at which any other lease is renewed. It is short, as a restarted node learns of the lease only that way."""
+LOOP_TICK_SECONDS = 0.02
+"""Interval at which the keeper looks for an unused spare lease, for which other writers may be waiting."""
 LINGER_SECONDS = 2.0
 """How long the keeper's thread keeps running while there is no transaction."""
-
-
-class WriteLease:
-    """A transaction's place in the queue for the write lease. overlaps, idle_seconds: as for geraft.db.connect."""
-
-    def __init__(self, name: str, *, overlaps: bool = False, idle_seconds: float | None = None) -> None:
-        self.name, self.overlaps, self.idle_seconds = name, overlaps, idle_seconds or math.inf
-        self.token = secrets.token_bytes(TOKEN_BYTES)
-        self.renewed_at = monotonic()
-        self.is_granted = False
-        self.is_queued = False
-        """Whether the transaction has asked for a place in the leader's memory (pages/leases/), and has not moved
-        it to the log."""
-        self.is_logged = False
-        """Whether it has asked for a place in the log (pages/app.py)."""
-        self.has_ended = False
-        """Whether the cluster has answered a commit or a release."""
-        self.was_renewed = False
-        """Whether the keeper has renewed it. That may have revived a lease which had just ended."""
-        self.undurable_base = b""
-        """The token of the version that the transaction reads, if that version may still be lost."""
 
 
 class Owner(Protocol):
@@ -77,8 +58,9 @@ class Keeper:
         send: Callable[[list[bytes], float], object],
         commit: Callable[[bytes, float], object],
         tell: Callable[[WriteLease, pb.LeaseAction.ValueType], object],
+        kept: KeptLease,
     ) -> None:
-        self._send, self._commit, self._tell = send, commit, tell
+        self._send, self._commit, self._tell, self._kept = send, commit, tell, kept
         self._leases: dict[WriteLease, weakref.ref[Owner]] = {}
         self._transactions: dict[object, weakref.ref[Owner]] = {}
         self._running = native_lock()
@@ -111,7 +93,10 @@ class Keeper:
                 self._is_started = True
                 needed_at = monotonic()
                 while monotonic() < needed_at + LINGER_SECONDS:
-                    Waiter().wait(TICK_SECONDS)
+                    Waiter().wait(min(TICK_SECONDS, LOOP_TICK_SECONDS) if self._kept.is_in_loop else TICK_SECONDS)
+                    if (spare := self._kept.take_unused()) is not None:
+                        with contextlib.suppress(GeraftError):
+                            self._tell(spare, pb.LEASE_ACTION_RELEASE)
                     if self._leases or self._transactions:
                         self._tick()
                         needed_at = monotonic()
@@ -134,7 +119,7 @@ class Keeper:
                     commands.append(encode_request(Kind.RELEASE, lease.name, lease.token))
             elif lease.is_queued:
                 if lease.is_granted and now >= lease.renewed_at + TICK_SECONDS:  # a waiting writer asks by itself
-                    lease.was_renewed = True
+                    lease.renewed_at, lease.was_renewed = now, True
                     with contextlib.suppress(GeraftError):
                         self._tell(lease, pb.LEASE_ACTION_RENEW)
             elif now >= lease.renewed_at + RENEW_SECONDS:

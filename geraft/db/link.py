@@ -14,8 +14,10 @@ from geraft.calls.requests import CallKind, SessionWrite
 from geraft.client.retry import ATTEMPT_SECONDS, retry_until
 from geraft.client.session import WriteSession
 from geraft.db.errors import CommitUnknown, Locked, TransactionAborted, Unavailable
-from geraft.db.keeper import Keeper, WriteLease
+from geraft.db.keeper import Keeper
+from geraft.db.kept_lease import KeptLease
 from geraft.db.vfs import DatabaseFile
+from geraft.db.write_lease import WriteLease
 from geraft.errors import (
     AnswerLost,
     CommandTooLarge,
@@ -111,7 +113,8 @@ class DatabaseLink:
         self.node, self.name = node, name
         self.directory = _directory_of(node)
         self.generation = fork_generation()
-        self.keeper = Keeper(node.apply_many, node.commit, self._tell)
+        self._kept = KeptLease(self._encode, lambda call: self._slot.route.submit_at_home(call))
+        self.keeper = Keeper(node.apply_many, node.commit, self._tell, self._kept)
         self.fences: list[Callable[[], None]] = []
         """Functions that are called before each commit of this process, and prevent it by raising an error."""
         self._slot = node._slot()
@@ -244,7 +247,7 @@ class DatabaseLink:
         self._slot.route.check_message(command)
         return self._take(self._session.write(CallKind.APPLY, command, monotonic() + seconds))
 
-    def _encode(self, lease: WriteLease, action: pb.LeaseAction.ValueType, **times: Any) -> bytes:
+    def _encode(self, lease: WriteLease, action: pb.LeaseAction.ValueType, **fields: Any) -> bytes:
         return pb.LeaseReq(
             action=action,
             database=self.name,
@@ -252,7 +255,7 @@ class DatabaseLink:
             description=self._description,
             overlaps=lease.overlaps,
             idle_seconds=lease.idle_seconds,
-            **times,
+            **fields,
         ).SerializeToString()
 
     def _tell(self, lease: WriteLease, action: pb.LeaseAction.ValueType) -> None:
@@ -267,7 +270,19 @@ class DatabaseLink:
         """
         if self._feature_level < QUEUE_LEVEL:
             return Grant(self._acquire_in_log(lease, timeout_seconds, read_version).version)
-        began_at, lease.is_queued = monotonic(), True
+        self._slot.route.check_message(b"")  # rejects a call from the app itself
+        lease.is_queued = True
+        reply = self._kept.take(lease)
+        lease.is_kept = reply is not None
+        if reply is None:
+            reply = self._wait_in_queue(lease, timeout_seconds, read_version)
+        self._see(self._seen[0], reply.version, reply.entry_index)
+        lease.renewed_at, lease.is_granted = monotonic(), True
+        self._kept.begin(lease, is_alone=reply.is_alone)
+        return Grant(reply.version, list(reply.commits))
+
+    def _wait_in_queue(self, lease: WriteLease, timeout_seconds: float, read_version: int | None) -> pb.LeaseRep:
+        began_at = monotonic()
         deadline, until = began_at + timeout_seconds, began_at + CALL_SECONDS
 
         def ask() -> pb.LeaseRep:
@@ -281,16 +296,13 @@ class DatabaseLink:
             answer = self._slot.call(lambda route: route.attempt_at_home(CallKind.LEASE, message, None, limit))
             return pb.LeaseRep.FromString(answer)
 
-        self._slot.route.check_message(b"")  # rejects a call from the app itself
         while True:
             with translating_errors():
                 reply = retry_until(
                     until, ask, lambda error: isinstance(error, OutcomeUnknown) or self._may_retry(error)
                 )
-            self._see(self._seen[0], reply.version, reply.entry_index)
             if reply.place == pb.LEASE_PLACE_HOLDER or (read_version is not None and reply.version > read_version):
-                lease.renewed_at, lease.is_granted = monotonic(), True
-                return Grant(reply.version, list(reply.commits))
+                return reply
             if monotonic() >= deadline:
                 host, _, process = printable(reply.holder.decode(errors="replace")).rpartition(":")
                 raise Locked(
@@ -347,11 +359,12 @@ class DatabaseLink:
             elif not lease.has_ended:
                 self._tell(lease, pb.LEASE_ACTION_RELEASE)
             lease.has_ended = True
+        self._kept.end(is_committed=False)
 
-    def confirm(self, lease: WriteLease) -> None:
-        """Release the lease of a transaction that has written nothing, and wait until its undurable_base is durable."""
+    def confirm(self, lease: WriteLease, base: Head) -> None:
+        """End a transaction that has written nothing. Raises unless its base is durable, and the newest version."""
         with translating_errors():
-            is_durable = self._write(Kind.RELEASE, lease, lease.undurable_base).is_accepted
+            is_durable = self._write(Kind.RELEASE, lease, base.token).is_accepted
         lease.has_ended = True
         if not is_durable:
             raise _refused(lease)
@@ -409,6 +422,7 @@ class DatabaseLink:
                 self._stage(lease, written.items(), count, on_progress)
                 reply = send(count, b"")
         lease.has_ended = True
+        self._kept.end(is_committed=reply.is_accepted)
         if not reply.is_accepted:
             raise _refused(lease)
 
@@ -437,7 +451,7 @@ class DatabaseLink:
 
 def _refused(lease: WriteLease) -> TransactionAborted:
     reason = "its write lease was not renewed in time, and another transaction got it"
-    if lease.undurable_base:
+    if lease.has_undurable_base:
         reason = f"it has read a commit that was not durable yet (overlap), and either that was lost, or {reason}"
     return TransactionAborted(f"the transaction was not committed: {reason}")
 

@@ -7,7 +7,7 @@ from abc import abstractmethod
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NoReturn, cast
 
-from geraft.calls.requests import LOCAL_CONSISTENCIES, AdminRequest, CallKind, Consistency, SessionWrite
+from geraft.calls.requests import LOCAL_CONSISTENCIES, AdminRequest, Call, CallKind, Consistency, SessionWrite
 from geraft.client.client import Client
 from geraft.client.remote_route import RemoteRoute
 from geraft.client.retry import RETRY_SECONDS, AttemptTime, retry_until
@@ -97,6 +97,9 @@ class AttachedRoute(RemoteRoute):
         except NothingHappened:
             self._home = ""
             raise
+
+    def submit_at_home(self, call: Call) -> None:
+        self.gateway.connection(self._home or self.find_home()).submit([call], forwarded=False)
 
     def attempt_from_home(self, kind: CallKind, command: bytes, session: SessionWrite | None, deadline: float) -> Any:
         now = monotonic()

@@ -109,6 +109,9 @@ class LocalRoute(Route):
         self._put(call)
         return call.result(seconds, partial(self._write_timed_out, seconds))
 
+    def submit_at_home(self, call: Call) -> None:
+        self._put(call)
+
     def attempt_all(self, calls: list[Call]) -> list[Any]:
         self.has_written = True
         timed_out = partial(self._write_timed_out, max(calls[0].deadline - monotonic(), 0.0))

@@ -49,7 +49,7 @@ class DatabasesApp(TimedAppAdapter):
 
     The effect of a command depends only on the replicated state, never on the content of pages. A command changes the
     page store first and the replicated state second, so a disk error leaves the state unchanged, and the entry can be
-    retried. A running node writes small commits behind: it answers them first, and then repeats their write until it
+    retried. A node with peers writes small commits behind: it answers them first, and then repeats their write until it
     succeeds.
 
     The replicated state of each database is its version and a FIFO queue of writers with leases in log time. The first
@@ -69,7 +69,7 @@ class DatabasesApp(TimedAppAdapter):
         self.state_hash = self._hash_state  # type: ignore[method-assign]  # the base class has set the app's state_hash
         self._files = PageStores()
         self._read_entry: ReadEntry | None = None
-        self._writes_behind = False
+        self._writes_behind: Callable[[], bool] = bool
         self._databases: dict[str, DatabaseState] = {}
         """The state of each database, by name.
 
@@ -95,8 +95,8 @@ class DatabasesApp(TimedAppAdapter):
     def _geraft_close_files(self) -> None:
         self._files.close()
 
-    def _geraft_write_behind(self) -> Callable[[], None]:
-        self._writes_behind = True
+    def _geraft_write_behind(self, is_allowed: Callable[[], bool]) -> Callable[[], None]:
+        self._writes_behind = is_allowed
         return self._files.write_behind
 
     def _is_ahead(self, name: str) -> bool:
@@ -265,7 +265,7 @@ class DatabasesApp(TimedAppAdapter):
         if is_accepted:
             store = self._files.get(name)
             if store.head.version < head.version:
-                store.commit(head, deltas, staged_count, self._writes_behind)
+                store.commit(head, deltas, staged_count, self._writes_behind())
             elif store.head != head and not store.head.follows(head):
                 raise store.mark_damaged("it has commits that the log does not have")
             database.staged_count = database.staged_last = 0

@@ -2157,6 +2157,8 @@ class LeaseReq(_message.Message):
     WAITED_SECONDS_FIELD_NUMBER: _builtins.int
     PATIENCE_SECONDS_FIELD_NUMBER: _builtins.int
     IDLE_SECONDS_FIELD_NUMBER: _builtins.int
+    IS_SPARE_FIELD_NUMBER: _builtins.int
+    USED_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
     NODE_FIELD_NUMBER: _builtins.int
     STORE_FIELD_NUMBER: _builtins.int
@@ -2175,6 +2177,8 @@ class LeaseReq(_message.Message):
     """The time after which the answer is WAITING, if other writers are ahead."""
     idle_seconds: _builtins.float
     """How long the writer may be silent while it holds the lease."""
+    is_spare: _builtins.bool
+    """No transaction has begun on this lease yet (geraft/db/kept_lease.py)."""
     version: _builtins.int
     """The writer's node sets the remaining fields. This is the version of the database that it has applied."""
     node: _builtins.str
@@ -2182,6 +2186,10 @@ class LeaseReq(_message.Message):
     store: _builtins.str
     term: _builtins.int
     """Its term, if its request confirms the leader as a ReadIndexReq does; else 0."""
+    @_builtins.property
+    def used(self) -> Global___LeaseReq:
+        """Token and idle_seconds of an earlier spare, on which a transaction has now begun."""
+
     def __init__(
         self,
         *,
@@ -2193,14 +2201,16 @@ class LeaseReq(_message.Message):
         waited_seconds: _builtins.float = ...,
         patience_seconds: _builtins.float = ...,
         idle_seconds: _builtins.float = ...,
+        is_spare: _builtins.bool = ...,
+        used: Global___LeaseReq | None = ...,
         version: _builtins.int = ...,
         node: _builtins.str = ...,
         store: _builtins.str = ...,
         term: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["used", b"used"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "database", b"database", "description", b"description", "idle_seconds", b"idle_seconds", "node", b"node", "overlaps", b"overlaps", "patience_seconds", b"patience_seconds", "store", b"store", "term", b"term", "token", b"token", "version", b"version", "waited_seconds", b"waited_seconds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "database", b"database", "description", b"description", "idle_seconds", b"idle_seconds", "is_spare", b"is_spare", "node", b"node", "overlaps", b"overlaps", "patience_seconds", b"patience_seconds", "store", b"store", "term", b"term", "token", b"token", "used", b"used", "version", b"version", "waited_seconds", b"waited_seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2217,6 +2227,7 @@ class LeaseRep(_message.Message):
     HOLDER_FIELD_NUMBER: _builtins.int
     HELD_SECONDS_FIELD_NUMBER: _builtins.int
     AFTER_FIELD_NUMBER: _builtins.int
+    IS_ALONE_FIELD_NUMBER: _builtins.int
     place: Global___LeasePlace.ValueType
     version: _builtins.int
     """A version of the database that is durable, and the index of its commit."""
@@ -2225,6 +2236,8 @@ class LeaseRep(_message.Message):
     """For a writer that waits: the description of the holder, and how long that has held the lease."""
     held_seconds: _builtins.float
     after: _builtins.bytes
+    is_alone: _builtins.bool
+    """For the holder: no other writer waits."""
     @_builtins.property
     def commits(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """For the holder: COMMIT commands that lead to the newest version, in order. Those after `version` may still be lost."""
@@ -2239,10 +2252,11 @@ class LeaseRep(_message.Message):
         holder: _builtins.bytes = ...,
         held_seconds: _builtins.float = ...,
         after: _builtins.bytes = ...,
+        is_alone: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "commits", b"commits", "entry_index", b"entry_index", "held_seconds", b"held_seconds", "holder", b"holder", "place", b"place", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "commits", b"commits", "entry_index", b"entry_index", "held_seconds", b"held_seconds", "holder", b"holder", "is_alone", b"is_alone", "place", b"place", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -17,8 +17,11 @@ class AppWithFiles(Protocol):
         read_entry: a function that returns the command of the log entry at an index; b"" if the log has no such entry.
         """
 
-    def _geraft_write_behind(self) -> Callable[[], None]:
-        """Let the app postpone writes to its files. Return the function that makes them, which may be repeated."""
+    def _geraft_write_behind(self, is_allowed: Callable[[], bool]) -> Callable[[], None]:
+        """Let the app postpone writes to its files. Return the function that makes them, which may be repeated.
+
+        is_allowed: a function that returns False on a single node, where stale reads see each answered write.
+        """
 
     def _geraft_close_files(self) -> None:
         """Close the files. Called when the node stops."""

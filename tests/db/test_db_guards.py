@@ -17,10 +17,11 @@ from test_db_transactions import lose_lease, rows, status
 
 import geraft.db
 from geraft.db import CommitUnknown, Connection, Locked, TransactionAborted, Unavailable, spill
-from geraft.db.keeper import Keeper, WriteLease
+from geraft.db.keeper import Keeper
 from geraft.db.repeated_reads import RepeatingConnection
 from geraft.db.state import READY
 from geraft.db.vfs import AttachedJournal, DatabaseFile
+from geraft.db.write_lease import WriteLease
 from geraft.errors import NoLeader, OutcomeUnknown
 from geraft.pages.commands import NO_TOKEN, Kind, Reply, decode_request, encode_request
 from geraft.pages.deltas import EMPTY_PAGE
@@ -173,7 +174,7 @@ def test_keeper_renews_and_releases_a_lease_although_its_calls_fail(
 ) -> None:
     connection, (send, commit, tell) = connect(), (Mock(side_effect=NoLeader("")) for _ in range(3))
     connection.executescript(WRITE)
-    keeper, lease = Keeper(send, commit, tell), connection._lease
+    keeper, lease = Keeper(send, commit, tell, Mock()), connection._lease
     lease.is_logged, lease.is_queued = is_logged, not is_logged
     keeper.keep(lease, connection)
     for _ in range(2):  # as the holder, and as a waiting writer

@@ -24,8 +24,9 @@ import geraft
 import geraft.db
 from geraft import MemoryStorage, RaftNode, to_raft_app
 from geraft.calls.requests import Call, CallKind, RemoteCaller, SessionWrite
-from geraft.db import Connection, Locked, TransactionAborted
-from geraft.db.keeper import WriteLease
+from geraft.db import Connection, Locked, TransactionAborted, kept_lease
+from geraft.db.link import DatabaseLink
+from geraft.db.write_lease import WriteLease
 from geraft.errors import (
     AccessDenied,
     ConfigError,
@@ -40,6 +41,7 @@ from geraft.kv import KeyValueApp
 from geraft.node.attached_routes import AttachedRoute
 from geraft.pages.app import DatabasesApp
 from geraft.pages.commands import LEASE_SECONDS, QUEUE_LEVEL
+from geraft.pages.leases import local_writers
 from geraft.pb import geraft_pb2 as pb
 from geraft.rights import changed
 from geraft.runtime.key_authorizer import KeyAuthorizer
@@ -271,7 +273,7 @@ def test_rule_29_error_of_a_statement_is_not_based_on_a_lost_row(connect: Connec
     with undurable(connect(), "INSERT INTO t VALUES (2, 0)", pool, is_lost=True) as may_apply:
         confirm = overlapping._link.confirm
         with (
-            patch.object(overlapping._link, "confirm", lambda lease: (may_apply.set(), confirm(lease))),
+            patch.object(overlapping._link, "confirm", lambda *ended: (may_apply.set(), confirm(*ended))),
             pytest.raises(TransactionAborted, match="overlap"),
         ):
             overlapping.execute(insert, (2,))
@@ -292,6 +294,73 @@ def test_writers_that_overlap_build_on_commits_that_cut_and_grow_the_file(
     for one in ended:
         one.result()
     assert seen == (rows(connect()), [("ok",)]) == ([(1, 1), (3, bytes(20000))], [("ok",)])
+
+
+# A process that commits in a loop
+
+
+@pytest.fixture
+def looping(connect: Connect) -> Iterator[Connection]:
+    """A connection whose next transaction begins on a spare lease. Its keeper neither renews nor releases anything."""
+    connection = connect()
+    connection._link = DatabaseLink(connection._link.node, connection._link.name)  # as in another process
+    connection._link.keeper._is_started = True
+    with patch.multiple(kept_lease, GAP_SECONDS=60.0, USABLE_SECONDS=60.0):
+        for _ in range(kept_lease.LOOP_TRANSACTIONS + 1):
+            connection.execute("UPDATE t SET v = v + 1")
+        yield connection
+
+
+def test_transaction_of_a_loop_does_not_ask_the_leader(looping: Connection) -> None:
+    with patch.object(looping._link, "_wait_in_queue", side_effect=AssertionError):
+        assert [rows(looping, "UPDATE t SET v = v + 1 RETURNING v") for _ in range(2)] == [[(5,)], [(6,)]]
+
+
+def test_loop_does_not_overtake_a_writer_that_waits(
+    store: Any, name: str, connect: Connect, looping: Connection, pool: ThreadPoolExecutor
+) -> None:
+    looping.executescript("BEGIN; UPDATE t SET v = 'a'")
+    waiting = pool.submit(connect().execute, APPEND, ("b",))
+    wait_until("the writer waits", lambda: status(store, name).waiting_writers == 1)
+    looping.commit()
+    looping.execute(APPEND, ("c",))
+    waiting.result()
+    assert rows(looping) == [(1, "abc")]
+
+
+def test_keeper_releases_a_spare_that_no_transaction_takes(connect: Connect) -> None:
+    looping, other = connect(), connect(timeout=0)
+    other._link = DatabaseLink(other._link.node, other._link.name)
+    with patch.object(local_writers, "SPARE_SECONDS", 3600.0):
+        with patch.object(kept_lease, "GAP_SECONDS", 60.0):
+            for _ in range(kept_lease.LOOP_TRANSACTIONS + 1):
+                looping.execute("UPDATE t SET v = v + 1")
+        assert rows(other, "UPDATE t SET v = v + 1 RETURNING v") == [(5,)]
+
+
+@pytest.mark.slow
+def test_spare_of_a_silent_process_expires_unless_it_is_used(connect: Connect, looping: Connection) -> None:
+    looping.executescript("BEGIN; UPDATE t SET v = 'a'")
+    with pytest.raises(Locked):
+        connect(timeout=local_writers.SPARE_SECONDS + 0.3).execute("BEGIN IMMEDIATE")
+    looping.commit()
+    for _ in range(kept_lease.LOOP_TRANSACTIONS + 1):
+        looping.execute(APPEND, ("a",))
+    assert looping._link._kept._spares
+    assert rows(connect(timeout=0), "UPDATE t SET v = v || 'b' RETURNING v") == [("aaaaab",)]
+
+
+def test_rule_29_transaction_on_a_lost_spare_fails_although_it_only_reads(
+    connect: Connect, looping: Connection
+) -> None:
+    (spare,) = looping._link._kept._spares
+    wait_until("the spare is granted", lambda: spare.answered)
+    looping._link._tell(spare.lease, pb.LEASE_ACTION_RELEASE)  # as if it had expired unnoticed
+    with patch.object(looping._link._kept, "_submit"):
+        looping.execute("BEGIN IMMEDIATE")
+    connect().execute("UPDATE t SET v = 'new'")
+    with pytest.raises(TransactionAborted):
+        looping.commit()
 
 
 # The process of the holder

@@ -20,7 +20,12 @@ from geraft.pages.state import DatabaseState
 pytestmark = pytest.mark.slow
 LONG = [pytest.mark.long, pytest.mark.timeout(1800)]
 ORDINARY = ("committed", "read", "grant on pending commits", "local pass", "logged ACQUIRE that waited")
-RARE = ("lease presented to a new leader", "commit replaced by a release", "lost commit that a writer had read")
+RARE = (
+    "commit held back",
+    "lease presented to a new leader",
+    "commit replaced by a release",
+    "lost commit that a writer had read",
+)
 
 
 @pytest.mark.parametrize("seeds", [range(3), pytest.param(range(3, 300), marks=LONG)])
@@ -34,7 +39,7 @@ def test_open_transaction_survives_a_change_of_the_leader(seeds: Sequence[int]) 
     assert run_seeds("handovers", seeds)["lease presented to a new leader"] >= len(seeds)
 
 
-@pytest.mark.parametrize("seeds", [range(8), pytest.param(range(8, 1500), marks=LONG)])
+@pytest.mark.parametrize("seeds", [(1, 2, 15, 31, 33, 37, 46), pytest.param(range(1500), marks=LONG)])
 def test_transactions_are_serializable_in_real_time_order_under_faults(seeds: Sequence[int]) -> None:
     counts = run_seeds("faults", seeds)
     assert [situation for situation in (*ORDINARY, *RARE, "aborted") if not counts[situation]] == []

@@ -20,7 +20,7 @@ from writers_nodes import EMPTY_PAGES, DatabaseServer, MemoryStore
 
 from geraft.calls.requests import CallKind
 from geraft.core.messages import AppendEntries, PeerMessage
-from geraft.pages.commands import LEASE_SECONDS, NO_TOKEN, QUEUE_LEVEL, decode_request
+from geraft.pages.commands import LEASE_SECONDS, NO_TOKEN, QUEUE_LEVEL, Kind, decode_request
 from geraft.pages.leases.local_writers import LocalWriters
 from geraft.pages.leases.write_leases import WriteLeases
 from geraft.pages.leases.write_queue import WriteQueue
@@ -175,8 +175,11 @@ class WritersSimulation(cluster.Simulation):
                 is_ghost = result and self.mode != "faults" and self.now > one.ended_at + GHOST_SECONDS
                 require(not is_ghost, f"{one} has ended, and a node still renews its lease")
                 self.count("lease presented to a new leader", is_unknown and result and not owner._holder[0])
-            elif name == "admit" and result is not first:
-                self.count("logged ACQUIRE that waited" if result is None else "commit replaced by a release")
+            elif name == "admit" and not result:
+                is_commit = decode_request(first.message).kind is Kind.COMMIT
+                self.count("commit held back" if is_commit else "logged ACQUIRE that waited")
+            elif name == "admit":
+                self.count("commit replaced by a release", result[-1] is not first)
             elif name == "_grant":
                 self.count("local pass", owner._passed is not None and others[0] is owner._passed[1])
             return result

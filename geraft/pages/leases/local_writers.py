@@ -22,6 +22,8 @@ from geraft.threads.waiters import fail, finish
 RENEW_SECONDS = 0.2
 RECONNECT_SECONDS = 0.25
 """How long a writer keeps its lease after its connection has ended. A live writer connects again within this time."""
+SPARE_SECONDS = 1.0
+"""How long a spare lease lasts on which no transaction has begun. A process that runs releases it much sooner."""
 PASSED_BYTES_MAX = 60 * 1024
 """Size limit for the commits that are passed to the next writer. A larger commit may reach the leader after a later
 one."""
@@ -81,13 +83,15 @@ class LocalWriters:
             self._end(request.token, b"")
             self._send(call)
             return
+        if (used := self.writers.get(request.used.token)) is not None:
+            self._use(used, request.used)
         writer, now = self.writers.get(request.token), self._clock()
         if writer is None:
             writer = self.writers[request.token] = Writer(request)
             self._waiting[id(writer)] = writer.calls
         writer.caller, writer.until = call.caller, now + LEASE_SECONDS
         if request.action == pb.LEASE_ACTION_RENEW:
-            self._hold(writer)
+            self._use(writer, request)
             finish([call], [HOLDER])
             self._renew_if_due(writer, now)
             return
@@ -98,8 +102,13 @@ class LocalWriters:
         request.node, request.store, request.term = self._raft.id, self._raft.store_id, confirming_term(self._raft)
         self._ask(writer, pb.LEASE_ACTION_ACQUIRE, call)
 
+    def _use(self, writer: Writer, request: pb.LeaseReq) -> None:
+        writer.request.is_spare, writer.request.idle_seconds = False, request.idle_seconds
+        self._hold(writer)
+
     def _hold(self, writer: Writer) -> None:
-        writer.holds, writer.until = True, self._clock() + max(writer.request.idle_seconds, LEASE_SECONDS)
+        seconds = SPARE_SECONDS if writer.request.is_spare else max(writer.request.idle_seconds, LEASE_SECONDS)
+        writer.holds, writer.until = True, self._clock() + seconds
 
     def _ask(self, writer: Writer, action: pb.LeaseAction.ValueType, asked: Call | None = None) -> None:
         writer.request.action = action

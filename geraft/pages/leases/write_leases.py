@@ -222,7 +222,7 @@ class WriteLeases:
         thread."""
         queue = self._queues.get(database.name)
         known: list[Place | Writer] = list(queue.places.values() if queue is not None else self._local.writers.values())
-        writers = [one for one in known if one.request.database == database.name]
+        writers = [one for one in known if one.request.database == database.name and not one.request.is_spare]
         holder = None if database.holder else next((one for one in writers if one.holds), None)
         return replace(
             database,

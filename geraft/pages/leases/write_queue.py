@@ -103,8 +103,12 @@ class WriteQueue:
         """Return the writer's place, in which its call now waits."""
         place = self._place_of(request, call, now)
         place.drop_call("the writer has asked again")
+        place.is_confirmed &= not place.request.is_spare  # the transaction has begun only now
         place.request, place.answer_at = request, now + request.patience_seconds
         place.calls.append(call)
+        waiting = [one.request for one in self.places.values() if not one.holds]
+        for spare in [one for one in waiting if one.is_spare and len(waiting) > 1]:  # it would overtake the others
+            self.leave(spare.token)
         return place
 
     def renew(self, request: pb.LeaseReq, call: Call, now: float) -> bool:
@@ -114,7 +118,7 @@ class WriteQueue:
                 return False
             self._place_of(request, call, now).holds = True
             self._sort()
-        self._place_of(request, call, now)
+        self._place_of(request, call, now).request.is_spare = request.is_spare
         return True
 
     def _place_of(self, request: pb.LeaseReq, call: Call, now: float) -> Place:
@@ -216,17 +220,17 @@ class WriteQueue:
             return
         commits = self._commits.leading_to(head, place.request.version, bytes_max) + pending
         place.holds = place.is_granted = True
-        place.answer(
-            pb.LeaseRep(
-                place=pb.LEASE_PLACE_HOLDER, version=head.version, entry_index=head.entry_index, commits=commits
-            )
-        )
+        reply = pb.LeaseRep(place=pb.LEASE_PLACE_HOLDER, version=head.version, entry_index=head.entry_index)
+        reply.commits.extend(commits)
+        reply.is_alone = len(self.places) == 1
+        place.answer(reply)
 
     def answer_if_due(self, place: Place, now: float) -> None:
         """Answer a writer whose patience is over, if another writer is the reason for its wait."""
         if not place.calls:
             return
-        is_behind = place is not next(iter(self.places.values())) or self._state().writers
+        first = next(one for one in self.places.values() if one is place or not one.request.is_spare)
+        is_behind = first is not place or self._state().writers
         if now < place.answer_at or not is_behind:
             if now >= place.calls[0].deadline:
                 place.drop_call("the write lease was not granted in time")

@@ -311,7 +311,7 @@ class Applier(WorkerThread):
         self._snapshots = snapshots
         self._costly.cluster = cluster
         if cluster is not None and isinstance(self._app, AppWithFiles):
-            self._write_behind = self._app._geraft_write_behind()
+            self._write_behind = self._app._geraft_write_behind(cluster.has_peers)
 
     @property
     def position(self) -> int:

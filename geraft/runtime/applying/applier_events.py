@@ -115,4 +115,5 @@ def cluster_view(raft: Raft, events: LoopEvents, transport: PeerTransport) -> Cl
         is_leader=lambda: raft.role is Role.LEADER,
         propose=events.put,
         ask_leader=ask_leader,
+        has_peers=lambda: bool(raft.peer_ids),
     )

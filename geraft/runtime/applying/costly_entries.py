@@ -40,12 +40,14 @@ class ClusterView(NamedTuple):
     propose: appends a verdict if this node leads.
     ask_leader: asks the leader for its progress, and takes a callback. If the leader answers, the callback receives the
     index of the leader's last applied entry and the index of its last log entry.
+    has_peers: returns whether the cluster has other members.
     """
 
     committed_index: Callable[[], int]
     is_leader: Callable[[], bool]
     propose: Callable[[EntryVerdict], None]
     ask_leader: Callable[[Callable[[int, int], None]], None]
+    has_peers: Callable[[], bool] = bool
 
 
 class CostlyEntries(LeaderFirst):
