@@ -149,11 +149,12 @@ class ServerConnection:
         self._ended_without_a_word = False
         self._closed = False
 
-    def submit(self, calls: list[Call], *, forwarded: bool) -> None:
+    def submit(self, calls: list[Call], *, forwarded: bool, flushes: bool = False) -> None:
         """Send the calls. Never blocks.
 
         forwarded: if True, mark the calls as already forwarded. A server that is not the leader then answers NotLeader
         instead of forwarding them.
+        flushes: if True, do not wait for the next turn of the caller's hub, which a long computation would delay.
         """
         stream = self._streams.get(forwarded)
         if stream is None or stream.broken or self._closed:
@@ -164,6 +165,8 @@ class ServerConnection:
                 if stream is None or stream.broken:
                     stream = self._streams[forwarded] = self._open(forwarded)
         stream.submit(calls)
+        if flushes:
+            stream.flush()
 
     def _open(self, forwarded: bool) -> CallStream:
         options: dict[str, Any] = {

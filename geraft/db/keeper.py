@@ -93,7 +93,7 @@ class Keeper:
                 self._is_started = True
                 needed_at = monotonic()
                 while monotonic() < needed_at + LINGER_SECONDS:
-                    Waiter().wait(min(TICK_SECONDS, LOOP_TICK_SECONDS) if self._kept.is_in_loop else TICK_SECONDS)
+                    Waiter().wait(LOOP_TICK_SECONDS if self._kept.may_need_spare else TICK_SECONDS)
                     if (spare := self._kept.take_unused()) is not None:
                         with contextlib.suppress(GeraftError):
                             self._tell(spare, pb.LEASE_ACTION_RELEASE)

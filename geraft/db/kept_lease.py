@@ -10,6 +10,7 @@ leader waits before its first grant, and a transaction that writes nothing on it
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -23,8 +24,8 @@ from geraft.threads.waiters import Waiter, fail, finish
 
 GAP_SECONDS = 0.01
 """Longest time between a commit and the next transaction of a loop."""
-LOOP_TRANSACTIONS = 3
-"""Number of such transactions in a row that make a loop."""
+LOOP_SECONDS = 0.1
+"""How long such transactions must have followed each other. So the few writes of a web request are no loop."""
 USABLE_SECONDS = 0.2
 """How long after its request a spare may be used."""
 
@@ -56,15 +57,18 @@ class KeptLease:
         self._spares: deque[_Spare] = deque()
         """The spare, if there is one. The thread that removes it has to use or release it."""
         self._committed_at = 0.0
-        self._run_length = 0
+        self._follows_since = math.inf
+        """Since when each transaction has followed a commit closely, and has met no other writer."""
 
     @property
-    def is_in_loop(self) -> bool:
-        return self._run_length >= LOOP_TRANSACTIONS
+    def may_need_spare(self) -> bool:
+        """Whether a loop has begun, or may soon begin."""
+        return self._follows_since < math.inf
 
     def take(self, lease: WriteLease) -> pb.LeaseRep | None:
         """Give a new lease the place of the spare, if there is one. Return the grant if the spare gets it in time."""
-        self._run_length = self._run_length + 1 if monotonic() < self._committed_at + GAP_SECONDS else 0
+        now = monotonic()
+        self._follows_since = min(self._follows_since, now) if now < self._committed_at + GAP_SECONDS else math.inf
         try:
             spare = self._spares.pop()
         except IndexError:
@@ -85,9 +89,9 @@ class KeptLease:
         is_alone: whether no other writer waited when the lease was granted.
         """
         if not is_alone:
-            self._run_length = 0
+            self._follows_since = math.inf
         spare = _Spare(lease.name)
-        if self.is_in_loop and not self._spares:
+        if monotonic() >= self._follows_since + LOOP_SECONDS and not self._spares:
             used = pb.LeaseReq(token=lease.token, idle_seconds=lease.idle_seconds)
             fields = {"is_spare": True, "patience_seconds": USABLE_SECONDS, "used": used}
             message = self._encode(spare.lease, pb.LEASE_ACTION_ACQUIRE, **fields)
@@ -115,6 +119,6 @@ class KeptLease:
         """Return the lease of the spare if no transaction has taken it in time. The caller has to release it."""
         with suppress(IndexError):
             if monotonic() > self._spares[0].until:
-                self._run_length = 0
+                self._follows_since = math.inf
                 return self._spares.pop().lease
         return None

@@ -99,7 +99,7 @@ class AttachedRoute(RemoteRoute):
             raise
 
     def submit_at_home(self, call: Call) -> None:
-        self.gateway.connection(self._home or self.find_home()).submit([call], forwarded=False)
+        self.gateway.connection(self._home or self.find_home()).submit([call], forwarded=False, flushes=True)
 
     def attempt_from_home(self, kind: CallKind, command: bytes, session: SessionWrite | None, deadline: float) -> Any:
         now = monotonic()

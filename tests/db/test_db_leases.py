@@ -305,8 +305,8 @@ def looping(connect: Connect) -> Iterator[Connection]:
     connection = connect()
     connection._link = DatabaseLink(connection._link.node, connection._link.name)  # as in another process
     connection._link.keeper._is_started = True
-    with patch.multiple(kept_lease, GAP_SECONDS=60.0, USABLE_SECONDS=60.0):
-        for _ in range(kept_lease.LOOP_TRANSACTIONS + 1):
+    with patch.multiple(kept_lease, GAP_SECONDS=60.0, LOOP_SECONDS=0.0, USABLE_SECONDS=60.0):
+        for _ in range(4):
             connection.execute("UPDATE t SET v = v + 1")
         yield connection
 
@@ -314,6 +314,13 @@ def looping(connect: Connect) -> Iterator[Connection]:
 def test_transaction_of_a_loop_does_not_ask_the_leader(looping: Connection) -> None:
     with patch.object(looping._link, "_wait_in_queue", side_effect=AssertionError):
         assert [rows(looping, "UPDATE t SET v = v + 1 RETURNING v") for _ in range(2)] == [[(5,)], [(6,)]]
+
+
+def test_few_commits_in_a_row_are_no_loop(connect: Connect) -> None:
+    connection = connect()
+    with patch.multiple(kept_lease, GAP_SECONDS=60.0, LOOP_SECONDS=60.0):
+        connection.executescript("UPDATE t SET v = v + 1;" * 5 + "BEGIN IMMEDIATE")
+    assert not connection._lease.is_kept
 
 
 def test_loop_does_not_overtake_a_writer_that_waits(
@@ -332,8 +339,8 @@ def test_keeper_releases_a_spare_that_no_transaction_takes(connect: Connect) -> 
     looping, other = connect(), connect(timeout=0)
     other._link = DatabaseLink(other._link.node, other._link.name)
     with patch.object(local_writers, "SPARE_SECONDS", 3600.0):
-        with patch.object(kept_lease, "GAP_SECONDS", 60.0):
-            for _ in range(kept_lease.LOOP_TRANSACTIONS + 1):
+        with patch.multiple(kept_lease, GAP_SECONDS=60.0, LOOP_SECONDS=0.0):
+            for _ in range(4):
                 looping.execute("UPDATE t SET v = v + 1")
         assert rows(other, "UPDATE t SET v = v + 1 RETURNING v") == [(5,)]
 
@@ -344,7 +351,7 @@ def test_spare_of_a_silent_process_expires_unless_it_is_used(connect: Connect, l
     with pytest.raises(Locked):
         connect(timeout=local_writers.SPARE_SECONDS + 0.3).execute("BEGIN IMMEDIATE")
     looping.commit()
-    for _ in range(kept_lease.LOOP_TRANSACTIONS + 1):
+    for _ in range(4):
         looping.execute(APPEND, ("a",))
     assert looping._link._kept._spares
     assert rows(connect(timeout=0), "UPDATE t SET v = v || 'b' RETURNING v") == [("aaaaab",)]
@@ -425,6 +432,25 @@ def test_silent_process_keeps_its_lease_for_its_idle_seconds(lone: Any, tmp_path
         holder.send_signal(signal.SIGCONT)
         holder.communicate("\n")
     assert append(lone, "") == [("holder",)]
+
+
+@pytest.mark.slow
+def test_patched_process_reports_the_use_of_its_spare_before_it_goes_on(lone: Any, tmp_path: Path) -> None:
+    program = """
+import geraft.testing.patched
+import ctypes, sys, geraft, geraft.db, geraft.structures
+store = geraft.open(sys.argv[1], geraft.structures.Structures, role="attach")
+connection = geraft.db.connect(store)
+while not (connection.execute("UPDATE t SET v = random()") and connection._lease.is_kept):
+    connection.commit()
+ctypes.PyDLL(None).write(1, b"holds\\n", 6)  # PyDLL keeps the interpreter lock, and lets no greenlet run
+ctypes.PyDLL(None).sleep(2)
+connection.commit()
+"""
+    with subprocess.Popen([sys.executable, "-c", program, tmp_path], stdout=subprocess.PIPE) as holder:
+        assert holder.stdout.readline() == b"holds\n"
+        append(lone, "next")
+    assert holder.returncode == 0
 
 
 @pytest.mark.slow

@@ -163,6 +163,9 @@ class CallStream(ABC):
         elif monotonic() > self._sweep_at:
             self._sweep()
 
+    def flush(self) -> None:  # noqa: B027  # over gRPC, a thread sends each call at once
+        """Send the submitted calls now, instead of together with later ones."""
+
     @abstractmethod
     def close(self) -> None:
         """Close the stream. Calls already sent fail as if the connection had broken. Safe in any thread."""

@@ -268,6 +268,10 @@ class FramedCallStream(CallStream):
             self._interrupted()
             raise
 
+    def flush(self) -> None:
+        if self._request_bytes_max:
+            self._send()
+
     def _send(self) -> None:
         """Send all queued calls, unless another thread is sending: that thread sends them, too."""
         waiting = self._calls
