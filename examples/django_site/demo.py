@@ -189,7 +189,6 @@ def run(directory: Path, orders: int) -> bool:
         successor = find_leader({name: at for name, at in members.items() if name != leader.name}, secret)
         customers.wait_for_further_orders(orders)
         print(f"{successor} is the new leader. Orders paused for {customers.longest_pause_seconds(killed_at):.2f} s.")
-        print("If a machine dies after it has begun a transaction, other writers wait about 4 s for their turn.")
 
         leader.start()
         leader.wait_for_page("/health/")

@@ -69,13 +69,13 @@ MUTATIONS = {
         0,
     ),
     "no confirmation of the leader": Mutation(
-        WriteLeases._confirm, "if place.is_confirmed or", "if True or", "misses an answered commit", "faults", 35
+        WriteLeases._confirm, "if place.is_confirmed or", "if True or", "misses an answered commit", "faults", 73
     ),
     "no collection by a new leader": Mutation(
         WriteLeases._has_collected, "self._leads_since + seconds", "0", "does not survive", "handovers", 25
     ),
     "release with a token is always accepted": Mutation(
-        DatabasesApp._prepare, "self._state_of(name).head.token == request[at:]", "True", "is not durable", "faults", 1
+        DatabasesApp._prepare, "self._state_of(name).head.token == request[at:]", "True", "is not durable", "faults", 31
     ),
     "no check of the base version": Mutation(
         DatabaseState.may_commit, "return is_current and", "return", "breaks the chain", "faults", 2
