@@ -1769,6 +1769,15 @@ def test_rule_14_voter_that_lost_a_term_never_votes_again() -> None:
     assert only(effects, Persist)[0].ballot == written(3, VOTING_DISABLED)
 
 
+def test_rule_21_heartbeat_before_the_first_append_leaves_the_log_to_catch_up_with() -> None:
+    """A restarted voter has elected the leader, and would otherwise be ready with an empty state."""
+    raft = make_raft([2, 2], Ballot(3))
+    step(raft, heartbeat_with_acknowledged(NO_ENTRY))
+    assert (raft.is_counted, raft.catch_up_index > raft.log.last_entry.index) == (True, True)
+    step(raft, from_peer(AppendEntries, term=3, prev=EntryId(2, 1), batches=(), commit_index=1))
+    assert raft.catch_up_index == 1
+
+
 def test_rule_14_probe_reveals_a_lost_term_too() -> None:
     """It may arrive before any heartbeat, and is then the message by which we enter the leader's term."""
     raft = make_raft([2], Ballot(2))
