@@ -1453,6 +1453,13 @@ MUTATIONS = (
         ("test_rule_21_founding_needs_every_listed_server_with_a_secret_and_else_a_majority",),
     ),
     Mutation(
+        "a voter that has acknowledged nothing has no log to catch up with",
+        "replication.py",
+        " or raft.log.last_entry.index + 1",
+        "",
+        ("test_rule_21_heartbeat_before_the_first_append_leaves_the_log_to_catch_up_with",),
+    ),
+    Mutation(
         "servers with another list count as founders",
         "founding.py",
         " if answer.cluster_id == own.list_id}",

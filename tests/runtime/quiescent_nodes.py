@@ -317,6 +317,7 @@ class World:
         # All nodes have the leader's first entry and know that it is committed.
         self.pass_until(lambda: all(node.raft.last_applied == 2 for node in self.nodes.values()))
         for node in self.nodes.values():
+            node.quiescence._readiness.check()  # as its next tick would, it reports that it is ready now
             node.forget()
 
     def clock(self) -> float:
