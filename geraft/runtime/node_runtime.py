@@ -261,6 +261,7 @@ class NodeRuntime:
             why_refused=report.why_refused,
         )
         parts.readiness.is_meant_to_vote = not spec.learner
+        transport.health.probe = lambda: parts.readiness.not_ready_reason
         pulse = WatchedHub(native_ident(), parts.stalled, self._threads, config.acceptable_pause_seconds)
         ticker = self.ticker = Ticker(
             parts.inbox,

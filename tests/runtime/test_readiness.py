@@ -5,12 +5,16 @@ from __future__ import annotations
 import http.client
 import threading
 import time
+import urllib.request
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from dataclasses import replace
 from typing import Any
 
+import grpc
 import pytest
+from grpc_health.v1 import health_pb2
+from grpc_health.v1.health_pb2_grpc import HealthStub
 
 from geraft import Config, MemoryStorage, RaftNode, to_raft_app
 from geraft.kv import KeyValueApp, put
@@ -47,7 +51,7 @@ def members(count: int) -> dict[str, str]:
 
 
 def wait_for(node: RaftNode, reason: str) -> None:
-    """Wait until the node's own route and geraft.web agree on this reason; "" for a ready node."""
+    """Wait until the node's own route, its health service and geraft.web agree on this reason; "" for a ready node."""
 
     def agree() -> bool:
         connection = http.client.HTTPConnection(*split_address(node.address), timeout=20)
@@ -55,13 +59,26 @@ def wait_for(node: RaftNode, reason: str) -> None:
         answer, expected = connection.getresponse(), 503 if reason else 200
         body = answer.read().decode()
         connection.close()
-        return answer.status == readiness(node)[0] == expected and reason in body
+        watched = node._runtime.transport.health._not_ready_reason  # what Watch streams of the health service get
+        return answer.status == readiness(node)[0] == expected and reason in body and bool(watched) == bool(reason)
 
     wait_until(f"{node.id}: {reason or 'ready'}", agree)
 
 
 def follow_n1(*nodes: RaftNode) -> None:
     wait_until("n1 leads", lambda: all(node.status().leader_id == "n1" for node in nodes))
+
+
+def test_node_that_has_answered_a_write_is_ready_before_its_next_tick(start: Start) -> None:
+    node = start("n1", Config(), bootstrap=members(1))
+    node._runtime.parts.readiness._changed = lambda reason: None  # as if no tick came
+    node._runtime.transport.health.set_not_ready_reason("the reason at the last tick")
+    node.apply(put("a", b"1"), 20)
+    with urllib.request.urlopen(f"http://{node.address}/ready", timeout=20) as answer:
+        assert answer.read() == b"yes\n"
+    with grpc.insecure_channel(node.address) as channel:
+        request = health_pb2.HealthCheckRequest(service="geraft.Raft")
+        assert HealthStub(channel).Check(request, timeout=20).status == health_pb2.HealthCheckResponse.SERVING
 
 
 @pytest.mark.parametrize("has_forwarded", [False, True])

@@ -9,7 +9,7 @@ covers one.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from grpc_health.v1 import health_pb2 as pb
@@ -50,8 +50,11 @@ class HealthService:
         self._statuses: dict[str, Any] = {OVERALL: NOT_SERVING}
         self._watches: dict[Outbox, str] = {}
         self._ended = False
-        self.reasons: dict[str, str] = {}
-        """The reason why each service is not healthy, if it is known, by service name."""
+        self.probes: dict[str, Callable[[], str]] = {}
+        """By service name: a function that returns why the service is not healthy at this moment, or "".
+
+        A check calls it, because the status that Watch streams get may be one tick old.
+        """
 
     def update(self, changes: Mapping[str, bool | None]) -> None:
         """Set the health of services. None removes a service."""
@@ -73,13 +76,15 @@ class HealthService:
 
     def serves(self, service: str) -> bool | None:
         """Whether the service is healthy; None if it is unknown."""
-        status = self._statuses.get(service)
-        return None if status is None else status == SERVING
+        status, probe = self._statuses.get(service), self.probes.get(service)
+        if status is None:
+            return None
+        return status == SERVING if probe is None or self._ended else not probe()
 
     @property
     def serves_all(self) -> bool:
         """Whether all services are healthy."""
-        return all(status == SERVING for status in list(self._statuses.values()))
+        return all(self.serves(service) is not False for service in list(self._statuses))
 
     def end(self) -> None:
         """Set all services to NOT_SERVING, and end every Watch stream after that."""
@@ -103,11 +108,11 @@ class HealthService:
         return [grpc.method_handlers_generic_handler(HEALTH_SERVICE, {"Check": check, "Watch": watch})]
 
     def _check(self, request: pb.HealthCheckRequest, context: grpc.ServicerContext) -> pb.HealthCheckResponse:
-        status = self._statuses.get(request.service)
-        if status is None:
+        serves = self.serves(request.service)
+        if serves is None:
             services = ", ".join(repr(service) for service in self._statuses)
             context.abort(grpc.StatusCode.NOT_FOUND, f"unknown service: this server has {services}")
-        return pb.HealthCheckResponse(status=status)
+        return pb.HealthCheckResponse(status=SERVING if serves else NOT_SERVING)
 
     def _watch(
         self, requests: Iterator[pb.HealthCheckRequest], context: grpc.ServicerContext
@@ -153,6 +158,9 @@ class NodeHealth:
         self._alone = alone
         self._running = False
         self._not_ready_reason = "no leader is known"
+        self.probe: Callable[[], str] = lambda: self._not_ready_reason
+        """Returns the present reason why writes can't succeed, in any thread; by default the one that was set last."""
+        health.probes[service] = lambda: self.probe() if self._running else NOT_RUNNING
         self._update()
 
     def set_running(self, running: bool) -> None:
@@ -172,12 +180,11 @@ class NodeHealth:
             self._health.end()
         else:
             self._health.update({self._service: None})
-            self._health.reasons.pop(self._service, None)
+            self._health.probes.pop(self._service, None)
 
     def _update(self) -> None:
         overall = {OVERALL: self._running} if self._alone else {}
-        reason = self._health.reasons[self._service] = self._not_ready_reason if self._running else NOT_RUNNING
-        self._health.update({**overall, self._service: not reason})
+        self._health.update({**overall, self._service: self._running and not self._not_ready_reason})
 
 
 class ReflectionService:

@@ -315,10 +315,8 @@ class HttpServer:
     def why_not(self, path: str) -> str:
         """Return the response body for a failed check: "no", followed by the reason if a node is not ready."""
         service = f"geraft.Raft{path.removeprefix(READY)}"
-        reasons = [
-            why for name, why in list(self._health.reasons.items()) if why and (path == READY or name == service)
-        ]
-        return f"no: {reasons[0]}" if reasons else "no"
+        reasons = [probe() for name, probe in list(self._health.probes.items()) if path == READY or name == service]
+        return next((f"no: {reason}" for reason in reasons if reason), "no")
 
 
 class _HttpConnection:
