@@ -508,9 +508,9 @@ def answer_heartbeat(raft: RaftState, request: Heartbeat) -> None:
     lacks_acknowledged = detect_lost_entries(raft, acknowledged)
     raft.heartbeat_term = request.term  # after the check, as other threads read both results
     if acknowledged is not None:
-        raft.is_counted = acknowledged.store_id == raft.store_id
         if raft.catch_up_term != request.term:  # if we have acknowledged nothing, an append will follow
             raft.catch_up_index = acknowledged.entry.index or raft.log.last_entry.index + 1
+        raft.is_counted = acknowledged.store_id == raft.store_id  # last, as other threads may then find us ready
     elif request.lease_seconds is None and not request.elapsed_us:
         raft.is_counted = True  # a leader of a release before 0.1.0 names no stores
     if acknowledged is None or (acknowledged.entry.term and not lacks_acknowledged):

@@ -74,8 +74,8 @@ def become_leader(raft: RaftState) -> Leadership:
     raft.clock.start_leading(raft.now)
     raft.change_role(Role.LEADER)
     follow(raft, raft.id)
-    raft.is_counted = True
     raft.catch_up_term, raft.catch_up_index = raft.term, raft.append_own(EntryKind.NOOP, (b"",))
+    raft.is_counted = True  # last, as other threads may then find us ready
     return leader
 
 

@@ -1460,6 +1460,20 @@ MUTATIONS = (
         ("test_rule_21_heartbeat_before_the_first_append_leaves_the_log_to_catch_up_with",),
     ),
     Mutation(
+        "a follower counts as confirmed before it knows what to catch up with",
+        "replication.py",
+        "    raft.heartbeat_term = request.term ",
+        "    raft.is_counted = raft.is_counted or acknowledged is not None\n    raft.heartbeat_term = request.term ",
+        ("test_rule_21_store_is_confirmed_only_after_the_index_to_catch_up_with_is_known",),
+    ),
+    Mutation(
+        "a leader counts as confirmed before it knows what to catch up with",
+        "roles.py",
+        "    raft.clock.start_leading(raft.now)\n",
+        "    raft.clock.start_leading(raft.now)\n    raft.is_counted = True\n",
+        ("test_rule_21_store_is_confirmed_only_after_the_index_to_catch_up_with_is_known",),
+    ),
+    Mutation(
         "servers with another list count as founders",
         "founding.py",
         " if answer.cluster_id == own.list_id}",

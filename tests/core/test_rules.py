@@ -1778,6 +1778,26 @@ def test_rule_21_heartbeat_before_the_first_append_leaves_the_log_to_catch_up_wi
     assert raft.catch_up_index == 1
 
 
+@pytest.mark.parametrize("leads", [False, True])
+def test_rule_21_store_is_confirmed_only_after_the_index_to_catch_up_with_is_known(leads: bool) -> None:
+    """Other threads ask whether the node is ready in the middle of a step, and a ready node stays caught up."""
+    raft = make_candidate([2, 2]) if leads else make_raft([2, 2], Ballot(3))
+    seen: list[int] = []
+
+    class Watched(type(raft)):
+        def __setattr__(self, name: str, value: object) -> None:
+            super().__setattr__(name, value)
+            if self.is_counted:
+                seen.append(self.catch_up_index)
+
+    raft.__class__ = Watched
+    if leads:
+        step(raft, from_peer(RequestVoteReply, term=3, granted=True))
+    else:
+        step(raft, heartbeat_with_acknowledged(NO_ENTRY))
+    assert set(seen) == {4}
+
+
 def test_rule_14_probe_reveals_a_lost_term_too() -> None:
     """It may arrive before any heartbeat, and is then the message by which we enter the leader's term."""
     raft = make_raft([2], Ballot(2))
