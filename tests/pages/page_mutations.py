@@ -44,6 +44,20 @@ MUTATIONS = (
         "",
         ("test_rule_25_staged_pages_belong_to_the_holder_alone",),
     ),
+    Mutation(
+        "a version is confirmed below the feature level of the queue",
+        "app.py",
+        " == TOKEN_BYTES and self.app.context.feature_level >= QUEUE_LEVEL",
+        " == TOKEN_BYTES",
+        ("test_rule_25_version_is_confirmed_only_from_the_feature_level_of_the_queue_on",),
+    ),
+    Mutation(
+        "any version is confirmed",
+        "app.py",
+        "self._state_of(name).head.token == request[at:]",
+        "True",
+        ("test_rule_25_version_is_confirmed_only_from_the_feature_level_of_the_queue_on",),
+    ),
     # Rule 26
     Mutation(
         "a page store is kept although its last commit is not in the log",

@@ -5,10 +5,10 @@ from __future__ import annotations
 from contextlib import closing
 
 import pytest
-from single_app import change_store, page, single_app, store_path
+from single_app import change_store, page, single_app, store_path, token
 
-from geraft.errors import SnapshotFailed, StorageCorrupt
-from geraft.pages.commands import LEASE_SECONDS, Kind
+from geraft.errors import Refused, SnapshotFailed, StorageCorrupt
+from geraft.pages.commands import LEASE_SECONDS, QUEUE_LEVEL, Kind
 from geraft.pages.deltas import encode_difference, encode_whole
 from geraft.pages.reader import PageReader
 
@@ -59,6 +59,16 @@ def test_rule_25_staged_pages_belong_to_the_holder_alone() -> None:
         assert node.pages == {1: page("a")}
         assert node.commit("h", 1, "a", b"", staged=1)
         assert node.pages == {1: page("h")}
+
+
+def test_rule_25_version_is_confirmed_only_from_the_feature_level_of_the_queue_on() -> None:
+    """A member of 0.3.0 refuses such an entry, so all members must refuse it below that level."""
+    with single_app() as node:
+        node.commit_in_turn("ab")
+        with pytest.raises(Refused, match="this is no command of a database: its body does not fit its kind"):
+            node.write(Kind.RELEASE, "s", token("b"))
+        node.app.feature_level_raised(QUEUE_LEVEL)
+        assert [node.write(Kind.RELEASE, "s", token(base)).is_accepted for base in "ab"] == [False, True]
 
 
 # 26: a page store is kept only if this log leads to it
