@@ -5,7 +5,7 @@ not see, describe the steps that a reader takes by hand:
 
 <!-- terminals: n1 n2 -->   the commands of the next block are servers, each in a terminal with one of these names
 <!-- ctrl-c: n1 n2 -->      press Ctrl-C in these terminals, and wait until their servers have ended
-<!-- kill: n1 -->           end all processes of these terminals with SIGKILL
+<!-- kill: n1 -->           end all processes of these terminals, and the nodes that they have spawned, with SIGKILL
 <!-- run: COMMAND -->       run a command that only the test needs, such as a wait
 <!-- output varies -->      the commands of the next block must succeed, and print the first word of their output
 """
@@ -45,6 +45,10 @@ PREAMBLE = r"""
 set -m                                   # each server has a process group, as in a terminal
 curl() { command curl -sSf --max-time 100 --retry 200 --retry-delay 1 --retry-all-errors --retry-max-time 200 "$@"; }
 signal() { sent=$1; shift; for pid; do kill -$sent -- -$pid || return; done; wait "$@"; return 0; }
+is_spawned() { grep -qsa node_process /proc/$1/cmdline; }
+spawned() { for name; do node=$(head -n 1 $name/log.db.lock) && is_spawned $node && echo $node; done; }
+nodes_end() { while [ "$(spawned "$@")" ]; do sleep 0.1; done; }
+kill_nodes() { for node in $(spawned "$@"); do kill -KILL $node; done; nodes_end "$@"; }
 again() { for turn in 1 2 3 4 5; do all=$(command "$@") && echo "$all" && return; sleep 2; done; return 1; }
 flask() { case "$*" in *" geraft "*) again flask "$@";; *) command flask "$@";; esac; }
 python() { case "$*" in *" geraft "*) again python "$@";; *) command python "$@";; esac; }
@@ -100,6 +104,8 @@ def steps_of(page: str) -> list[Step]:
         elif mark:
             pids = " ".join(f"$pid_of_{name}" for name in words.split())
             steps.append(Step(f"signal {'KILL' if mark == 'kill' else 'INT'} {pids}"))
+            if mark == "kill":  # a spawned node has a session of its own, and would outlive its lost machine
+                steps.append(Step(f"kill_nodes {words}"))
         else:
             typed = [part.partition("\n")[::2] for part in block.removeprefix("$ ").split("\n$ ")]
             if terminals:
