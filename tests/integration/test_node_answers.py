@@ -332,6 +332,9 @@ def test_calls_without_a_quorum_report_how_many_voters_answer() -> None:
 def test_callers_of_a_removed_leader_get_answers_as_soon_as_leadership_is_transferred() -> None:
     with running(config=PATIENT) as nodes:
         leader, others = nodes.roles()
+        # A heartbeat from before the cluster's birth may still wait for its connection. After the removal it would be
+        # refused, and the transfer would end only by its timeout.
+        wait_until("heartbeats reach the followers", lambda: not any(node.status().not_ready_reason for node in others))
         raised: list[BaseException] = []
 
         def write() -> None:
