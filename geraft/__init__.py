@@ -10,6 +10,7 @@ if TYPE_CHECKING:
     from geraft import plugins as plugins
     from geraft import signals as signals
     from geraft.app import DiskRaftApp, LogTime, MakeSnapshot, RaftApp
+    from geraft.backups.settings import ContinuousBackup
     from geraft.calls.requests import Consistency
     from geraft.client import Client
     from geraft.common.versions import __version__ as __version__
@@ -42,6 +43,7 @@ __all__ = [
     "ClusterInfo",
     "Config",
     "Consistency",
+    "ContinuousBackup",
     "DiskRaftApp",
     "FileRepository",
     "FileStorage",
@@ -83,6 +85,7 @@ if not TYPE_CHECKING:
         globals(),
         {
             "geraft.app": ["DiskRaftApp", "LogTime", "MakeSnapshot", "RaftApp"],
+            "geraft.backups.settings": ["ContinuousBackup"],
             "geraft.client": ["Client"],
             "geraft.config": ["Config"],
             "geraft.core.membership": ["Member"],

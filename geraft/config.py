@@ -213,6 +213,11 @@ class Config:
 
     A write that takes longer counts as failed: the node gives up leadership and stops.
     """
+    disk_reserve_bytes: int = _tunable(0, may_be_zero=True)
+    """Free space on the node's disk below which writes that add data raise DiskFull.
+
+    With 0 it is a tenth of the disk, from 64 to 256 MiB, but at most a third of the disk.
+    """
     stop_timeout_seconds: float = _tunable(10.0)
     """Longest duration of stop(), including the transfer of leadership."""
     read_threads: int = _fixed(4)

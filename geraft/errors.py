@@ -44,6 +44,11 @@ class MemberTooOld(ProposalDropped):
     member. Upgrade it, then try again."""
 
 
+class DiskFull(NothingHappened):
+    """The leader did not append the command, because the disks of the cluster have too little free space. Delete data,
+    or add space."""
+
+
 class NodeFull(NothingHappened):
     """The node is at its limit of concurrent callers. Call another member, which forwards the call to the leader."""
 

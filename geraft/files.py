@@ -17,7 +17,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from operator import call
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from geraft.common.platform import FSYNC_REACHES_DISK, sync_file
 
@@ -212,6 +212,41 @@ def lengthen(path: str, more_bytes: int, bytes_max: int) -> None:
                 raise
     finally:
         close_now(descriptor)
+
+
+RESERVE_BYTES_MIN, RESERVE_BYTES_MAX = 64 * 2**20, 256 * 2**20
+
+
+class DiskSpace(NamedTuple):
+    """The free space of a file system, and the part of it that new data must leave. Both are 0 if they are unknown."""
+
+    free_bytes: int = 0
+    reserve_bytes: int = 0
+
+    @property
+    def is_low(self) -> bool:
+        return self.free_bytes < self.reserve_bytes
+
+    def has_room(self, size_bytes: int, *, frees_more: bool = False) -> bool:
+        """Return whether a temporary file or a snapshot may take this much now.
+
+        frees_more: whether the work is sure to free more space than that at once.
+        """
+        return not self.reserve_bytes or self.free_bytes - size_bytes >= self.reserve_bytes // (16 if frees_more else 3)
+
+    def __str__(self) -> str:
+        return f"{self.free_bytes / 1e6:.0f} MB are free, and the reserve is {self.reserve_bytes / 1e6:.0f} MB"
+
+
+def disk_space(path: str, reserve_bytes: int = 0) -> DiskSpace:
+    """Measure the file system of the path. The default reserve is a tenth of its size, within limits. Raises
+    OSError."""
+    found = os.statvfs(path)
+    if not found.f_blocks:  # some file systems do not report their size
+        return DiskSpace()
+    size_bytes = found.f_blocks * found.f_frsize
+    default_bytes = min(max(size_bytes // 10, RESERVE_BYTES_MIN), RESERVE_BYTES_MAX, size_bytes // 3)
+    return DiskSpace(found.f_bavail * found.f_frsize, reserve_bytes or default_bytes)
 
 
 def write_all(descriptor: int, pieces: list[bytes], offset: int) -> None:

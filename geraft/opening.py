@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any, Literal, TypeVar, overload
 
 from geraft.app import AppHandle, RaftApp, handle_class
+from geraft.backups.settings import ContinuousBackup
 from geraft.config import Config
 from geraft.errors import ConfigError
 from geraft.names import check_id, checked_addresses, checked_members, is_loopback, join_address, split_address
@@ -51,6 +52,7 @@ def open(
     any_port: bool = False,
     role: Literal["", "own", "attach", "spawn"] = "",
     timeout_seconds: float = 30.0,
+    backup: ContinuousBackup | str | None = None,
 ) -> Object: ...
 @overload
 def open(
@@ -69,6 +71,7 @@ def open(
     any_port: bool = False,
     role: Literal["", "own", "attach", "spawn"] = "",
     timeout_seconds: float = 30.0,
+    backup: ContinuousBackup | str | None = None,
 ) -> Handle: ...
 @overload
 def open(
@@ -87,6 +90,7 @@ def open(
     any_port: bool = False,
     role: Literal["", "own", "attach", "spawn"] = "",
     timeout_seconds: float = 30.0,
+    backup: ContinuousBackup | str | None = None,
 ) -> OpenedNode: ...
 def open(
     directory: str | os.PathLike[str],
@@ -104,6 +108,7 @@ def open(
     any_port: bool = False,
     role: Literal["", "own", "attach", "spawn"] = "",
     timeout_seconds: float = 30.0,
+    backup: ContinuousBackup | str | None = None,
 ) -> Any:
     """Open the directory of a node, and create it if necessary: run the node, or attach to the process that does.
 
@@ -130,6 +135,7 @@ def open(
     role: "own" insists on running the node, and raises StorageLocked if another process runs it. "attach" never runs
     the node. "spawn" starts a process for the node instead of running it (docs/web.md); that process must be able to
     import the app.
+    backup: the URL or the settings of a continuous backup (docs/recovery.md). Pass the same on all machines.
 
     Blocks until the node runs here or the process that runs it is found. Does not wait for a leader. Raises the errors
     of RaftNode and RaftNode.start.
@@ -161,6 +167,9 @@ def open(
 
     if not isinstance(config, Config | None):
         raise ConfigError(f"config must be a geraft.Config, not {config!r}")
+    if backup is not None:
+        backup = backup if isinstance(backup, ContinuousBackup) else ContinuousBackup(backup)
+        backup.check()
     if id == "":
         id = own_id(directory, members, advertise or listen)
     tls = credentials_from(tls, secret, id)
@@ -180,7 +189,7 @@ def open(
             "advertise": advertise,
         }
         options = {"config": config, "secret": "", "tls": tls, "insecure": insecure, "any_port": any_port}
-        start = partial(open, directory, app, **places, **options, timeout_seconds=timeout_seconds)
+        start = partial(open, directory, app, **places, **options, timeout_seconds=timeout_seconds, backup=backup)
         launcher = Launcher(storage_in(directory), start, partial(_preparations, app))
     node = OpenedNode(
         lambda: storage_in(directory),
@@ -195,6 +204,7 @@ def open(
         app=f"object {apps.kind._geraft_name}" if apps.kind is not None else "",
         abilities=partial(abilities_of, apps.kind),
         launcher=launcher,
+        backup=backup,
     ).start()
     if launcher is not None:
         observers.add(node)

@@ -14,6 +14,7 @@ from typing import NoReturn
 from geraft.app import LogTime, MakeSnapshot, RaftApp
 from geraft.common.logs import Logger
 from geraft.errors import ConfigError, Refused
+from geraft.replicated.space_needs import CHANGES, SpaceNeed
 from geraft.storage.snapshot_repositories import (
     CHUNK_BYTES,
     MAGIC,
@@ -221,6 +222,10 @@ class _SimpleAppAdapter(RaftApp):
     def _geraft_way_out(self) -> str:
         explain: Callable[[], str] | None = getattr(self.app, "_geraft_way_out", None)
         return "" if explain is None else explain()
+
+    def _geraft_space_need(self, command: bytes) -> SpaceNeed:
+        judge: Callable[[bytes], SpaceNeed] | None = getattr(self.app, "_geraft_space_need", None)
+        return CHANGES if judge is None else judge(command)
 
     def _geraft_prepare_snapshot(self) -> bool:
         prepare: Callable[[], bool] | None = getattr(self.app, "_geraft_prepare_snapshot", None)

@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping, Sized
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
+from geraft.backups.settings import KEEP_DAYS, ContinuousBackup
 from geraft.config import Config, typed, typed_number, typed_path
 from geraft.errors import ConfigError, NodeStopped
 from geraft.names import checked_addresses, checked_members
@@ -98,6 +99,7 @@ class Site:
     role: str = ""
     timeout_seconds: float = 30.0
     setting_format: str = "GERAFT_{}"
+    backup: ContinuousBackup | None = None
 
     @property
     def is_alone(self) -> bool:
@@ -192,6 +194,7 @@ class Site:
             config=self.config,
             role=self.role,
             timeout_seconds=self.timeout_seconds,
+            backup=self.backup,
         )
 
     def seeds(self) -> tuple[str, ...]:
@@ -255,6 +258,9 @@ class SiteSettings(NamedTuple):
     exactly_once: bool = False
     site: str = ""
     setting_format: str = "GERAFT_{}"
+    backup_url: str = ""
+    backup_key_file: str = ""
+    backup_keep_days: float = KEEP_DAYS
 
     @classmethod
     def read(cls, values: Mapping[str, Any], setting_format: str = "GERAFT_{}") -> SiteSettings:
@@ -286,8 +292,11 @@ class SiteSettings(NamedTuple):
 
         app: the class or factory of the replicated object that the node runs.
         """
-        names = set(self._fields) - {"open_timeout_seconds", "timeout_seconds", "consistency", "exactly_once", "site"}
-        return Site(app=app, timeout_seconds=self.open_timeout_seconds, **{name: getattr(self, name) for name in names})
+        shared = {name: getattr(self, name) for name in self._fields if name in Site.__dataclass_fields__}
+        backup = (
+            ContinuousBackup(self.backup_url, self.backup_key_file, self.backup_keep_days) if self.backup_url else None
+        )
+        return Site(**shared | {"app": app, "timeout_seconds": self.open_timeout_seconds, "backup": backup})
 
 
 def read_setting(name: str, value: Any) -> Any:
@@ -426,8 +435,11 @@ _READERS: dict[str, Callable[[Any], Any]] = {
     "CONSISTENCY": _one_of("linearizable", PER_REQUEST, "lease", "stale", OWN_WRITES),
     "EXACTLY_ONCE": _boolean,
     "SITE": _text,
+    "BACKUP_URL": lambda value: ContinuousBackup(value).url,
+    "BACKUP_KEY_FILE": _path,
+    "BACKUP_KEEP_DAYS": lambda value: ContinuousBackup("/", keep_days=_number("", value)).keep_days,
 }
-_UNTRIMMED = ("DIRECTORY", "TLS_DIR", "ID", "SITE", "SECRET")
+_UNTRIMMED = ("DIRECTORY", "TLS_DIR", "ID", "SITE", "SECRET", "BACKUP_KEY_FILE")
 """Settings whose text keeps its quotes and spaces, because it is checked elsewhere or names stored data."""
 SETTING_NAMES = tuple(_READERS)
 """The names of the settings that all frameworks share."""

@@ -46,6 +46,19 @@ MAY_IMPORT: dict[str, set[str]] = {
     "replicated.state_hash": {"replicated.layered_dict"},
     "replicated.costly_commands": set(),
     "replicated.user_class": set(),
+    "replicated.space_needs": set(),
+    "backups": {
+        "backups",
+        "client",
+        "core.entries",
+        "feeds",
+        "files",
+        "security",
+        "storage.snapshot_repositories",
+        *PLAIN,
+    },
+    "backups.settings": {"errors", "security.at_rest"},
+    "pages.space_use": {"objects.history", "pages", "replicated.space_needs"},
     "replicated.unknown_commands": {"common.logs", "errors"},
     "threads.per_process": {"threads"},
     "calls.fresh_reads": {"calls.requests", "errors", "threads"},
@@ -77,6 +90,7 @@ MAY_IMPORT: dict[str, set[str]] = {
         "core.admission",
         "core.standing",
         "feeds.items",
+        "feeds.marks",
         "files",
         "replicated.applied_time",
         "rights",
@@ -94,6 +108,8 @@ MAY_IMPORT: dict[str, set[str]] = {
         "common.versions",
         "core",
         "feeds",
+        "files",
+        "replicated.space_needs",
         "replicated.app_files",
         "replicated.applied_time",
         "replicated.cluster_state",
@@ -114,7 +130,7 @@ MAY_IMPORT: dict[str, set[str]] = {
         "watches.topics",
         *PLAIN,
     },
-    "simple": {"app", "common.logs", "errors", "storage.snapshot_repositories"},
+    "simple": {"app", "common.logs", "errors", "replicated.space_needs", "storage.snapshot_repositories"},
     "client": {
         "app",
         "calls",
@@ -135,6 +151,7 @@ MAY_IMPORT: dict[str, set[str]] = {
     "recovery": {"core.entries", "core.membership", "errors", "names", "replicated.sessions", "storage.base"},
     "node": {
         "app",
+        "backups",
         "calls",
         "client",
         "client.retry",
@@ -169,6 +186,7 @@ MAY_IMPORT: dict[str, set[str]] = {
         "files",
         "node",
         "objects",
+        "replicated.space_needs",
         "replicated.state_hash",
         "replicated.costly_commands",
         "replicated.unknown_commands",
@@ -193,7 +211,7 @@ MAY_IMPORT: dict[str, set[str]] = {
     },
     "pages.app": {
         *("app", "errors", "names", "objects.app", "pages", "runtime.loop.lease_handler", "runtime.reports.status"),
-        *("simple", "watches.notifications"),
+        *("replicated.space_needs", "simple", "watches.notifications"),
     },
     "pages.leases": {"calls.requests", "core", "errors", "names", "pages", "pb", "runtime", "threads"},
     "db": {
@@ -251,9 +269,19 @@ MAY_IMPORT: dict[str, set[str]] = {
     },
     "opening": {
         *("app", "node", "objects", "plugins", "security", "simple", "storage", "threads.native"),
-        *("transport.serving.listening_sockets", *PLAIN),
+        *("backups.settings", "transport.serving.listening_sockets", *PLAIN),
     },
-    "sites": {"client", "config", "errors", "names", "node", "opening", "security", "storage.store_lock"},
+    "sites": {
+        "backups.settings",
+        "client",
+        "config",
+        "errors",
+        "names",
+        "node",
+        "opening",
+        "security",
+        "storage.store_lock",
+    },
     "webhook": {
         "common.logs",
         "errors",
@@ -276,6 +304,7 @@ MAY_IMPORT: dict[str, set[str]] = {
         "pb",
         "replicated.background_work",
         "replicated.layered_dict",
+        "replicated.space_needs",
         "replicated.state_hash",
         "replicated.unknown_commands",
         "rights",
@@ -548,7 +577,7 @@ def test_code_on_native_threads_uses_nothing_that_gevent_patches() -> None:
         "geraft.structures.queueing.queue_groups",
     )
     never_there += ("geraft.webhook", "geraft.structures.queueing.workers")  # run on threads of the application
-    never_there += ("geraft.doctor",)  # a command of its own
+    never_there += ("geraft.doctor", "geraft.backups.saver")  # run in a process of their own
     never_there += ("geraft.threads.native",)  # reads a flag at the end of the interpreter, and takes no lock
     users = {module for module, path in modules().items() if patched.search(path.read_text())}
     # These modules return futures of gRPC, on the only hub that gRPC has in such a process.

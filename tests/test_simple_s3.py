@@ -5,13 +5,13 @@ from __future__ import annotations
 import random
 from collections.abc import Iterator
 from datetime import UTC, datetime
-from pathlib import Path
 
 import pytest
 
 from geraft import FsspecRepository
 from geraft.admin.command import Failed
-from geraft.cli.backup_files import BackupDirectory, fetched_backup
+from geraft.backups.location import BackupDirectory
+from geraft.cli.backup_files import fetched_backup
 from geraft.errors import StorageCorrupt, StorageFailed
 
 
@@ -65,14 +65,13 @@ def test_snapshots_are_objects_of_a_bucket(url: str) -> None:
 
 
 @pytest.mark.slow
-def test_backups_are_objects_of_a_bucket(url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_backups_are_objects_of_a_bucket(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("AWS_ENDPOINT_URL", url)
     place = BackupDirectory("s3://snapshots/backups/")
     assert place.names(datetime.now(UTC)) == []
     days = [datetime(2025, 12, day, 18, tzinfo=UTC) for day in (22, 23, 24)]
     for day in days:
-        (tmp_path / "backup").write_text(str(day))
-        assert place.put(tmp_path / "backup", day, day.day).startswith("s3://snapshots/backups/2025-12-")
+        assert place.put([str(day).encode()], day, day.day).startswith("s3://snapshots/backups/2025-12-")
     assert [name[:10] for name in place.keep(2, days[2])] == ["2025-12-22"]
     for source, at, expected in (
         ("s3://snapshots/backups", None, days[2]),

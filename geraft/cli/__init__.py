@@ -8,9 +8,10 @@ doctor          prints what geraft.doctor finds
 secret          prints a new secret
 access, certs   rules for clients, certificates and tokens
 backup, restore, backup_files   backups of a running cluster, and new clusters from them
+history, earlier_database       the state of an earlier moment, for restore and db export --at
 log, replay, recover            the log store of a stopped node
 data, kv, feed  data of a cluster
-db              import and export of databases
+db              import, export and deletion of databases
 demo, bench, check_app, simulate, chaos     trials and tests
 plugins         packages that add something to geraft
 
@@ -140,6 +141,10 @@ def run_for_site(site: Site, arguments: Sequence[str], **options: Any) -> None:
         defaults["restore"] |= {"data_dir": site.directory, "node_id": site.node_id, "voters": voters}
         defaults["replay"]["place"] = defaults["doctor"]["directory"] = site.directory
         defaults |= {"recover": {"data_dir": site.directory}, "log": {"dump": {"place": site.directory}}}
+    if site.backup is not None:
+        key = {"key_file": site.backup.key_file} if site.backup.key_file else {}
+        defaults |= {"backup": key, "db": {"export": key}}
+        defaults["restore"] |= {"source": site.backup.url, **key}
     if site.role == "spawn" and site.directory and set(arguments[:1]) & {"restore", "recover", "log", "replay"}:
         from geraft.node.spawning import wait_until_unused_process_ends
         from geraft.opening import storage_in

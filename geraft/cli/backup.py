@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import os
 import secrets
-import tempfile
 import time
-from collections.abc import Callable
-from functools import partial
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import click
@@ -21,7 +19,9 @@ from geraft.admin.command import (
     make_timeout_option,
     one_line,
 )
-from geraft.cli.backup_files import BackupDirectory, encrypt_backup, key_option
+from geraft.backups.location import BackupDirectory
+from geraft.backups.settings import KEEP_DAYS, ContinuousBackup
+from geraft.cli.backup_files import encrypt_backup, key_option
 from geraft.client.backups import LEADER_SECONDS, Backup
 from geraft.errors import GeraftError, NotLeader
 from geraft.files import new_file
@@ -59,6 +59,16 @@ from geraft.storage.node_files import check_no_node_file
     metavar="SECONDS",
     help="Make a backup at this interval until interrupted. A failure is reported, and the next backup follows.",
 )
+@click.option(
+    "--follow", is_flag=True, help="Save each write within seconds, and daily full backups, until interrupted."
+)
+@click.option(
+    "--keep-days",
+    type=float,
+    default=None,
+    metavar="DAYS",
+    help=f"With --follow: for how long each moment can be restored.  [default: {KEEP_DAYS:g}]",
+)
 def backup(
     destination: str,
     seeds: tuple[str, ...],
@@ -70,6 +80,8 @@ def backup(
     force: bool,
     keep: int | None,
     interval_seconds: float | None,
+    follow: bool,
+    keep_days: float | None,
 ) -> None:
     """Write the state of a running cluster to FILE, or to a new file below URL.
 
@@ -85,6 +97,9 @@ def backup(
     Example
       geraft backup monday.geraft --seeds 127.0.0.1:7001,127.0.0.1:7002
     \b
+    Example: a continuous backup, from which each moment of the last week can be restored
+      geraft backup s3://bucket/backups --follow --seeds 127.0.0.1:7001,127.0.0.1:7002
+    \b
     Example: hourly backups, kept for two days
       geraft backup s3://bucket/backups --every 3600 --keep 48 --seeds 127.0.0.1:7001,127.0.0.1:7002
     \b
@@ -96,8 +111,18 @@ def backup(
         raise click.UsageError("--if-leader needs --node HOST:PORT")
     next(encrypt_backup(iter(()), key_file), b"")  # raises for an invalid key before the cluster creates a snapshot
 
-    def write(path: str) -> Backup | None:
-        """Write the backup to the path. Return None if --if-leader is given and the node is not the leader."""
+    if follow:
+        if address or keep or interval_seconds or force:
+            raise click.UsageError("--follow excludes --node, --keep, --every and --force")
+        url = destination if "://" in destination else os.path.abspath(destination)
+        return _follow(
+            ContinuousBackup(url, str(key_file or ""), KEEP_DAYS if keep_days is None else keep_days), seeds, group
+        )
+    if keep_days is not None:
+        raise click.UsageError("--keep-days needs --follow")
+
+    def save(write: Callable[[Backup, Iterator[bytes]], str]) -> Backup | None:
+        """Pass the backup to `write`, which returns its name. Return None if --if-leader prevents it."""
         with client_of(seeds if address is None else (address,), LEADER_SECONDS, group) as client:
             try:
                 made = client.backup(address or "", timeout_seconds, only_leader=if_leader)
@@ -106,11 +131,19 @@ def backup(
                     raise
                 click.echo(f"{address} is not the leader: nothing to do")
                 return None
-            temporary = f"{path}.{secrets.token_hex(8)}.temporary"
-            with new_file(path, temporary) as descriptor, os.fdopen(descriptor, "wb", closefd=False) as out:
-                for piece in encrypt_backup(made.pieces, key_file):
-                    out.write(piece)
+            click.echo(f"{write(made, encrypt_backup(made.pieces, key_file))}: {_describe(made)}")
         return made
+
+    def write_file(_: Backup, pieces: Iterator[bytes]) -> str:
+        temporary = f"{path}.{secrets.token_hex(8)}.temporary"
+        with new_file(path, temporary) as descriptor, os.fdopen(descriptor, "wb", closefd=False) as out:
+            out.writelines(pieces)
+        return destination
+
+    def put() -> None:
+        made = save(lambda made, pieces: place.put(pieces, made.written_at, made.last_index))
+        if made is not None and keep is not None and (deleted := place.keep(keep, made.written_at)):
+            click.echo(f"{place.url}: deleted {', '.join(deleted)}")
 
     if "://" not in destination:
         if keep is not None or interval_seconds is not None:
@@ -126,10 +159,9 @@ def backup(
         check_no_node_file(path)
         if os.path.lexists(path) and not force:
             raise Failed(f"{destination} exists: choose another name, or replace it with --force")
-        if made := write(path):
-            click.echo(f"{destination}: {_describe(made)}")
+        save(write_file)
         return
-    put = partial(_put, BackupDirectory(destination), write, keep)
+    place = BackupDirectory(destination)
     if interval_seconds is None:
         return put()
     while True:
@@ -140,15 +172,11 @@ def backup(
         time.sleep(interval_seconds)
 
 
-def _put(place: BackupDirectory, write: Callable[[str], Backup | None], keep: int | None) -> None:
-    with tempfile.TemporaryDirectory(prefix="geraft-backup-") as directory:
-        file = Path(directory) / "backup"
-        made = write(str(file))
-        if made is None:
-            return
-        click.echo(f"{place.put(file, made.written_at, made.last_index)}: {_describe(made)}")
-    if keep is not None and (deleted := place.keep(keep, made.written_at)):
-        click.echo(f"{place.url}: deleted {', '.join(deleted)}")
+def _follow(settings: ContinuousBackup, seeds: tuple[str, ...], group: str) -> None:
+    from geraft.backups.saver import Saver
+
+    with client_of(seeds, LEADER_SECONDS, group) as client:
+        Saver(client, settings, click.echo, lambda line: click.echo(f"geraft: {one_line(line)}", err=True)).run()
 
 
 def _describe(made: Backup) -> str:

@@ -1,105 +1,27 @@
-"""Files of `geraft backup`: verification, encryption, and directories of backups below a URL."""
+"""Files of `geraft backup`: finding, verification and encryption."""
 
 from __future__ import annotations
 
 import contextlib
 import os
-import re
 import tempfile
 from collections.abc import Iterator
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from pathlib import Path
 from zlib import crc32
 
 import click
 
-from geraft.admin.command import Failed, Verb, one_line
-from geraft.client.backups import HEAD, MAGIC
-from geraft.files import make_directory, make_private, sync
+from geraft.admin.command import Failed, Verb
+from geraft.backups.location import NAME, BackupDirectory, time_in
+from geraft.client.backups import HEAD, MAGIC, SEALED
 from geraft.pb import geraft_pb2 as pb
 
 CHUNK_BYTES = 1024 * 1024
 BACKUP_INDEX_MAX = 1 << 56
 """Highest log index that is accepted in a backup. No real cluster reaches it."""
-SEALED = "backup"
 SEALED_MAGIC = b"geraft encrypted 1\n"
 """First bytes of an encrypted file. Copied from geraft.security.at_rest, because that module takes long to import."""
-NAME = re.compile(r"(\d{4}-\d\d-\d\dT\d\d-\d\d-\d\d\.\d{6}Z)-(\d+)\.geraft")
-NAMED_TIME = "%Y-%m-%dT%H-%M-%S.%fZ"
-CLOCK_TOLERANCE = timedelta(hours=1)
-"""Largest difference between two clocks that both count as correct."""
-
-
-class BackupDirectory:
-    """Backups below an fsspec URL, each named after the time of its last write. File system errors raise Failed."""
-
-    def __init__(self, url: str) -> None:
-        from geraft.simple import file_system_at, is_local_file_system
-
-        self.url = url.rstrip("/")
-        self._files, root = file_system_at(url)
-        self._root = root.rstrip("/")
-        self._is_local = is_local_file_system(self._files)
-
-    def put(self, file: Path, at: datetime, last_index: int) -> str:
-        """Upload a backup and return its URL. The file gets its name once it is complete."""
-        name = f"{at:{NAMED_TIME}}-{last_index}.geraft"
-        path = f"{self._root}/{name}"
-        with self._explaining_errors("written"):
-            if self._is_local:
-                make_directory(self._root)
-            self._files.makedirs(self._root, exist_ok=True)
-            try:
-                if self._is_local:
-                    make_private(f"{path}.temporary")
-                self._files.put_file(str(file), f"{path}.temporary")
-                if os.path.isfile(f"{path}.temporary"):
-                    sync(f"{path}.temporary")
-                self._files.mv(f"{path}.temporary", path)
-            except BaseException:
-                with contextlib.suppress(Exception):
-                    self._files.rm_file(f"{path}.temporary")
-                raise
-        return f"{self.url}/{name}"
-
-    def names(self, now: datetime) -> list[str]:
-        """Return the names of all backups, the oldest first.
-
-        Backups with a time in the future count as the oldest: the clocks were wrong when they were written, and they
-        must not displace later backups.
-        """
-        with self._explaining_errors("listed"):
-            self._files.invalidate_cache()
-            try:
-                paths = self._files.ls(self._root, detail=False)
-            except FileNotFoundError:
-                return []
-        found = [match for path in paths if (match := NAME.fullmatch(path.rpartition("/")[2]))]
-        latest = f"{now + CLOCK_TOLERANCE:{NAMED_TIME}}"
-        return [match[0] for match in sorted(found, key=lambda match: (match[1] <= latest, match[1], int(match[2])))]
-
-    def keep(self, count: int, now: datetime) -> list[str]:
-        """Keep the newest `count` backups, delete the others, and return the names of the deleted ones.
-
-        now: the time of the latest backup. Backups with a time in the future count as the oldest, as in names().
-        """
-        deleted = self.names(now)[:-count]
-        with self._explaining_errors("cleaned up"):
-            for name in deleted:
-                self._files.rm_file(f"{self._root}/{name}")
-        return deleted
-
-    def fetch(self, name: str, file: Path) -> None:
-        with self._explaining_errors("read"):
-            self._files.get_file(f"{self._root}/{name}", str(file))
-
-    @contextlib.contextmanager
-    def _explaining_errors(self, action: str) -> Iterator[None]:
-        """Convert any exception to Failed, because each fsspec file system has its own exception types."""
-        try:
-            yield
-        except Exception as error:
-            raise Failed(f"{self.url} can't be {action}: {one_line(error) or type(error).__name__}") from error
 
 
 def key_option(verb: Verb) -> Verb:
@@ -155,15 +77,12 @@ def decrypted_backup(file: Path, key_file: Path | None) -> Iterator[Path]:
 def fetched_backup(source: str, at: datetime | None) -> Iterator[Path]:
     """Yield the path of a local file that holds the backup. Raises Failed.
 
-    source: a file, the URL of a backup, or the URL of a directory of backups. From a directory, the newest is taken.
+    source: a file, the URL of a backup, or a directory of backups or its URL. From a directory, the newest is taken.
     at: if given, backups later than this time are ignored.
     """
-    if "://" not in source:
+    if "://" not in source and not os.path.isdir(source):
         if not os.path.exists(source):
             raise Failed(f"there is no file {source}")
-        if os.path.isdir(source):
-            newest = f"file://{os.path.abspath(source)}"
-            raise Failed(f"{source} is a directory: name a file in it, or use {newest} for the newest of its backups")
         yield Path(source)
         return
     above, _, name = source.rpartition("/")
@@ -173,9 +92,9 @@ def fetched_backup(source: str, at: datetime | None) -> Iterator[Path]:
         place = BackupDirectory(source)
         names = place.names(datetime.now(UTC))
         if at is not None:
-            names = [name for name in names if datetime.strptime(name[:27], NAMED_TIME).replace(tzinfo=UTC) <= at]
+            names = [name for name in names if time_in(name) <= at]
         if not names:
-            raise Failed(f"{source} has no backup{f' of {at} or before' if at else ''}")
+            raise Failed(f"{source} has no backup{f' of {at.astimezone()} or before' if at else ''}")
         name = names[-1]
     with tempfile.TemporaryDirectory(prefix="geraft-restore-") as directory:
         file = Path(directory) / name

@@ -1,4 +1,4 @@
-"""geraft db: imports and exports databases of geraft.db, through the directory of a node on this machine."""
+"""geraft db: imports, exports and drops databases of geraft.db, through the directory of a node on this machine."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
+from datetime import datetime
 from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
@@ -29,6 +30,8 @@ from geraft.admin.command import (
     one_line,
     tls_option,
 )
+from geraft.cli.backup_files import key_option
+from geraft.cli.history import TimestampParam, moment_in_backup, moment_in_node
 from geraft.cli.log import open_log_store, read_batches
 
 if TYPE_CHECKING:
@@ -40,9 +43,9 @@ if TYPE_CHECKING:
 
 @click.group(cls=VerbGroup)
 def db() -> None:
-    """Import and export databases of geraft.db as plain SQLite files.
+    """Import and export databases of geraft.db as plain SQLite files, and drop them.
 
-    Both commands need the extra db. With --app, a command runs the node itself, with default settings, until the
+    All commands need the extra db. With --app, a command runs the node itself, with default settings, until the
     command ends. It refuses a class other than that of the node's snapshot or log.
 
     \b
@@ -51,10 +54,14 @@ def db() -> None:
     """
 
 
-def _database_options(verb: Verb) -> Verb:
-    """Add the options that name a database and the node through which it is reached."""
+_name_option = click.option(
+    "--name", type=TextParam(), default="default", show_default=True, help="Name of the database."
+)
+
+
+def _node_options(verb: Verb) -> Verb:
+    """Add the options that name the node through which a database is reached."""
     options = [
-        click.option("--name", type=TextParam(), default="default", show_default=True, help="Name of the database."),
         click.option(
             "--data-dir",
             type=click.Path(exists=True, file_okay=False, path_type=Path),
@@ -78,7 +85,8 @@ def _database_options(verb: Verb) -> Verb:
 
 @db.command("import")
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
-@_database_options
+@_name_option
+@_node_options
 @click.option("--replace", "replaces", is_flag=True, help="Replace a database that has tables.")
 @click.option("--rewrite-decimals", is_flag=True, help="Correct decimals that an older SQLite has rounded differently.")
 def import_(
@@ -121,9 +129,18 @@ def import_(
 
 @db.command()
 @click.argument("file", type=click.Path(dir_okay=False, readable=False, path_type=Path))
-@_database_options
+@_name_option
+@_node_options
 @click.option("--force", is_flag=True, help="Replace FILE if it exists, unless it is a file of a node.")
 @click.option("--stale", is_flag=True, help="Export this node's copy without asking a leader. It may lack commits.")
+@click.option(
+    "--at",
+    type=TimestampParam(),
+    default=None,
+    help="Export the database of this time, such as 2026-12-24T18:00 (local time) or '10 minutes ago'.",
+)
+@click.option("--backup", "source", metavar="URL", help="The backup for --at.  [default: a site's BACKUP_URL]")
+@key_option
 def export(
     file: Path,
     name: str,
@@ -132,23 +149,85 @@ def export(
     timeout_seconds: float,
     force: bool,
     stale: bool,
+    at: datetime | None,
+    source: str | None,
+    key_file: Path | None,
 ) -> None:
     """Write a database of the cluster to the plain SQLite file FILE, while writes go on.
 
     The file contains every commit that was answered before the command began. It appears under its name once it is
     complete and on disk, and only its owner can read it.
 
+    With --at, the database is rebuilt in the temporary directory from a continuous backup. Without a backup, it is
+    rebuilt from the snapshots and the log of the node, which reach back only as far as the last writes of about 16 MB.
+
     \b
     Example
       geraft db export copy.sqlite3 --data-dir n1 && sqlite3 copy.sqlite3 .tables
+    \b
+    Example: the database before an accident
+      geraft db export before.sqlite3 --at "10 minutes ago" --backup s3://bucket/backups
     """
     _require_apsw()
     from geraft.db import export_file
 
+    if at is not None or source is not None:
+        return _export_earlier(file, name, data_dir, force, at, source, key_file)
     consistency: Literal["linearizable", "stale"] = "stale" if stale else "linearizable"
     with _opened(data_dir, factory, timeout_seconds, may_create=False) as store, _progress_bar() as show:
         size_bytes = export_file(store, file, name, overwrite=force, consistency=consistency, on_progress=show)
     click.echo(one_line(f"database {name}: exported {size_bytes} bytes to {click.format_filename(file)}"))
+
+
+def _export_earlier(
+    file: Path, name: str, data_dir: Path | None, force: bool, at: datetime | None, source: str | None, key: Path | None
+) -> None:
+    from geraft.cli.earlier_database import export_moment
+    from geraft.db.files import check_target
+
+    if source is not None and data_dir is not None:
+        raise click.UsageError("--backup and --data-dir exclude each other")
+    site = current_site() if data_dir is None else None
+    if source is None and site is not None:
+        source, data_dir = site.backup.url if site.backup else None, Path(site.directory)
+    check_target(target := os.path.abspath(file), force)
+    if source is not None:
+        finding = moment_in_backup(source, at, key)
+    elif data_dir is not None and at is not None:
+        finding = moment_in_node(data_dir, at)
+    else:
+        raise click.UsageError("--at needs --backup URL, or the directory of a node in --data-dir")
+    with finding as moment:
+        size_bytes = export_moment(moment, name, target)
+    click.echo(one_line(f"database {name}: exported {size_bytes} bytes to {click.format_filename(file)}"))
+    click.echo(moment.describe(at))
+
+
+@db.command()
+@click.argument("name", type=TextParam())
+@_node_options
+@click.option("--yes", is_flag=True, help="Do not ask for a confirmation.")
+def drop(
+    name: str, data_dir: Path | None, factory: Callable[[], Any] | None, timeout_seconds: float, yes: bool
+) -> None:
+    """Delete the database NAME with all its tables on all nodes, and free its disk space.
+
+    The command asks for a confirmation first. Open connections see an empty database afterwards.
+
+    \b
+    Example
+      geraft db drop reports --data-dir n1
+    """
+    _require_apsw()
+    from geraft.db import drop as drop_database
+    from geraft.pages.commands import check_name
+
+    check_name(name)
+    if not yes and not click.confirm(f"Delete the database {name} with all its tables, on all nodes?", err=True):
+        raise Failed("nothing was dropped")
+    with _opened(data_dir, factory, timeout_seconds, may_create=False) as store:
+        drop_database(store, name, timeout=timeout_seconds)
+    click.echo(f"database {name}: dropped")
 
 
 def _require_apsw() -> None:

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import shutil
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
-from datetime import UTC, datetime
+from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
-from zlib import crc32
 
 import click
 
@@ -19,32 +18,32 @@ from geraft.admin.command import (
     Failed,
     MembersParam,
     NodeIdParam,
-    ParamType,
     TextParam,
     current_credentials,
     current_site,
     explain_state_errors,
     tls_option,
 )
-from geraft.cli.backup_files import decrypted_backup, fetched_backup, key_option, read_app_state, read_verified_head
-from geraft.cli.log import open_log_store, read_batches
+from geraft.cli.backup_files import key_option
+from geraft.cli.history import Moment, TimestampParam, local_time, moment_in_backup
 from geraft.cli.replay import apply_log
 from geraft.cli.serve import STORAGES, make_app_and_storage
-from geraft.client.backups import written_at
 from geraft.client.gateway import Gateway
 from geraft.config import Config
 from geraft.errors import AccessDenied, GeraftError, NodeFull, Unreachable
 from geraft.files import DIRECTORY_MODE, make_directory, pass_on, sync
 from geraft.pb import geraft_pb2 as pb
+from geraft.runtime.snapshots.snapshot_catalogue import measure
 from geraft.storage import LOG_NAMES
 from geraft.storage.ownership import keep_owner
 from geraft.threads.native import monotonic
 
 if TYPE_CHECKING:
     from geraft.app import RaftApp
-    from geraft.core.entries import EntryBatch, EntryId
+    from geraft.core.entries import EntryId
     from geraft.core.snapshots import Snapshot
     from geraft.security.tls import Tls
+    from geraft.storage.base import RaftStorage
 
 RESTORING = ".restoring"
 """Subdirectory of the data directory that holds the files until the restore is complete."""
@@ -52,19 +51,6 @@ STATE_DIRECTORIES = ("snapshots", "databases")
 """Directories that a node has besides its log store."""
 ANSWER_SECONDS = 3.0
 """Time after which --if-empty takes a listed member for down."""
-
-
-class TimestampParam(ParamType[datetime]):
-    """A point in time, in UTC unless it has a time zone."""
-
-    name = "time"
-
-    def convert(self, value: Any, parameter: click.Parameter | None, context: click.Context | None) -> datetime:
-        try:
-            given = datetime.fromisoformat(str(value))
-        except ValueError:
-            self.fail(f"{value!r} is not a time such as 2026-12-24T18:00:00Z", parameter, context)
-        return given if given.tzinfo is not None else given.replace(tzinfo=UTC)
 
 
 @click.command()
@@ -104,7 +90,7 @@ class TimestampParam(ParamType[datetime]):
     "--at",
     type=TimestampParam(),
     default=None,
-    help="Restore only writes up to this time of the cluster's clock, such as 2026-12-24T18:00:00Z.",
+    help="Restore only writes up to this time, such as 2026-12-24T18:00 (local time) or '10 minutes ago'.",
 )
 @click.option(
     "--log",
@@ -136,16 +122,19 @@ def restore(
     """Create the data directory of one node of a new cluster from a backup. Run it once for each node.
 
     The source is a FILE, its URL, or the URL of a directory of `geraft backup`, from which the newest backup up to the
-    time of --at is taken. Use the same backup, --bootstrap and --cluster-name for all nodes, then start them with
-    geraft serve. The result is a new cluster: running nodes of the old one can't join it. Nothing appears in the
-    directory before the app has loaded the state.
+    time of --at is taken. The entries of a continuous backup are applied to it, up to that time. The command prints the
+    moment that it has reached.
+
+    Use the same moment, --bootstrap and --cluster-name for all nodes, then start them with geraft serve. The result is
+    a new cluster: running nodes of the old one can't join it. Nothing appears in the directory before the app has
+    loaded the state.
 
     The directory may exist already. geraft serve may get the same --bootstrap. Without --bootstrap, a node that was not
     restored refuses to start.
 
     --at is compared with the log's time, which `geraft log dump --json` shows as `at`. Backups with a time in the
-    future count as the oldest. The log of --log must begin before the backup ends; a node keeps its log from its
-    second-newest snapshot on. With --key-file, unencrypted files are rejected, as anybody could have written them.
+    future count as the oldest. If the log of --log begins after the backup, the snapshots of that node are used. With
+    --key-file, unencrypted files are rejected, as anybody could have written them.
 
     \b
     Example: the first of three nodes
@@ -170,10 +159,7 @@ def restore(
     if if_empty and (member := _running_member(node_id, voters)):
         click.echo(f"{member} runs in a cluster: nothing to do, as {node_id} joins it when started with the list")
         return
-    with fetched_backup(source, at) as kept, decrypted_backup(kept, key_file) as file:
-        head = read_verified_head(file)
-        if at is not None and written_at(head) > at:
-            raise Failed(f"{source} has writes up to {written_at(head)}, after --at: use an earlier backup")
+    with moment_in_backup(source, at, key_file, log_place) as moment:
         is_new = not data_dir.exists()
         make_directory(data_dir)
         if was_cut_short:  # the files moved so far are useless without the log
@@ -184,8 +170,7 @@ def restore(
             keep_owner(str(data_dir / LOG_NAMES[storage]))
             temporary.mkdir(DIRECTORY_MODE)
             pass_on(temporary)
-            log = _LaterLog(log_place, at) if log_place is not None else None
-            index = _fill(temporary, file, head, node_id, voters, cluster_name, storage, factory, log)
+            _fill(temporary, source, moment, node_id, voters, cluster_name, storage, factory)
             # The directory itself can't be renamed, as it may be the root of a volume. The log comes last: only with
             # it does the directory hold a node.
             for made in sorted(temporary.iterdir(), key=lambda made: made.name == LOG_NAMES[storage]):
@@ -202,7 +187,9 @@ def restore(
     start += ", and the same --app" if factory is not None else ""
     if current_site() is not None:
         start = f"start the site, whose members are {', '.join(sorted(voters))}"
-    click.echo(f"{data_dir} holds node {node_id} with the state after entry {index}; {start}")
+    click.echo(f"{data_dir} holds node {node_id} with the state after entry {moment.last_entry.index}; {start}")
+    others = f"; restore the other nodes with --at {local_time(moment.at)}" if len(voters) > 1 and moment.log else ""
+    click.echo(moment.describe(at) + others)
 
 
 def _running_member(node_id: str, voters: dict[str, str]) -> str:
@@ -246,82 +233,36 @@ def _ask(address: str, tls: Tls | None) -> pb.ClusterInfoRep | GeraftError:
     return answer
 
 
-def last_until(batches: Iterable[EntryBatch], until_us: float) -> EntryId | None:
-    """Return the id of the last entry written no later than until_us (Unix time in microseconds); None if there is
-    none.
+def _apply_later_entries(app: RaftApp, log: RaftStorage, begin: Snapshot, last: EntryId) -> Snapshot:
+    """Apply the entries up to `last` to the app, which holds the state of `begin`. Return a snapshot of the result.
+    Raises Failed."""
+    from geraft.app import DiskRaftApp
 
-    Entry times can decrease: this happens when a majority of the clocks was ahead and is corrected. An entry after such
-    a correction is judged by its own time, even if entries before it have times later than until_us.
-    """
-    last, wall_us, is_later = None, 0, False
-    for batch in batches:
-        if batch.time.wall_us > until_us:
-            is_later = True
-        elif not is_later or batch.time.wall_us >= wall_us:
-            last, wall_us, is_later = batch.last_entry, batch.time.wall_us, False
-    return last
-
-
-class _LaterLog:
-    """The log entries of a stopped node that follow a backup, up to a given time."""
-
-    def __init__(self, place: Path, at: datetime | None) -> None:
-        self.place = place
-        self._until_us = at.timestamp() * 1_000_000 if at is not None else float("inf")
-
-    def apply(self, app: RaftApp, head: pb.BackupHead, begin: Snapshot) -> Snapshot:
-        """Apply the entries to the app, which holds the backup's state. Return a snapshot of the result. Raises
-        Failed."""
-        from geraft.app import DiskRaftApp
-
-        if not head.sessions:
-            raise Failed("the backup is from an earlier geraft and lacks data that --log needs: leave --log out")
-        with open_log_store(self.place) as (storage, state):
-            if state.identity is None or state.identity.cluster_id != head.cluster_id:
-                raise Failed(f"{self.place} belongs to another cluster than the backup")
-            if not state.base.index <= begin.index <= state.last_entry.index:
-                raise Failed(
-                    f"the log in {self.place} has entries {state.first_index} to {state.last_entry.index}, and the"
-                    f" backup ends at {begin.index}: use another backup, or the log of another node"
-                )
-            last = begin.last_entry
-            is_base = begin.index == state.base.index
-            term = state.base.term if is_base else next(read_batches(storage, begin.index, begin.index)).term
-            if term != last.term:
-                raise Failed(f"{self.place} and the backup differ in entry {last.index}: use the log of another node")
-            later = read_batches(storage, begin.index + 1, state.last_entry.index)
-            last = last_until(later, self._until_us) or last
-            sessions = apply_log(
-                app, storage, replace(begin, sessions=head.sessions), last.index
-            ).cluster_state.encode()
-        if isinstance(app, DiskRaftApp):
-            app.commit({}, last.index)
-        store = app.copy_snapshot(last.index)
-        if store is None:
-            raise Failed(f"the {type(app).__name__} can't copy its state, so --log can't be used with it")
-        store()
-        app.install_snapshot(last.index)  # makes an app with a disk drop its records of the old node
-        if last.index > begin.index:
-            app.delete_snapshot(begin.index)
-        size_bytes, checksum = 0, 0
-        for chunk in app.open_snapshot(last.index):
-            size_bytes += len(chunk)
-            checksum = crc32(chunk, checksum)
-        return replace(begin, last_entry=last, size_bytes=size_bytes, checksum=checksum, sessions=sessions)
+    sessions = apply_log(app, log, begin, last.index).cluster_state.encode()
+    if isinstance(app, DiskRaftApp):
+        app.commit({}, last.index)
+    store = app.copy_snapshot(last.index)
+    if store is None:
+        raise Failed(f"the {type(app).__name__} can't copy its state, so only a full backup can be restored: name one")
+    store()
+    app.install_snapshot(last.index)  # makes an app with a disk drop its records of the old node
+    if last.index > begin.index:
+        app.delete_snapshot(begin.index)
+    size_bytes, checksum = measure(app.open_snapshot(last.index))
+    return replace(begin, last_entry=last, size_bytes=size_bytes, checksum=checksum, sessions=sessions)
 
 
 def _fill(
     directory: Path,
-    file: Path,
-    head: pb.BackupHead,
+    source: str,
+    moment: Moment,
     node_id: str,
     voters: dict[str, str],
     cluster_name: str,
     storage: str,
     factory: Callable[[], Any] | None,
-    log: _LaterLog | None,
-) -> int:
-    """Fill a new data directory from a backup, and return the index of the last restored entry.
+) -> None:
+    """Fill a new data directory with the state of the moment.
 
     Stores the app's snapshot, then creates a log store that begins with that snapshot.
     """
@@ -331,26 +272,27 @@ def _fill(
     from geraft.pages.snapshots import MAGIC as DATABASES_MAGIC
     from geraft.replicated.app_files import AppWithFiles
     from geraft.replicated.cluster_state import restored_cluster_state
-    from geraft.replicated.encoding import decode_snapshot, time_in_session_table
+    from geraft.replicated.encoding import time_in_session_table
     from geraft.storage.base import Identity, new_store_id
 
-    kept = decode_snapshot(head.snapshot)
-    time, origin, sessions = head.snapshot.time, f"{head.cluster_id} at {kept.index}", head.sessions
+    kept = moment.begin
+    assert kept is not None, "a restore begins with a backup or a later snapshot"
+    origin = f"{moment.cluster_id} at {kept.index}"
     app, store = make_app_and_storage(storage, directory, "full", factory)
-    if not isinstance(app, AppWithFiles) and next(read_app_state(file), b"").startswith(DATABASES_MAGIC):
+    if not isinstance(app, AppWithFiles) and next(moment.chunks(), b"").startswith(DATABASES_MAGIC):
         raise Failed(
             "the backup has databases: name the class of its cluster, as in --app geraft.structures:Structures"
         )
     app.keep_beside(store.snapshots_path)
     with contextlib.ExitStack() as stack:
         stack.callback(open_empty(app))
-        app.save_snapshot(read_app_state(file), kept.index)
-        with explain_state_errors(file):
+        app.save_snapshot(moment.chunks(), kept.index)
+        with explain_state_errors(source):
             app.install_snapshot(kept.index)
-        if log is not None:
-            kept = log.apply(app, head, kept)
-            time, sessions = time_in_session_table(kept.sessions), kept.sessions
-            origin = f"{head.cluster_id} at {kept.last_entry.term}.{kept.index}"  # logs may end differently
+        if moment.log is not None:
+            kept = _apply_later_entries(app, moment.log, kept, moment.last_entry)
+            origin = f"{moment.cluster_id} at {kept.last_entry.term}.{kept.index}"  # logs may end differently
+    time = time_in_session_table(kept.sessions)
     store.open()
     try:
         store.initialise(
@@ -362,9 +304,8 @@ def _fill(
                 last_entry=EntryId(1, kept.index),  # the new cluster starts with term 1
                 configuration=initial_configuration(voters),
                 configuration_index=kept.index,
-                sessions=restored_cluster_state(time, sessions),  # keeps the time, and drops all sessions
+                sessions=restored_cluster_state(time, kept.sessions),  # keeps the time, and drops all sessions
             )
         )
     finally:
         store.close()
-    return kept.index

@@ -11,11 +11,11 @@ from typing import Any
 import click
 
 from geraft.admin.command import Failed, client_of, cluster_options, make_timeout_option, one_line, timeout_option
-from geraft.admin.picture import databases_of, error_of
+from geraft.admin.picture import databases_of, error_of, leader_of
 from geraft.admin.survey import query_status, survey_members
 from geraft.common.versions import describe_cluster_level, describe_releases
 from geraft.doctor.clocks import summarize_clocks
-from geraft.doctor.faults import Fault, confirm_faults, faults_in
+from geraft.doctor.faults import Fault, confirm_faults, describe_backup, faults_in
 from geraft.runtime.reports.status import counted
 
 COLUMNS = {
@@ -43,7 +43,8 @@ def status(seeds: tuple[str, ...], group: str, timeout_seconds: float, as_json: 
     """Show the state of the nodes at the seeds and of all members that they list, reachable or not.
 
     Exits with 1 if no node answers. --check also fails without a leader that has a quorum, and for two clusters, two
-    leaders, a running member without its vote, and different states. It asks twice before it fails.
+    leaders, a running member without its vote, different states, a nearly full disk, and a continuous backup that fails
+    or is more than a minute behind. It asks twice before it fails.
 
     \b
     Example
@@ -68,6 +69,8 @@ def status(seeds: tuple[str, ...], group: str, timeout_seconds: float, as_json: 
             click.echo(f"the nodes run different releases of geraft: {mixed}")
         for database in databases_of(nodes):
             click.echo(describe_database(database))
+        if backup := describe_backup(leader_of(nodes) or max(nodes, key=lambda node: node.get("last_applied", -1))):
+            click.echo(one_line(f"continuous backup: {backup}"))
     if all("error" in node for node in nodes):
         raise Failed(explain_silence(nodes))
     if check and not any(map(_leads_a_quorum, nodes)):

@@ -24,6 +24,8 @@ from geraft.transport.protocol.lazy_grpc import grpc
 
 MAGIC = b"geraft backup 1\n"
 HEAD = struct.Struct("<II")  # length of the head, and its CRC-32
+SEALED = "backup"
+"""The name under which a backup is encrypted."""
 LEADER_SECONDS = 10.0
 """How long a backup waits for a leader."""
 LOOK_SECONDS = 0.1

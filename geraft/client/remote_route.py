@@ -30,6 +30,7 @@ from geraft.client.session import WriteSession
 from geraft.client.write_batches import collect_answers
 from geraft.core.membership import Member
 from geraft.errors import (
+    DiskFull,
     GeraftError,
     NodeForked,
     NodeFull,
@@ -260,7 +261,7 @@ class RemoteRoute(Route):
                 gateway.check()  # raises NodeStopped if the client was closed meanwhile
 
     def may_retry(self, error: BaseException) -> bool:
-        if not isinstance(error, NothingHappened) or isinstance(error, NodeForked):
+        if not isinstance(error, NothingHappened) or isinstance(error, NodeForked | DiskFull):
             return False
         is_final = isinstance(error, WrongCluster) and error.is_final
         return not (is_final or self.gateway.closed or interpreter_is_ending())

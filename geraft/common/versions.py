@@ -79,6 +79,8 @@ FEATURE_LEVELS = (
             "a command of a subclass of Structures copies only the items that it uses of a large list or dict",
             "the configuration names the identity and the generation of the cluster, and members compare them",
             "writers of a database wait in the leader's memory, so a small transaction takes one entry",
+            "the position of a feed keeps the time and the error of a continuous backup",
+            "dropped databases do not count towards the limit of databases",
         ),
         4,
         4,

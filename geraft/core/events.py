@@ -218,16 +218,19 @@ class SettingsChanged:
 class ProcessHealth:
     """State of this process, sent whenever it changes.
 
-    starved: whether the process stalls repeatedly, so that another server should lead.
+    starved: whether the process stalls repeatedly or its disk is nearly full, so that another server should lead.
     needs_exclusive_lease: whether a component of this process may work only while no other server can lead. Such a
     component must be notified before that guarantee ends.
     unreachable_leader: the id of the leader, if this process can connect to a quorum of other members but not to the
     leader, and so can't forward calls.
+    disk_space: the free bytes of the disk and its reserve; zeros if they are unknown. The core only passes them to the
+    leader.
     """
 
     starved: bool = False
     needs_exclusive_lease: bool = False
     unreachable_leader: str = ""
+    disk_space: tuple[int, int] = (0, 0)
 
 
 @frozen_dataclass

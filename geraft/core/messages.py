@@ -150,6 +150,7 @@ class HeartbeatReply(RaftMessage):
     starved: whether the sender should not lead, because its process stalls repeatedly or its state is wrong.
     cannot_call: whether the sender can connect to a quorum of other members but not to the leader, and so can't forward
     calls.
+    disk_space: as in ProcessHealth.
     state_hashes: the sender's hashes at the last state checks.
     state_wanted_from: 0, unless the sender's state is wrong. Then the sender needs a snapshot at this index or a later
     one.
@@ -166,6 +167,7 @@ class HeartbeatReply(RaftMessage):
     state_hashes: tuple[StateHash, ...] = ()
     state_wanted_from: int = 0
     cannot_call: bool = False
+    disk_space: tuple[int, int] = (0, 0)
 
 
 @frozen_dataclass

@@ -236,6 +236,7 @@ class Raft(RaftState):
     def process_health_changed(self, event: ProcessHealth) -> None:
         self.needs_exclusive_lease = event.needs_exclusive_lease
         self.unreachable_leader = event.unreachable_leader
+        self.disk_space = event.disk_space
         if not event.starved:
             self.starved_since_seconds = None
         elif self.starved_since_seconds is None:

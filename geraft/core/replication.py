@@ -531,6 +531,7 @@ def answer_heartbeat(raft: RaftState, request: Heartbeat) -> None:
         wall_us=raft.clock.wall_now_us(raft.now),
         starved=raft.starved_since_seconds is not None or raft.diverged,
         cannot_call=raft.unreachable_leader == request.sender,
+        disk_space=raft.disk_space,
         state_hashes=raft.state_hashes,
         state_wanted_from=raft.last_applied + 1 if raft.wants_replacement_state else 0,
     )

@@ -169,6 +169,7 @@ class RaftState:
         self.starved_since_seconds: float | None = None
         self.needs_exclusive_lease = False
         self.unreachable_leader = ""
+        self.disk_space = 0, 0
         self.is_leaving = False  # the process stops, and first applies the commands in its log (leaving.py)
 
         # State of leaders.

@@ -40,8 +40,8 @@ except ModuleNotFoundError as error:
 
 from geraft.db.adapter import LEGACY_TRANSACTION_CONTROL, Cursor, Row
 from geraft.db.connection import Connection
-from geraft.db.errors import ClusterError, CommitUnknown, Locked, TransactionAborted, Unavailable
-from geraft.db.files import export_file, import_file
+from geraft.db.errors import ClusterError, CommitUnknown, Full, Locked, TransactionAborted, Unavailable
+from geraft.db.files import drop, export_file, import_file
 from geraft.db.migrations import migration_lock
 from geraft.pages.requests import begin_request, end_request
 
@@ -51,12 +51,14 @@ __all__ = [
     "CommitUnknown",
     "Connection",
     "Cursor",
+    "Full",
     "Locked",
     "Row",
     "TransactionAborted",
     "Unavailable",
     "begin_request",
     "connect",
+    "drop",
     "end_request",
     "export_file",
     "import_file",

@@ -137,6 +137,7 @@ class Connection(SqliteConnection):
         self._idle_seconds = idle_seconds
         self._consistency = consistency
         self._overlaps = overlap
+        self._token_mark = b""
         self._state = READY
         self._lease: WriteLease | None = None
         self._failure = INTERRUPTED
@@ -477,7 +478,7 @@ class Connection(SqliteConnection):
         if read_version is None:
             file.release_version()  # the wait may be long
         link.check_writable()
-        lease = WriteLease(link.name, overlaps=self._overlaps, idle_seconds=self._idle_seconds)
+        lease = WriteLease(link.name, overlaps=self._overlaps, idle_seconds=self._idle_seconds, mark=self._token_mark)
         self._state, self._lease = WRITING, lease
         try:
             link.keeper.keep(lease, self)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import sqlite3
 
-from geraft.errors import NothingHappened, OutcomeUnknown
+from geraft.errors import DiskFull, NothingHappened, OutcomeUnknown
 
 
 class ClusterError(sqlite3.OperationalError):
@@ -35,6 +35,13 @@ class Locked(ClusterError, NothingHappened):
     def __init__(self, message: str, *, is_outdated: bool = False) -> None:
         super().__init__(message)
         self.is_outdated = is_outdated
+
+
+class Full(ClusterError, DiskFull):
+    """The disks of the cluster have no room for the transaction. Nothing was committed."""
+
+    sqlite_errorcode = sqlite3.SQLITE_FULL
+    sqlite_errorname = "SQLITE_FULL"
 
 
 class TransactionAborted(ClusterError, NothingHappened):

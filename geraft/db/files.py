@@ -1,4 +1,4 @@
-"""import_file and export_file: copy a whole database between a cluster and a plain SQLite file."""
+"""import_file, export_file and drop: replace or copy a whole database."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ from geraft.db.connection import Connection
 from geraft.db.decimals import check_decimals
 from geraft.errors import Refused
 from geraft.files import new_file, sync
+from geraft.pages.commands import DROPPED
 from geraft.pages.deltas import PAGE_BYTES
 from geraft.storage.node_files import check_no_node_file
 
@@ -119,7 +120,7 @@ def export_file(
     """
     report = on_progress or _ignore
     target = os.path.abspath(path)
-    _check_target(target, overwrite)
+    check_target(target, overwrite)
     temporary = os.path.join(os.path.dirname(target), f"geraft-{secrets.token_hex(8)}.temporary")
 
     def after_step(done_bytes: int, total_bytes: int) -> None:
@@ -128,14 +129,38 @@ def export_file(
 
     with closing(Connection(store, name, consistency=consistency, idle_seconds=None)) as connection:
         connection.execute("BEGIN")
-        if not connection.execute("PRAGMA page_count").fetchone()[0]:
-            raise Refused(f"there is no database {name!r}: geraft status lists the databases")
+        _check_exists(connection, name)
         with ExitStack() as stack, new_file(target, temporary) as descriptor:
             stack.callback(os.close, descriptor)
             with _translating_errors(f"{target} could not be written"), closing(_open_scratch(temporary)) as file:
                 connection._run(partial(_copy_pages, connection._db, file, after_step), "SELECT")
-            _check_target(target, overwrite)
+            check_target(target, overwrite)
             return os.fstat(descriptor).st_size
+
+
+def drop(store: Any, name: str, *, timeout: float = 30.0) -> None:
+    """Delete a database on all nodes, in one transaction. Open connections see an empty database afterwards,
+    but must be reopened if its text encoding was not UTF-8.
+
+    store, name, timeout: the same as for connect().
+
+    Raises Refused if there is no such database. Also raises the errors of a commit.
+    """
+    with closing(Connection(store, name, timeout=timeout)) as connection, closing(apsw.Connection("")) as empty:
+        connection.execute("BEGIN")
+        _check_exists(connection, name)
+        connection.execute("ROLLBACK")
+        empty.execute(f"PRAGMA page_size = {PAGE_BYTES}; PRAGMA user_version = 0")  # creates the first page
+        connection._token_mark = DROPPED
+        with _translating_errors(f"the database {name!r} could not be dropped"):
+            connection._run(partial(_copy_pages, empty, connection._db, partial(_ignore, "")), "BEGIN IMMEDIATE")
+
+
+def _check_exists(connection: Connection, name: str) -> None:
+    """Raise Refused unless the database exists. The connection must be in a transaction."""
+    page_count, head = connection.execute("PRAGMA page_count").fetchone()[0], connection._file.head
+    if not page_count or (head is not None and head.is_dropped):
+        raise Refused(f"there is no database {name!r}: geraft status lists the databases")
 
 
 def _ignore(stage: str, done_bytes: int, total_bytes: int) -> None:
@@ -151,7 +176,7 @@ def _check_empty(has_tables: bool, name: str) -> None:
         raise Refused(f"the database {name!r} has tables: choose another name, or replace it (--replace, replace=True)")
 
 
-def _check_target(path: str, overwrite: bool) -> None:
+def check_target(path: str, overwrite: bool) -> None:
     """Raise FileExistsError if an export must not be written to this path."""
     check_no_node_file(path)
     if os.path.lexists(path) and not stat.S_ISREG(os.lstat(path).st_mode):

@@ -13,7 +13,7 @@ from typing import Any, Literal, NamedTuple
 from geraft.calls.requests import CallKind, SessionWrite
 from geraft.client.retry import ATTEMPT_SECONDS, retry_until
 from geraft.client.session import WriteSession
-from geraft.db.errors import CommitUnknown, Locked, TransactionAborted, Unavailable
+from geraft.db.errors import CommitUnknown, Full, Locked, TransactionAborted, Unavailable
 from geraft.db.keeper import Keeper
 from geraft.db.kept_lease import KeptLease
 from geraft.db.vfs import DatabaseFile
@@ -22,6 +22,7 @@ from geraft.errors import (
     AnswerLost,
     CommandTooLarge,
     ConfigError,
+    DiskFull,
     GeraftError,
     NothingHappened,
     OutcomeUnknown,
@@ -38,6 +39,7 @@ from geraft.pages.commands import (
     COMMIT_HEAD,
     DATABASES_LEVEL,
     DESCRIPTION_BYTES_MAX,
+    DROPPED,
     NO_TOKEN,
     QUEUE_LEVEL,
     Kind,
@@ -272,7 +274,7 @@ class DatabaseLink:
             return Grant(self._acquire_in_log(lease, timeout_seconds, read_version).version)
         self._slot.route.check_message(b"")  # rejects a call from the app itself
         lease.is_queued = True
-        reply = self._kept.take(lease)
+        reply = None if lease.token.startswith(DROPPED) else self._kept.take(lease)  # which replaces the token
         lease.is_kept = reply is not None
         if reply is None:
             reply = self._wait_in_queue(lease, timeout_seconds, read_version)
@@ -466,6 +468,8 @@ def translating_errors() -> Iterator[None]:
     except GeraftError as error:
         if isinstance(error, sqlite3.Error):
             raise
+        if isinstance(error, DiskFull):
+            raise Full(str(error)) from error
         if isinstance(error, NothingHappened | OutcomeUnknown | AnswerLost | StorageError):
             raise Unavailable(f"the database is not available: {error}") from error
         raise sqlite3.OperationalError(str(error)) from error

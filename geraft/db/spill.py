@@ -8,11 +8,14 @@ import os
 import tempfile
 from collections.abc import Iterator
 
-from geraft.files import write_all
+from geraft.db.errors import Full
+from geraft.files import disk_space, write_all
 from geraft.pages.deltas import EMPTY_PAGE, PAGE_BYTES
 from geraft.threads.native import fork_generation
 
 MEMORY_BYTES_MAX = 4 * 1024 * 1024
+CHECKED_BYTES = 1024 * 1024
+"""The free space is measured each time that a file has got this many bytes."""
 
 
 class SpillFile:
@@ -20,6 +23,7 @@ class SpillFile:
 
     def __init__(self, directory: str) -> None:
         self._file = tempfile.TemporaryFile(buffering=0, dir=directory)  # noqa: SIM115  # closed in __del__
+        self._directory, self._unchecked_bytes = directory, 0
         self._generation = fork_generation()
 
     def read(self, size_bytes: int, offset: int) -> bytes:
@@ -28,6 +32,11 @@ class SpillFile:
     def write(self, data: bytes, offset: int) -> None:
         if self._generation != fork_generation():
             raise OSError("the transaction belongs to the parent process")
+        self._unchecked_bytes += len(data)
+        if self._unchecked_bytes >= CHECKED_BYTES:
+            self._unchecked_bytes = 0
+            if not (space := disk_space(self._directory)).has_room(CHECKED_BYTES):  # the node needs the rest
+                raise Full(f"database or disk is full: the transaction is too large for this machine, where {space}")
         write_all(self._file.fileno(), [data], offset)
 
     def __del__(self) -> None:
@@ -69,6 +78,10 @@ class WrittenPages:
         """Drop the pages beyond the given count."""
         self._recent = {number: page for number, page in self._recent.items() if number <= page_count}
         del self._is_in_file[page_count + 1 :]
+
+    def clear(self) -> None:
+        """Drop all pages and free their disk space, even if the traceback of an error still refers to this object."""
+        self._recent, self._file = {}, None
 
     def count(self) -> int:
         if self._file is None:

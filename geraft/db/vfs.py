@@ -187,7 +187,9 @@ class DatabaseFile(_VirtualFile):
 
     def end(self) -> None:
         """End the transaction."""
-        self.written = None
+        written, self.written = self.written, None
+        if written is not None:
+            written.clear()
         self.release_version()
 
     def has_commit(self) -> bool:

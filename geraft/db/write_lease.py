@@ -10,11 +10,16 @@ from geraft.threads.native import monotonic
 
 
 class WriteLease:
-    """A transaction's place in the queue for the write lease. overlaps, idle_seconds: as for geraft.db.connect."""
+    """A transaction's place in the queue for the write lease. overlaps, idle_seconds: as for geraft.db.connect.
 
-    def __init__(self, name: str, *, overlaps: bool = False, idle_seconds: float | None = None) -> None:
+    mark: the start of the token.
+    """
+
+    def __init__(
+        self, name: str, *, overlaps: bool = False, idle_seconds: float | None = None, mark: bytes = b""
+    ) -> None:
         self.name, self.overlaps, self.idle_seconds = name, overlaps, idle_seconds or math.inf
-        self.token = secrets.token_bytes(TOKEN_BYTES)
+        self.token = mark + secrets.token_bytes(TOKEN_BYTES - len(mark))
         self.renewed_at = monotonic()
         self.is_granted = False
         self.is_queued = False

@@ -108,8 +108,8 @@ def check(disk: DiskReport) -> Iterator[Finding]:
     if disk.free_bytes < max(FREE_BYTES_MIN, FREE_SHARE_MIN * disk.total_bytes):
         yield Finding(
             "disk",
-            f"only {with_unit(disk.free_bytes, 'B')} of {with_unit(disk.total_bytes, 'B')} are free for {place}: a node"
-            " stops when its disk is full",
+            f"only {with_unit(disk.free_bytes, 'B')} of {with_unit(disk.total_bytes, 'B')} are free for {place}: full"
+            " disks refuse new data",
             "free some space, or choose another disk",
         )
     if disk.files_free is not None and disk.files_free < 1000:

@@ -1,4 +1,5 @@
-"""Faults that a cluster hides while it accepts writes: a second cluster, a second leader, a member without its vote.
+"""Faults that a cluster hides while it accepts writes: a second cluster, a second leader, a member without its vote, a
+nearly full disk, a continuous backup that is behind.
 
 `geraft status --check`, `geraft doctor` and the web page report them. A member that is down is no such fault.
 """
@@ -13,6 +14,8 @@ from typing import Any
 
 CONFIRM_SECONDS = 1.0
 """Pause before the second survey. It is longer than a leadership transfer, or the confirmation of a started node."""
+BACKUP_SECONDS_MAX = 60.0
+"""The age of the newest saved write from which a continuous backup is behind. An idle cluster reaches 20 s."""
 OF_TWO = "correct the addresses. If both are yours, back up each, then stop one and move its directories away"
 
 Nodes = list[dict[str, Any]]
@@ -62,7 +65,22 @@ def faults_in(nodes: Sequence[Mapping[str, Any]]) -> list[Fault]:
             faults.append(Fault(id, "it lacks its vote", node["vote_error"], advice))
         elif id in refusals and ("error" not in node or "refused" in node):  # the leader keeps it for a stopped node
             faults.append(Fault(id, "it gets no entries from the leader", refusals[id], advice))
+    for node in members:
+        if (free_bytes := node.get("disk_free_bytes", 0)) < node.get("disk_reserve_bytes", 0):
+            advice = "delete data, or add space (docs/storage.md)"
+            faults.append(Fault(node["id"], "its disk is nearly full", f"{free_bytes / 1e6:.0f} MB are free", advice))
+    for leader in leaders[:1]:
+        if leader.get("backup_error") or leader.get("backup_age_seconds", 0) > BACKUP_SECONDS_MAX:
+            advice = "see the log of the leader. If you have ended this backup, run geraft feed drop geraft-backup"
+            faults.append(Fault("cluster", "its continuous backup is behind", describe_backup(leader), advice))
     return faults
+
+
+def describe_backup(node: Mapping[str, Any]) -> str:
+    """Describe the continuous backup according to a node's status; "" if the cluster has none."""
+    seconds = node.get("backup_age_seconds", 0)
+    age = f"the newest saved write is {seconds:.0f} s old" if seconds else ""
+    return "; ".join(filter(None, [age, node.get("backup_error")]))
 
 
 def _other_clusters(members: Sequence[Mapping[str, Any]]) -> Iterator[Fault]:

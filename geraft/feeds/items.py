@@ -93,6 +93,7 @@ class FeedRequest(NamedTuple):
     wait_seconds: how long the node waits for entries.
     client: the caller's name in the access rules. Commands for keys that this client may not read are left out.
     acts: whether to include administrative operations.
+    whole: whether to return all entries as they are in the log, without waiting. The continuous backup uses this.
     """
 
     mark: pb.FeedMark | None = None
@@ -102,6 +103,7 @@ class FeedRequest(NamedTuple):
     wait_seconds: float = 0.0
     client: str = ""
     acts: bool = False
+    whole: bool = False
 
 
 Ask = FeedRequest
@@ -115,6 +117,8 @@ class FeedPage(NamedTuple):
     compacted: the report of a gap, if the next entries have been removed from the log. The page then has no items.
     mark: the position that was saved, if the request contained one.
     generation: the cluster's current generation, which rises with each recovery or restore.
+    batches: the encoded EntryBatch messages for a request with `whole`. Then `upto` is the last entry that the node
+    could return.
     """
 
     items: Sequence[FeedItem]
@@ -122,6 +126,7 @@ class FeedPage(NamedTuple):
     compacted: Compacted | None = None
     mark: pb.FeedMark | None = None
     generation: int = 0
+    batches: Sequence[bytes] = ()
 
 
 class FeedSource(NamedTuple):

@@ -15,6 +15,11 @@ from geraft.pb import geraft_pb2 as pb
 
 FEEDS_MAX = 1000
 """Maximum number of feeds in a cluster, as each is part of every snapshot."""
+BACKUP_FEED = "geraft-backup"
+"""The name of the feed of the continuous backup."""
+ERROR_CHARACTERS_MAX = 500
+BACKUP_LEVEL = 4
+"""The feature level from which a mark keeps its time and its error."""
 
 
 class FeedMarks:
@@ -33,16 +38,22 @@ class FeedMarks:
         """All marks, sorted by name. Any thread."""
         return sorted(self._marks.copy().values(), key=lambda one: (one.name, one.store_id))
 
+    @property
+    def of_backup(self) -> pb.FeedMark:
+        """The mark of the continuous backup, which is empty if the cluster has none. Any thread."""
+        return self._marks.get((BACKUP_FEED, "")) or pb.FeedMark()
+
     def clear(self) -> None:
         """Delete all marks, because a recovered or restored cluster begins, which reuses indexes."""
         self._marks = {}
         self.changes += 1
 
-    def take(self, mark: pb.FeedMark, index_max: int | None = None) -> pb.FeedMark | GeraftError:
+    def take(self, mark: pb.FeedMark, index_max: int | None = None, level: int = 0) -> pb.FeedMark | GeraftError:
         """Apply the mark of a consumer; return the resulting mark, or the reason why it was refused.
 
         index_max: the highest valid position, which is the last existing entry; None for no limit. A higher position
         would skip entries that are yet to be written.
+        level: the cluster's feature level.
         """
         key = mark.name, mark.store_id
         known = self._marks.get(key)
@@ -63,5 +74,7 @@ class FeedMarks:
         if index_max is not None:
             index = min(index, index_max)
         taken = pb.FeedMark(name=mark.name, store_id=mark.store_id, reader=mark.reader, index=index)
+        if level >= BACKUP_LEVEL:
+            taken.wall_us, taken.error = mark.wall_us or (known.wall_us if known is not None else 0), mark.error
         self._marks[key] = taken
         return taken

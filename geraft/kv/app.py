@@ -18,6 +18,7 @@ from geraft.kv.snapshots import FrozenValues, decode_pairs
 from geraft.pb import kv_pb2 as pb
 from geraft.replicated.background_work import BackgroundWork
 from geraft.replicated.layered_dict import LayeredDict
+from geraft.replicated.space_needs import ADDS, REMOVES, SpaceNeed
 from geraft.replicated.state_hash import IncrementalStateHash, encode_hash
 from geraft.replicated.unknown_commands import UnknownCommandGuard
 from geraft.rights import Key
@@ -108,6 +109,12 @@ class KeyValueApp(SimpleRaftApp):
             return reply
         self._writes = 0
         return reply, MakeSnapshot.COPY
+
+    def _geraft_space_need(self, command: bytes) -> SpaceNeed:
+        try:
+            return REMOVES if _parse(command).HasField("delete") else ADDS
+        except DecodeError:
+            return ADDS
 
     def _write(self, request: bytes) -> bytes:
         try:

@@ -12,7 +12,8 @@ store_binding    decides whether a server belongs to that cluster
 takeover         how another process continues the node when its owner dies
 candidates       the processes that could run the node, and which of them is the fittest
 spawning         the role "spawn": starts a process for the node, and ends it when it has no users
-node_process     the script of that process
+node_process     the script of that process, and of the next
+backup_process   the process of the continuous backup, which runs beside the leader
 url_marker       the file that lets a database URL run the node
 signal_listener  passes the signals of the node to attached processes
 plugin_pages     routes for the web pages of plugins

@@ -22,6 +22,7 @@ from geraft.client.client import Client
 from geraft.client.route import Route
 from geraft.client.write_batches import collect_answers
 from geraft.errors import (
+    DiskFull,
     GeraftError,
     NodeForked,
     NodeStopped,
@@ -127,7 +128,9 @@ class LocalRoute(Route):
 
     def may_retry(self, error: BaseException) -> bool:
         # While this node runs, NodeStopped came from another one: the leader, or the owner before a takeover.
-        return isinstance(error, NothingHappened) and not isinstance(error, NodeForked) and self._life.runs_here
+        return (
+            isinstance(error, NothingHappened) and not isinstance(error, NodeForked | DiskFull) and self._life.runs_here
+        )
 
     def _trace(self, call: Call, timeout_seconds: float) -> Any:
         """Submit a write and trace it."""

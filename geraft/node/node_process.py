@@ -1,4 +1,4 @@
-"""The script of a node process (spawning.py). Its argument, the directory, is only for lists of processes.
+"""The script of a node process (spawning.py) and of a backup process. Its argument is only for lists of processes.
 
 It imports geraft only after it has the search path of the launching process, which may differ from the interpreter's.
 """
@@ -13,8 +13,5 @@ if __name__ == "__main__":
     os.setsid()
     os.closerange(4, max(map(int, os.listdir("/dev/fd"))) + 1)  # such as the listening sockets of a web server
     os.set_blocking(0, True)
-    sys.path[:], lock_path, digest = pickle.load(sys.stdin.buffer)
-
-    from geraft.node.spawning import serve
-
-    serve(lock_path, digest)
+    sys.path[:] = pickle.load(sys.stdin.buffer)
+    pickle.load(sys.stdin.buffer)()

@@ -13,6 +13,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Self, cast
 
+from geraft.backups.settings import ContinuousBackup
 from geraft.client.client import Client
 from geraft.client.cluster_methods import Session
 from geraft.client.route import RouteSlot
@@ -28,6 +29,7 @@ from geraft.errors import (
     StoreOutdated,
 )
 from geraft.node.attached_routes import HOME_READ_SECONDS, DirectoryRoute
+from geraft.node.backup_process import BackupProcess
 from geraft.node.candidates import Candidacy
 from geraft.node.directory_client import directory_client, seeds_of
 from geraft.node.node_methods import NodeMethods
@@ -133,6 +135,7 @@ class OpenedNode(NodeMethods):
         app: str = "",
         abilities: Callable[[], Iterable[str]] = tuple,
         launcher: Launcher | None = None,
+        backup: ContinuousBackup | None = None,
     ) -> None:
         """Create the object without starting the node.
 
@@ -163,6 +166,7 @@ class OpenedNode(NodeMethods):
         self._app = app
         self._abilities = abilities
         self._launcher = launcher
+        self._backup = backup
         self.timeout_seconds = timeout_seconds
         self._generation = fork_generation()
         self._stopped = False
@@ -450,6 +454,9 @@ class _NodeAccess(RouteSlot):
             drop_claim(self._opened.lock_path)
             owned.release()
         self.attached_at = None
+        if self._opened._backup is not None:
+            with suppress(NodeStopped):  # the interpreter is ending
+                BackupProcess(self._node, self._opened._backup)
         own = self.candidacy.own
         if own.failure or own.is_stuck:
             self.candidacy.update(failure="", is_stuck=False)
@@ -535,6 +542,7 @@ class _NodeAccess(RouteSlot):
                 node._runtime.life.post(setattr, raft, "is_leaving", True)
             sleep(GRACE_SECONDS)
         self.candidacy.update(is_running=False)  # first, as the next process to get the lock ignores running ones
+        node._before_stop = None  # the next process continues the backup
         node.stop()
         if self._stopped:
             client.close()

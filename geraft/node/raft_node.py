@@ -5,7 +5,7 @@ from __future__ import annotations
 import atexit
 import os
 import weakref
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Self
 
 from geraft.app import RaftApp
@@ -39,6 +39,7 @@ from geraft.runtime.startup.shared_runtime import SharedRuntime
 from geraft.security.secret import credentials_from
 from geraft.security.tls import Tls
 from geraft.storage.base import RaftStorage
+from geraft.threads.native import monotonic
 from geraft.threads.uwsgi import run_at_exit
 from geraft.threads.waiters import check_timeout
 from geraft.transport.clients.audit_log import describe_tuning
@@ -147,6 +148,8 @@ class RaftNode(NodeMethods):
             tls.check_member(id)
         super().__init__()
         self._tls = tls
+        self._before_stop: Callable[[float], None] | None = None
+        """A function that stop() calls first, with half of its time limit."""
         self.id = id
         self.group = group
         """The node's group in a RaftHost; "" for a node with its own server."""
@@ -226,10 +229,15 @@ class RaftNode(NodeMethods):
         """
         if timeout_seconds is not None:
             check_timeout(timeout_seconds)
+        seconds = self.config.stop_timeout_seconds if timeout_seconds is None else timeout_seconds
+        if self._before_stop is not None:
+            began_at = monotonic()
+            self._before_stop(seconds / 2)
+            seconds -= min(monotonic() - began_at, seconds / 2)
         _running.discard(self)
         self.pages.close()
         self._close_other_servers()
-        self._runtime.life.stop(self.config.stop_timeout_seconds if timeout_seconds is None else timeout_seconds)
+        self._runtime.life.stop(seconds)
         self._replace_route()
 
     def __enter__(self) -> Self:

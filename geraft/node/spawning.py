@@ -25,6 +25,7 @@ import sys
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from functools import partial
 from typing import Any, BinaryIO, NoReturn
 
 from geraft.common.logs import Logger
@@ -73,7 +74,7 @@ class Launcher:
         master = os.getppid() if is_web_server() else 0  # a restarted server may have other data files too
         paths = [os.path.realpath(path) for path in (sys.executable or "", *sys.path)]
         surroundings = master, paths, sorted(os.environ.items())
-        self.digest = hashlib.sha256(_pickled([start]) + ascii(surroundings).encode()).hexdigest()
+        self.digest = hashlib.sha256(pickled([start]) + ascii(surroundings).encode()).hexdigest()
 
     def launch(self, lock: FileLock, timeout_seconds: float) -> None:
         """Pass the lock of the store to a new node process, and block until its node runs.
@@ -86,9 +87,10 @@ class Launcher:
             try:
                 with theirs:
                     # A debug page that shows local variables does not show the secret in a BytesIO.
-                    header = sys.path, self._storage.lock_path, self.digest
-                    message = io.BytesIO(_pickled([header, *self._preparations(), self._start, None]))
-                    self._spawn(theirs.fileno(), lock.fileno())
+                    header = sys.path, partial(serve, self._storage.lock_path, self.digest)
+                    message = io.BytesIO(pickled([*header, *self._preparations(), self._start, None]))
+                    with _open_log(self._directory) as output:
+                        start_process(self._directory, [theirs.fileno(), *[output.fileno()] * 2, lock.fileno()])
                 ours.settimeout(timeout_seconds + LOAD_SECONDS)
                 ours.sendall(message.getvalue())
                 with ours.makefile("rb") as replies:
@@ -100,18 +102,20 @@ class Launcher:
         if error is not None:
             raise error
 
-    def _spawn(self, channel: int, lock: int) -> None:
-        """Start the interpreter. The subprocess module is avoided, as gevent's version works in one thread only."""
-        python = sys.executable or ""
-        if "python" not in os.path.basename(python).lower():  # uWSGI and mod_wsgi name their own program
-            python = os.path.join(sys.prefix, "bin", "python{}.{}".format(*sys.version_info))
-        with _open_log(self._directory) as output:
-            places = enumerate((channel, output.fileno(), output.fileno(), lock))
-            actions = [(os.POSIX_SPAWN_DUP2, descriptor, place) for place, descriptor in places]
-            command = [python, "-P", SCRIPT, self._directory]
-            child = unpatched("os", "posix_spawn")(python, command, os.environ, file_actions=actions, setsigmask=())
-        with suppress(ChildProcessError):  # the host reaps all its children
-            unpatched("os", "waitpid")(child, 0)  # it forks the node process at once, and ends
+
+def start_process(title: str, descriptors: list[int]) -> None:
+    """Start an interpreter that reads a search path and a function from its first descriptor, and calls the function.
+
+    The subprocess module is avoided, as gevent's version works in one thread only.
+    """
+    python = sys.executable or ""
+    if "python" not in os.path.basename(python).lower():  # uWSGI and mod_wsgi name their own program
+        python = os.path.join(sys.prefix, "bin", "python{}.{}".format(*sys.version_info))
+    actions = [(os.POSIX_SPAWN_DUP2, descriptor, place) for place, descriptor in enumerate(descriptors)]
+    command = [python, "-P", SCRIPT, title]
+    child = unpatched("os", "posix_spawn")(python, command, os.environ, file_actions=actions, setsigmask=())
+    with suppress(ChildProcessError):  # the host reaps all its children
+        unpatched("os", "waitpid")(child, 0)  # it forks the process at once, and ends
 
 
 def wait_until_unused_process_ends(storage: DiskStorage) -> None:
@@ -123,7 +127,7 @@ def wait_until_unused_process_ends(storage: DiskStorage) -> None:
         sleep(WATCH_SECONDS)
 
 
-def _pickled(values: Iterable[object]) -> bytes:
+def pickled(values: Iterable[object]) -> bytes:
     pickler = pickle.Pickler(output := io.BytesIO())
     pickler.fast = True  # equal values give equal bytes, whether or not they are the same objects
     try:

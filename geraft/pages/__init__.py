@@ -11,5 +11,6 @@ checkpoints  copies the WAL into that file; a long WAL is copied in the backgrou
 reader       PageReader: reads one version from that file, in any process of the machine
 file         names, format and connections of these files, and their handling in forked children
 snapshots    the format of a snapshot with databases
+space_use    which commands add data, for a leader whose cluster has little disk space
 requests     the scope of a web request: its commits, and its question for the newest version
 """

@@ -31,7 +31,9 @@ from geraft.pages.directory import PageStores, ReadEntry
 from geraft.pages.file import databases_path
 from geraft.pages.reader import PageReader
 from geraft.pages.snapshots import decode_snapshot, encode_snapshot, encode_state
+from geraft.pages.space_use import SpaceUse
 from geraft.pages.state import DatabaseState, Head, Writer
+from geraft.replicated.space_needs import SpaceNeed
 from geraft.runtime.reports.status import DatabaseStatus
 from geraft.simple import SnapshotRepository, TimedAppAdapter
 from geraft.watches.notifications import notify
@@ -42,6 +44,13 @@ if TYPE_CHECKING:
 
 DATABASES_MAX = 100
 """Maximum number of databases in a cluster. Each database keeps three files open on every node."""
+DROPPED_MAX = 100
+"""Number of dropped databases that do not count towards that limit, from QUEUE_LEVEL on."""
+SHRUNK_BYTES = 4 * 2**20
+"""A commit that makes a database smaller by this size and by a quarter is followed by a snapshot."""
+FREEING_SECONDS = (1, 2, 4, 8, 16, 32, 64, 128)
+"""Times after such a commit at which an idle cluster gets an entry. Only with further entries do the nodes replace
+their spare snapshot, cut their log, and empty the WAL of the page store."""
 
 
 class DatabasesApp(TimedAppAdapter):
@@ -70,6 +79,9 @@ class DatabasesApp(TimedAppAdapter):
         self._files = PageStores()
         self._read_entry: ReadEntry | None = None
         self._writes_behind: Callable[[], bool] = bool
+        self._space_use = SpaceUse(self._state_of)
+        self._has_shrunk = False
+        self._freeing_times: list[float] = []
         self._databases: dict[str, DatabaseState] = {}
         """The state of each database, by name.
 
@@ -120,7 +132,12 @@ class DatabasesApp(TimedAppAdapter):
         except ValueError as error:
             raise Refused(f"this is no command of a database: {error}") from None
         is_accepted = bool(apply())
-        return self._reply(decoded, is_accepted=is_accepted), MakeSnapshot.NONE
+        reply = self._reply(decoded, is_accepted=is_accepted)
+        if not self._has_shrunk or self._is_any_ahead():
+            return reply, MakeSnapshot.NONE
+        self._has_shrunk = False
+        self._freeing_times = [self.app.context.elapsed_seconds + seconds for seconds in FREEING_SECONDS]
+        return reply, MakeSnapshot.COPY
 
     def _prepare(self, decoded: Request, request: bytes, entry_index: int) -> Callable[[], bool | None]:
         """Decode the body of a command, and return the function that applies it. Raises ValueError."""
@@ -134,12 +151,14 @@ class DatabasesApp(TimedAppAdapter):
         if kind is Kind.RELEASE and len(request) - at == TOKEN_BYTES and self.app.context.feature_level >= QUEUE_LEVEL:
             return lambda: self._state_of(name).head.token == request[at:]
         if kind is Kind.STAGE and len(request) > at:
+            self._space_use.note_pages(name, request, at)
             return partial(self._stage, name, token, decode_deltas(request, at))
         if kind is Kind.COMMIT:
             _, _, version, base_token, page_count, staged_count, deltas_at = decode_commit(request)
             deltas = decode_deltas(request, deltas_at)
             if not page_count or (deltas and (staged_count or deltas[-1].number > page_count)):
                 raise ValueError("its pages do not fit its counts")
+            self._space_use.note_pages(name, request, deltas_at)
             head = Head(version + 1, token, entry_index, page_count)
             return partial(self._commit, name, head, base_token, deltas, staged_count)
         raise ValueError("its body does not fit its kind")
@@ -170,6 +189,13 @@ class DatabasesApp(TimedAppAdapter):
 
         return WriteLeases(self._state_of, *node)
 
+    def _geraft_space_need(self, command: bytes) -> SpaceNeed:
+        return self._space_use.need_of(command)
+
+    def _geraft_owed_bytes(self) -> int:
+        """Return the disk space that applied commits are yet to take. Any thread."""
+        return sum(store.owed_bytes() for store in self._files.stores.copy().values())
+
     def _geraft_databases(self) -> list[DatabaseStatus]:
         """Return the status of each database, by name. Any thread."""
         found = []
@@ -182,20 +208,26 @@ class DatabasesApp(TimedAppAdapter):
                 waiting_writers=max(len(database.writers) - 1, 0),
                 holder="" if holder is None else printable(holder.description.decode(errors="replace")),
             )
-            found.append(status)
+            if not head.is_dropped:
+                found.append(status)
         return found
 
     # The write lease
 
     def _acquire(self, name: str, token: bytes, description: bytes) -> None:
         database = self._state_of(name)
-        if name not in self._databases and len(self._databases) >= DATABASES_MAX:
+        if name not in self._databases and self._count_databases() >= DATABASES_MAX:
             raise Refused(f"a cluster may have {DATABASES_MAX} databases, so {name!r} was not created")
         if token not in database.writers and len(database.writers) >= WRITERS_MAX:
             raise Refused(f"{WRITERS_MAX} transactions wait for the database {name!r} already")
         until = self.app.context.elapsed_seconds + LEASE_SECONDS
         self._databases[name] = database
         database.writers[token] = Writer(description, until)
+
+    def _count_databases(self) -> int:
+        dropped_count = sum(database.head.is_dropped for database in self._databases.values())
+        dropped_max = DROPPED_MAX if self.app.context.feature_level >= QUEUE_LEVEL else 0
+        return len(self._databases) - min(dropped_count, dropped_max)
 
     def _renew(self, name: str, token: bytes) -> None:
         database = self._databases.get(name)
@@ -228,10 +260,14 @@ class DatabasesApp(TimedAppAdapter):
                 self._remove_writers(name, expired)
                 for token in expired:
                     notify(turn_topic(name, token))
+        while self._freeing_times and self._freeing_times[0] <= time.elapsed_seconds:
+            del self._freeing_times[0]
         self.app.time_passed(time, entry_index)
 
     def next_deadline(self) -> float | None:
         deadline = self.app.next_deadline()
+        if self._freeing_times and (deadline is None or self._freeing_times[0] < deadline):
+            deadline = self._freeing_times[0]
         for database in self._databases.values():
             for writer in database.writers.values():
                 if deadline is None or writer.until < deadline:
@@ -269,7 +305,9 @@ class DatabasesApp(TimedAppAdapter):
             elif store.head != head and not store.head.follows(head):
                 raise store.mark_damaged("it has commits that the log does not have")
             database.staged_count = database.staged_last = 0
+            cut_count = database.head.page_count - head.page_count
             database.head = head
+            self._has_shrunk |= cut_count * PAGE_BYTES >= SHRUNK_BYTES and 3 * cut_count >= head.page_count
         self._remove_writers(name, [head.token])
         return is_accepted
 
@@ -310,6 +348,8 @@ class DatabasesApp(TimedAppAdapter):
     def _begin_reading(self) -> dict[str, PageReader]:
         """Return a reader of the present version of each page store, by name."""
         self._files.resume()
+        for store in self._files.stores.values():
+            store.empty_wal()  # the new readers would prevent it
         readers = {name: PageReader(store.path) for name, store in sorted(self._files.stores.items())}
         for reader in readers.values():
             reader.begin()

@@ -14,11 +14,14 @@ and only one checkpoint runs at a time.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from contextlib import closing, suppress
 
 from geraft.common.logs import Logger
-from geraft.errors import GeraftError
+from geraft.errors import GeraftError, StorageFailed
+from geraft.files import disk_space, wait_for_disk
+from geraft.pages.deltas import PAGE_BYTES
 from geraft.pages.file import BUSY_SECONDS, StoreFile
 from geraft.threads.native import monotonic, native_lock, start_native_thread
 from geraft.threads.waiters import Waiter
@@ -58,6 +61,18 @@ class Checkpoints:
         self._in_background = native_lock()
         self.is_paused = False
         """Whether the page store should postpone its writes. The store resets this to end the pause early."""
+        self.wants_empty_wal = False
+        """Whether the file gets smaller once the whole WAL is copied."""
+
+    @property
+    def is_idle(self) -> bool:
+        return not self._in_background.locked()
+
+    def empty_if_wanted(self, writer: StoreFile) -> None:
+        """Make one attempt to copy the WAL and to empty it, without waiting for readers."""
+        if self.wants_empty_wal and self.is_idle:
+            with suppress(GeraftError):
+                self.wants_empty_wal = not wait_for_disk(self._empty, writer, writer.connection.total_changes)
 
     def after_write(self, writer: StoreFile, resume: Callable[[], None]) -> None:
         """Begin a checkpoint on the writing connection, if one is due. A failure is ignored, because the WAL keeps
@@ -132,7 +147,12 @@ class Checkpoints:
             self._copy(file, changed)
 
     def _copy(self, file: StoreFile, changed: int, mode: str = "PASSIVE") -> bool:
-        """Attempt a checkpoint; return False if it found a lock that its mode needs in use."""
+        """Attempt a checkpoint; return False if it found a lock that its mode needs in use. Raises
+        StorageFailed if the file would fill the disk, which the log needs."""
+        with suppress(OSError):
+            growth_bytes = file.query("PRAGMA page_count")[0][0] * PAGE_BYTES - os.path.getsize(file.path)
+            if growth_bytes > 0 and not disk_space(file.path).has_room(growth_bytes, frees_more=True):
+                raise StorageFailed(f"the disk has no room for a checkpoint of {file.path}")
         ((is_busy, frames, copied),) = file.call(file.query, f"PRAGMA wal_checkpoint({mode})")
         if frames >= 0:
             if frames < self._frames:  # the WAL was reset

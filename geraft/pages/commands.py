@@ -31,6 +31,9 @@ LEASE_SECONDS = 4.0
 """Time after which a writer loses its place in the queue, unless the place is renewed."""
 TOKEN_BYTES = 16
 NO_TOKEN = bytes(TOKEN_BYTES)
+DROPPED = b"dropped:"
+"""The start of the token of a commit that drops a database. Such a commit leaves an empty database, so that the
+versions of its name never recur."""
 DESCRIPTION_BYTES_MAX = 100
 NAME = re.compile(r"[A-Za-z0-9_-]{1,64}")
 COMMIT_HEAD = struct.Struct(f">Q{TOKEN_BYTES}sII")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from geraft.pages.commands import NO_TOKEN, QueuePlace
+from geraft.pages.commands import DROPPED, NO_TOKEN, QueuePlace
 
 
 class Head(NamedTuple):
@@ -20,6 +20,10 @@ class Head(NamedTuple):
     token: bytes = NO_TOKEN
     entry_index: int = 0
     page_count: int = 0
+
+    @property
+    def is_dropped(self) -> bool:
+        return self.token.startswith(DROPPED)
 
     def follows(self, other: Head) -> bool:
         """Return whether this version may be a successor of `other` in the same history of commits."""

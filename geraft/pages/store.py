@@ -10,13 +10,14 @@ import os
 import sqlite3
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from itertools import chain
 from typing import Any, Literal, NamedTuple
 
-from geraft.errors import StorageCorrupt, StorageFailed
-from geraft.files import make_directory, make_private, sync, wait_for_disk
+from geraft.errors import StorageCorrupt, StorageError, StorageFailed
+from geraft.files import disk_space, make_directory, make_private, sync, wait_for_disk
 from geraft.pages.checkpoints import Checkpoints
-from geraft.pages.deltas import EMPTY_PAGE, WHOLE, Delta
+from geraft.pages.deltas import EMPTY_PAGE, PAGE_BYTES, WHOLE, Delta
 from geraft.pages.file import DAMAGED, FORMAT, SCHEMA, StoreFile, checksum_of, remove_store, sealed
 from geraft.pages.reader import READ_HEAD, Pages
 from geraft.pages.state import Head
@@ -28,6 +29,8 @@ STAGED_SUM = "SELECT sum(number + checksum) FROM staged"
 DELETED_AT_ONCE = 4096
 BATCH_COMMITS_MAX = 16
 """Maximum number of commits that are written behind in one transaction."""
+STORED_PAGE_BYTES = PAGE_BYTES * 9 // 8
+UNUSED_BYTES_MIN = 2**20
 UNFINISHED = "-new"
 """Suffix of a page store that is being built."""
 UNSYNCED_PAGES_MAX = 2048
@@ -58,6 +61,9 @@ class PageStore(StoreFile):
         self._staged_sum = 0
         """The sum of the numbers and checksums of the staged pages, as they were written."""
         self._checkpoints = Checkpoints()
+        self._may_shrink = False
+        """Whether a commit has cut pages off or has replaced all of them, or staged pages were dropped. That
+        may leave much of the file unused."""
         self._postponed: deque[tuple[Head, Sequence[Delta]]] = deque()
         try:
             self.call(self._prepare)
@@ -76,6 +82,7 @@ class PageStore(StoreFile):
         self._read_head()
         self._verify_sum()
         self._staged_sum = self._sum(STAGED_SUM)
+        self._may_shrink = 3 * self._sum("PRAGMA freelist_count") > 2 * self._sum("PRAGMA page_count")  # after a crash
         if found == 1:
             with self.connection:
                 execute("BEGIN IMMEDIATE")
@@ -122,10 +129,39 @@ class PageStore(StoreFile):
             self.call(write)
 
     def write_behind(self) -> None:
-        """Write the postponed commits, unless the store pauses. The end of a pause writes them too."""
+        """Write the postponed commits, unless the store pauses. The end of a pause writes them too. Then give
+        unused space back to the file system."""
         if self._postponed and not self._checkpoints.is_paused:
             self.resume()
             self._checkpoints.after_write(self, self.resume)
+        if self._may_shrink and self._checkpoints.is_idle:
+            self._shrink()
+        self.empty_wal()
+
+    def _shrink(self) -> None:
+        """Rewrite the file if a fifth of it is unused, as soon as the disk has room for that. The file stays the same
+        one, because an idle reader would keep the space of a replaced file."""
+        with suppress(StorageError, OSError):  # the file is as before, and later commits use its free pages
+            self._may_shrink = False
+            free_bytes = self._sum("PRAGMA freelist_count") * PAGE_BYTES
+            used_bytes = self._sum("PRAGMA page_count") * PAGE_BYTES - free_bytes
+            if free_bytes >= max(UNUSED_BYTES_MIN, used_bytes / 4):
+                # SQLite copies the content to a temporary file, and from there to the WAL.
+                self._may_shrink = not disk_space(self.path).has_room(2 * used_bytes, frees_more=True)
+                if not self._may_shrink:
+                    self.call(self.connection.execute, "VACUUM")
+                    self._checkpoints.wants_empty_wal = True
+
+    def owed_bytes(self) -> int:
+        """Estimate by how much the file grows at the next checkpoint. Any thread."""
+        with suppress(OSError):  # the file was just replaced
+            missing_bytes = self.head.page_count * STORED_PAGE_BYTES - os.path.getsize(self.path)
+            return min(max(missing_bytes, 0), os.path.getsize(self.path + "-wal"))
+        return 0
+
+    def empty_wal(self) -> None:
+        """Complete the shrinking of the file, if no reader prevents that now."""
+        self._checkpoints.empty_if_wanted(self)
 
     def stage(self, deltas: Sequence[Delta]) -> None:
         """Store pages for the next commit as staged pages. Their page numbers must be higher than those of the pages
@@ -142,7 +178,7 @@ class PageStore(StoreFile):
         """Delete the staged pages, in several transactions to keep the WAL short."""
         lowest = "number IN (SELECT number FROM staged ORDER BY number LIMIT ?)"
         while self._write(self._delete, "staged", lowest, DELETED_AT_ONCE):
-            pass
+            self._may_shrink = True
         self._staged_sum = 0
 
     def commit(self, head: Head, deltas: Sequence[Delta], staged_count: int, may_postpone: bool = False) -> None:
@@ -155,6 +191,7 @@ class PageStore(StoreFile):
         if not staged_count and self._postpone(head, deltas, may_postpone):
             return
         self.checksum = self._write(self._commit, [(head, deltas)], staged_count)
+        self._may_shrink |= head.page_count < self.head.page_count or staged_count >= head.page_count
         self.head = head
         if staged_count:
             self._staged_sum = 0

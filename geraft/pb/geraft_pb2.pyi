@@ -712,6 +712,8 @@ class FeedMark(_message.Message):
     INDEX_FIELD_NUMBER: _builtins.int
     OPENS_FIELD_NUMBER: _builtins.int
     ANEW_FIELD_NUMBER: _builtins.int
+    WALL_US_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Chosen by the consumer."""
     store_id: _builtins.str
@@ -724,6 +726,11 @@ class FeedMark(_message.Message):
     """The consumer opens the feed and replaces the previous consumer. The answer contains the previous position."""
     anew: _builtins.bool
     """With opens: set the position to index, whatever it was."""
+    wall_us: _builtins.int
+    """For the continuous backup, and stored from feature level 4 on: the log time of the newest saved entry, or 0 to keep
+    the stored one; and why the backup fails.
+    """
+    error: _builtins.str
     def __init__(
         self,
         *,
@@ -733,10 +740,12 @@ class FeedMark(_message.Message):
         index: _builtins.int = ...,
         opens: _builtins.bool = ...,
         anew: _builtins.bool = ...,
+        wall_us: _builtins.int = ...,
+        error: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["anew", b"anew", "index", b"index", "name", b"name", "opens", b"opens", "reader", b"reader", "store_id", b"store_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["anew", b"anew", "error", b"error", "index", b"index", "name", b"name", "opens", b"opens", "reader", b"reader", "store_id", b"store_id", "wall_us", b"wall_us"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1352,6 +1361,8 @@ class HeartbeatRep(_message.Message):
     STATE_HASHES_FIELD_NUMBER: _builtins.int
     STATE_WANTED_FROM_FIELD_NUMBER: _builtins.int
     CANNOT_CALL_FIELD_NUMBER: _builtins.int
+    DISK_FREE_BYTES_FIELD_NUMBER: _builtins.int
+    DISK_RESERVE_BYTES_FIELD_NUMBER: _builtins.int
     round: _builtins.int
     """Copied from the request."""
     last_applied: _builtins.int
@@ -1376,6 +1387,9 @@ class HeartbeatRep(_message.Message):
     """If the sender's state is wrong: it needs a snapshot at this index or later. Else 0."""
     cannot_call: _builtins.bool
     """The sender can't connect to the receiver to forward calls, but it can connect to a quorum of the other members."""
+    disk_free_bytes: _builtins.int
+    """As in StatusRep."""
+    disk_reserve_bytes: _builtins.int
     @_builtins.property
     def header(self) -> Global___Header: ...
     @_builtins.property
@@ -1397,10 +1411,12 @@ class HeartbeatRep(_message.Message):
         state_hashes: _abc.Iterable[Global___StateHash] | None = ...,
         state_wanted_from: _builtins.int = ...,
         cannot_call: _builtins.bool = ...,
+        disk_free_bytes: _builtins.int = ...,
+        disk_reserve_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cannot_call", b"cannot_call", "elapsed_us", b"elapsed_us", "header", b"header", "lacks", b"lacks", "last_applied", b"last_applied", "priority", b"priority", "round", b"round", "silent_seconds", b"silent_seconds", "starved", b"starved", "state_hashes", b"state_hashes", "state_wanted_from", b"state_wanted_from", "wall_us", b"wall_us"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cannot_call", b"cannot_call", "disk_free_bytes", b"disk_free_bytes", "disk_reserve_bytes", b"disk_reserve_bytes", "elapsed_us", b"elapsed_us", "header", b"header", "lacks", b"lacks", "last_applied", b"last_applied", "priority", b"priority", "round", b"round", "silent_seconds", b"silent_seconds", "starved", b"starved", "state_hashes", b"state_hashes", "state_wanted_from", b"state_wanted_from", "wall_us", b"wall_us"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2273,6 +2289,7 @@ class ReadFeedReq(_message.Message):
     TIMEOUT_MS_FIELD_NUMBER: _builtins.int
     CLIENT_FIELD_NUMBER: _builtins.int
     ACTS_FIELD_NUMBER: _builtins.int
+    WHOLE_FIELD_NUMBER: _builtins.int
     of_node: _builtins.bool
     """The feed belongs to the receiver, which puts its own store_id into the mark."""
     after: _builtins.int
@@ -2285,6 +2302,8 @@ class ReadFeedReq(_message.Message):
     """As in CallItem."""
     acts: _builtins.bool
     """Also return admin actions."""
+    whole: _builtins.bool
+    """Return `batches` instead of `entries`, and do not wait. Needs the role admin."""
     @_builtins.property
     def mark(self) -> Global___FeedMark:
         """Position to store first; absent if it has not changed."""
@@ -2299,10 +2318,11 @@ class ReadFeedReq(_message.Message):
         timeout_ms: _builtins.int = ...,
         client: _builtins.str = ...,
         acts: _builtins.bool = ...,
+        whole: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["mark", b"mark"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acts", b"acts", "after", b"after", "bytes_max", b"bytes_max", "client", b"client", "mark", b"mark", "of_node", b"of_node", "timeout_ms", b"timeout_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acts", b"acts", "after", b"after", "bytes_max", b"bytes_max", "client", b"client", "mark", b"mark", "of_node", b"of_node", "timeout_ms", b"timeout_ms", "whole", b"whole"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2317,6 +2337,7 @@ class ReadFeedRep(_message.Message):
     UPTO_FIELD_NUMBER: _builtins.int
     COMPACTED_INDEX_FIELD_NUMBER: _builtins.int
     GENERATION_FIELD_NUMBER: _builtins.int
+    BATCHES_FIELD_NUMBER: _builtins.int
     upto: _builtins.int
     """The answer covers the log up to and including this index."""
     compacted_index: _builtins.int
@@ -2333,6 +2354,10 @@ class ReadFeedRep(_message.Message):
     def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___AppliedEntries]:
         """In order, without entries that have no command for the app, and without repeated writes of sessions."""
 
+    @_builtins.property
+    def batches(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """Encoded EntryBatch messages: all applied entries from the requested one on, as they are in the log."""
+
     def __init__(
         self,
         *,
@@ -2341,10 +2366,11 @@ class ReadFeedRep(_message.Message):
         upto: _builtins.int = ...,
         compacted_index: _builtins.int = ...,
         generation: _builtins.int = ...,
+        batches: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["mark", b"mark"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["compacted_index", b"compacted_index", "entries", b"entries", "generation", b"generation", "mark", b"mark", "upto", b"upto"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batches", b"batches", "compacted_index", b"compacted_index", "entries", b"entries", "generation", b"generation", "mark", b"mark", "upto", b"upto"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3006,6 +3032,11 @@ class StatusRep(_message.Message):
     GENERATION_FIELD_NUMBER: _builtins.int
     RUN_ID_FIELD_NUMBER: _builtins.int
     VOTE_ERROR_FIELD_NUMBER: _builtins.int
+    DISK_FREE_BYTES_FIELD_NUMBER: _builtins.int
+    DISK_RESERVE_BYTES_FIELD_NUMBER: _builtins.int
+    DISK_WARNING_FIELD_NUMBER: _builtins.int
+    BACKUP_AGE_SECONDS_FIELD_NUMBER: _builtins.int
+    BACKUP_ERROR_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     cluster_id: _builtins.str
     role: _builtins.str
@@ -3081,6 +3112,15 @@ class StatusRep(_message.Message):
     """A random id that the node draws at each start. Empty before release 0.4.0."""
     vote_error: _builtins.str
     """Why the node lacks the vote that it is meant to have; empty if it has it, or is meant to be a learner."""
+    disk_free_bytes: _builtins.int
+    """The free space on the node's disk, and the part of it that writes must leave. Both are 0 if they are unknown."""
+    disk_reserve_bytes: _builtins.int
+    disk_warning: _builtins.str
+    """Why the disk needs more space soon; else empty."""
+    backup_age_seconds: _builtins.float
+    """The age of the newest entry that the continuous backup has saved; 0 if there is none."""
+    backup_error: _builtins.str
+    """Why the continuous backup fails; else empty."""
     @_builtins.property
     def peers(self) -> _containers.RepeatedCompositeFieldContainer[Global___PeerStatus]:
         """On a leader: the state of the other members."""
@@ -3146,10 +3186,15 @@ class StatusRep(_message.Message):
         generation: _builtins.int = ...,
         run_id: _builtins.str = ...,
         vote_error: _builtins.str = ...,
+        disk_free_bytes: _builtins.int = ...,
+        disk_reserve_bytes: _builtins.int = ...,
+        disk_warning: _builtins.str = ...,
+        backup_age_seconds: _builtins.float = ...,
+        backup_error: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "app", b"app", "apply_error", b"apply_error", "calls_parked", b"calls_parked", "clock_ahead_seconds", b"clock_ahead_seconds", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "databases", b"databases", "date_ahead_seconds", b"date_ahead_seconds", "explanation", b"explanation", "feature_level", b"feature_level", "feature_level_allowed", b"feature_level_allowed", "feature_level_supported", b"feature_level_supported", "feeds", b"feeds", "fetch_size_bytes", b"fetch_size_bytes", "fetched_bytes", b"fetched_bytes", "fetching_from", b"fetching_from", "generation", b"generation", "hub_stalled_seconds", b"hub_stalled_seconds", "hub_stalls", b"hub_stalls", "id", b"id", "identity", b"identity", "is_quiescent", b"is_quiescent", "last_applied", b"last_applied", "last_log_index", b"last_log_index", "leader_id", b"leader_id", "log_base_index", b"log_base_index", "log_size_bytes", b"log_size_bytes", "log_version", b"log_version", "membership", b"membership", "membership_change", b"membership_change", "not_ready_reason", b"not_ready_reason", "peers", b"peers", "process_id", b"process_id", "reads_waiting", b"reads_waiting", "receivers", b"receivers", "release", b"release", "role", b"role", "run_id", b"run_id", "snapshot_error", b"snapshot_error", "snapshot_index", b"snapshot_index", "snapshot_size_bytes", b"snapshot_size_bytes", "state_difference", b"state_difference", "state_error", b"state_error", "term", b"term", "vote_error", b"vote_error", "wire_version", b"wire_version", "writes_waiting", b"writes_waiting"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "app", b"app", "apply_error", b"apply_error", "backup_age_seconds", b"backup_age_seconds", "backup_error", b"backup_error", "calls_parked", b"calls_parked", "clock_ahead_seconds", b"clock_ahead_seconds", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "databases", b"databases", "date_ahead_seconds", b"date_ahead_seconds", "disk_free_bytes", b"disk_free_bytes", "disk_reserve_bytes", b"disk_reserve_bytes", "disk_warning", b"disk_warning", "explanation", b"explanation", "feature_level", b"feature_level", "feature_level_allowed", b"feature_level_allowed", "feature_level_supported", b"feature_level_supported", "feeds", b"feeds", "fetch_size_bytes", b"fetch_size_bytes", "fetched_bytes", b"fetched_bytes", "fetching_from", b"fetching_from", "generation", b"generation", "hub_stalled_seconds", b"hub_stalled_seconds", "hub_stalls", b"hub_stalls", "id", b"id", "identity", b"identity", "is_quiescent", b"is_quiescent", "last_applied", b"last_applied", "last_log_index", b"last_log_index", "leader_id", b"leader_id", "log_base_index", b"log_base_index", "log_size_bytes", b"log_size_bytes", "log_version", b"log_version", "membership", b"membership", "membership_change", b"membership_change", "not_ready_reason", b"not_ready_reason", "peers", b"peers", "process_id", b"process_id", "reads_waiting", b"reads_waiting", "receivers", b"receivers", "release", b"release", "role", b"role", "run_id", b"run_id", "snapshot_error", b"snapshot_error", "snapshot_index", b"snapshot_index", "snapshot_size_bytes", b"snapshot_size_bytes", "state_difference", b"state_difference", "state_error", b"state_error", "term", b"term", "vote_error", b"vote_error", "wire_version", b"wire_version", "writes_waiting", b"writes_waiting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -125,7 +125,7 @@ class ClusterState:
         if _needs_level_1(record):
             self.feature_level = max(self.feature_level, 1)
         if record.HasField("feed"):
-            mark = self.feeds.take(record.feed, index if self.feature_level > 1 else None)
+            mark = self.feeds.take(record.feed, index if self.feature_level > 1 else None, self.feature_level)
             return mark if isinstance(mark, GeraftError) else SessionAnswer(index, mark.SerializeToString())
         if record.HasField("act"):
             if record.act.HasField("access"):

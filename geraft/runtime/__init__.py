@@ -6,6 +6,7 @@ durable, the applier passes them to the app and answers their callers.
 node_runtime    starts a node: store, app, transport, threads
 services        the interface through which the transport reaches a node
 log_io          writes and syncs the log; reads it for slow peers
+disk_reserve    measures free disk space; refuses writes that would use the reserve
 key_authorizer  enforces the access rules for keys on writes, reads and feeds
 startup/        start, stop and settings; founding and joining a cluster
 loop/           the node loop: calls, effects, ticks, feature levels

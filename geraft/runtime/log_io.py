@@ -64,6 +64,8 @@ class LogWriter(WorkerThread):
         self._busy_since: float | None = None
         self._writes_bytes = 0
         self._began = 0.0  # the last write
+        self.on_written: Callable[[int], None] = lambda size_bytes: None
+        """A callback that receives the size of the entries after each write."""
         self.traced: TraceSpans | None = None
         self.latency: LatencyHistogram | None = None
         """Latency of writes; None until measurements are requested."""
@@ -125,6 +127,7 @@ class LogWriter(WorkerThread):
             self._transport.send(send.to, send.message)
         last_entry = batches[-1].last_entry if batches else reset.last_entry if reset is not None else None
         self._persisted(Persisted(sequence=persist.sequence, last_entry=last_entry, ballot=ballot))
+        self.on_written(size_bytes)
         return found is not None and self._take(found)
 
     def _change(self, item: Any) -> None:

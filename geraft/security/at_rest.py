@@ -32,6 +32,10 @@ TAG_BYTES = 16
 Keys = Callable[[], Sequence[bytes]]
 
 
+class KeyMissing(StorageFailed):
+    """The data was encrypted with another key than the given ones."""
+
+
 class EncryptedRepository(SnapshotRepository):
     """Encrypts the snapshots in another repository.
 
@@ -95,7 +99,7 @@ def unseal(stored: Iterator[bytes], keys: Keys, name: str) -> Iterator[bytes]:
     salt = head[HEAD_BYTES - SALT_BYTES : HEAD_BYTES]
     key = next((key for key in _checked(keys) if _name_of(key) == key_name), None)
     if key is None:
-        raise StorageFailed(f"{name} was encrypted with a key that is not among those given")
+        raise KeyMissing(f"{name} was encrypted with a key that is not among those given")
     cipher = _cipher(key, salt, name)
 
     def rest() -> Iterator[bytes]:

@@ -25,6 +25,7 @@ from geraft.errors import ReadFailed, StorageCorrupt, StorageFailed
 from geraft.files import make_directory, sync, wait_for_disk, why_denied
 from geraft.objects.omitted import OmittedEntries, add_omit_hint, omit_instructions
 from geraft.replicated.costly_commands import CostlyCommand, LeaderFirst
+from geraft.replicated.space_needs import ADDS, CHANGES, REMOVES, SpaceNeed
 from geraft.simple import FileRepository
 from geraft.sql.hashes import hash_sample
 from geraft.sql.light_calls import REFUSED_ANSWER, CostlyCall
@@ -38,7 +39,7 @@ from geraft.sql.snapshots import (
     install_copy,
     remove_database,
 )
-from geraft.sql.statements import read_statements
+from geraft.sql.statements import keyword_of, read_statements
 from geraft.sql.writer import StatementWriter
 from geraft.storage.sqlite_file import WalGuard
 
@@ -51,6 +52,7 @@ WAL_BYTES_KEPT = 64 * 1024 * 1024
 
 SETTINGS = (
     *("synchronous = NORMAL", "foreign_keys = ON", "temp_store = MEMORY", f"journal_size_limit = {WAL_BYTES_KEPT}"),
+    "secure_delete = FAST",  # some builds would overwrite all freed pages, for which a nearly full disk has no room
     "fullfsync = ON",  # for macOS, whose fsync does not keep writes in order
     "cache_spill = OFF",  # writer.NODE_ERRORS relies on it: nothing is written to the disk before the commit
 )
@@ -253,6 +255,19 @@ class DatabaseApp(DiskRaftApp):
         except MemoryError as error:
             add_omit_hint(error, entry_index, request)
             raise
+
+    def _geraft_space_need(self, command: bytes) -> SpaceNeed:
+        try:
+            keywords = {keyword_of(statement.sql) for statement in read_statements(command)}
+        except ValueError:
+            return CHANGES
+        return (
+            ADDS
+            if keywords & {"CREATE", "INSERT", "REPLACE"}
+            else REMOVES
+            if keywords <= {"DELETE", "DROP"}
+            else CHANGES
+        )
 
     def _geraft_way_out(self) -> str:
         return omit_instructions(*self._newest)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import re
 import struct
@@ -14,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from geraft.errors import ConfigError, StorageCorrupt, StorageFailed
-from geraft.files import make_directory, make_private, new_file, open_file, sync, wait_for_disk, write_all
+from geraft.files import disk_space, make_directory, make_private, new_file, open_file, sync, wait_for_disk, write_all
 
 CHUNK_BYTES = 256 * 1024
 UNSYNCED_BYTES_MAX = 4 * 1024 * 1024
@@ -119,6 +120,8 @@ class FileRepository(SnapshotRepository):
                 stack.callback(os.close, descriptor)
                 offset = 0
                 for block in _with_syncs(_blocks(_framed(chunks)), temporary):
+                    if offset and not wait_for_disk(disk_space, temporary).has_room(len(block)):
+                        raise OSError(errno.ENOSPC, "the rest of the disk is kept for the log")
                     wait_for_disk(write_all, descriptor, [block], offset)
                     offset += len(block)
         except OSError as error:

@@ -47,7 +47,15 @@ from geraft.core.snapshots import Snapshot
 from geraft.errors import (
     ConfigError,
 )
-from geraft.files import lengthen, open_file, sync_through_library, unpatched, when_descriptors_are_free, write_all
+from geraft.files import (
+    disk_space,
+    lengthen,
+    open_file,
+    sync_through_library,
+    unpatched,
+    when_descriptors_are_free,
+    write_all,
+)
 from geraft.pb import geraft_pb2 as pb
 from geraft.replicated.encoding import (
     BadRecord,
@@ -111,6 +119,7 @@ Such a backlog builds up while an external SQL tool reads the store, because a r
 """
 WAL_BYTES_KEPT: Final = 16 * 1024 * 1024
 """Size to which SQLite truncates a WAL that one huge entry has enlarged."""
+REWRITTEN_BYTES_MAX: Final = 16 * 1024 * 1024
 TOOL_SECONDS_MAX: Final = 60.0
 """How long a write waits for an external SQL tool to release its lock on the file. A node gives up earlier, after
 Config.storage_stall_seconds."""
@@ -301,7 +310,27 @@ class SqliteStorage(DiskStorage):
         with self._transaction(after=after, cuts=True, wal_bytes=8 * PAGE_BYTES + bytes_taken // 8) as writer:
             writer.execute("DELETE FROM log WHERE first_index <= ?", (base.index,))
             self._rewrite_outline(writer, after)
+        if bytes_taken <= bytes_max or base.index == index:  # the last step
+            self._shrink(writer)
         return base
+
+    def _shrink(self, writer: sqlite3.Connection) -> None:
+        """Rewrite the file if it is mostly unused, and its content is so small that writes hardly wait for that.
+
+        An error is not raised here, because the compaction is already durable. The next write raises it instead.
+        """
+        try:
+            free_bytes = writer.execute("PRAGMA freelist_count").fetchone()[0] * PAGE_BYTES
+            used_bytes = writer.execute("PRAGMA page_count").fetchone()[0] * PAGE_BYTES - free_bytes
+            is_due = used_bytes <= REWRITTEN_BYTES_MAX and free_bytes >= max(3 * used_bytes, REWRITTEN_BYTES_MAX)
+            if is_due and self._failure is None and disk_space(self.path).has_room(used_bytes, frees_more=True):
+                writer.execute("PRAGMA temp_store = MEMORY")
+                self._execute_with_retries(writer, "VACUUM")
+                self._sync_in_full()
+                self._wal_bytes += used_bytes
+                self._checkpoint(writer, self._open_state().last_entry.index)
+        except (sqlite3.Error, OSError) as error:
+            self._failure = self._as_storage_error("shrinking the file", error)
 
     def reset(self, snapshot: Snapshot) -> None:
         state = self._writable_state()

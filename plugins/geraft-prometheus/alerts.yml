@@ -50,6 +50,20 @@ groups:
         annotations:
           summary: "The disk of {{ $labels.node }} takes {{ $value | humanizeDuration }} for a write"
           description: "Each write waits for the disks of a majority."
+      - alert: GeraftDiskFilling
+        expr: geraft_disk_filling == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The disk of {{ $labels.node }} is filling up"
+          description: "Delete data, or add space. Below the reserve, the cluster refuses new data."
+      - alert: GeraftBackupBehind
+        expr: max by (cluster) (geraft_backup_age_seconds) > 60 or max by (cluster) (geraft_backup_failing) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The continuous backup of {{ $labels.cluster }} is behind"
+          description: "geraft status says why."
       - alert: GeraftHubStalls
         expr: increase(geraft_hub_stalls_total[10m]) > 5
         labels: {severity: warning}

@@ -40,6 +40,11 @@ GAUGES = {
     "geraft_leader_known": ("Whether the node knows a leader.", []),
     "geraft_app_failing": ("Whether process_write keeps raising or hangs.", []),
     "geraft_snapshots_failing": ("Whether the last snapshot could not be made or read.", []),
+    "geraft_disk_free_bytes": ("Free space on the node's disk.", []),
+    "geraft_disk_reserve_bytes": ("Free space below which the node has no room for new data.", []),
+    "geraft_disk_filling": ("Whether the disk needs more space soon.", []),
+    "geraft_backup_age_seconds": ("Age of the newest write that the continuous backup has saved; 0 without one.", []),
+    "geraft_backup_failing": ("Whether the continuous backup fails.", []),
     "geraft_calls_waiting": ("Callers at the node, by what they wait for.", ["kind"]),
     "geraft_signal_receivers_slow": ("Receivers of signals that are slow at present.", []),
     "geraft_peer_lag_entries": ("Entries of the leader's log that the peer is not known to hold.", ["peer"]),
@@ -276,6 +281,11 @@ def gauges_of(statuses: Iterable[NodeStatus]) -> Iterator[GaugeMetricFamily]:
             "geraft_leader_known": bool(status.leader_id),
             "geraft_app_failing": bool(status.apply_error),
             "geraft_snapshots_failing": bool(status.snapshot_error),
+            "geraft_disk_free_bytes": status.disk_free_bytes,
+            "geraft_disk_reserve_bytes": status.disk_reserve_bytes,
+            "geraft_disk_filling": bool(status.disk_warning),
+            "geraft_backup_age_seconds": status.backup_age_seconds,
+            "geraft_backup_failing": bool(status.backup_error),
             "geraft_signal_receivers_slow": sum(receiver.busy_seconds > 0 for receiver in status.receivers),
         }.items():
             gauges[name].add_metric(labels, float(value))

@@ -123,7 +123,7 @@ def test_restore_rejects_damaged_files_and_existing_nodes(geraft: Command, tmp_p
         assert done.returncode == 1 and ("damaged" in done.stderr or "not a backup" in done.stderr), (name, done.stderr)
         assert_one_line(done.stderr)
         assert not (tmp_path / "new").exists()
-    assert f"file://{tmp_path} for the newest" in geraft("restore", str(tmp_path), *one).stderr
+    assert f"{tmp_path} has no backup" in geraft("restore", str(tmp_path), *one).stderr
     os.mkfifo(tmp_path / "pipe")
     # The writer only opens the pipe: a write would fail whenever the command has closed its end first.
     writer = threading.Thread(target=(tmp_path / "pipe").write_bytes, args=(b"",), daemon=True)

@@ -5,17 +5,16 @@ from __future__ import annotations
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
-from geraft.cli.backup_files import BackupDirectory
-from geraft.cli.restore import last_until
+from geraft.backups.location import BackupDirectory
+from geraft.cli.history import last_until
 from geraft.core.entries import EntryBatch, EntryKind, EntryTime
 
 
 def test_backup_from_the_future_does_not_displace_later_ones(tmp_path: Path) -> None:
-    place, file = BackupDirectory(f"file://{tmp_path}/kept"), tmp_path / "backup"
-    file.write_bytes(b"content")
+    place = BackupDirectory(f"file://{tmp_path}/kept")
     now = datetime.now(UTC)
     for days, index in ((-3, 10), (3 * 365, 20), (-2, 30), (-1, 40)):
-        place.put(file, now + timedelta(days=days), index)
+        place.put([b"content"], now + timedelta(days=days), index)
     assert [name.rpartition("-")[2] for name in place.names(now)] == [
         "20.geraft",
         "10.geraft",

@@ -137,6 +137,10 @@ def test_a_feed_has_only_commands_for_keys_that_may_be_read(admin: Client, web: 
     assert not [command for command in seen if b"users" in command]
     with pytest.raises(AccessDenied, match="read what admins did"):
         web.ask_feed(web_acts())
+    whole = web_acts()._replace(acts=False, whole=True)
+    assert admin.ask_feed(whole).batches
+    with pytest.raises(AccessDenied, match="read the log"):
+        web.ask_feed(whole)
 
 
 def test_client_can_not_move_a_feed_whose_name_it_may_not_write(nodes: Nodes, admin: Client, web: Client) -> None:

@@ -119,7 +119,27 @@ def steps_of(page: str) -> list[Step]:
     return steps
 
 
-@pytest.mark.parametrize("name", PAGES)
+def test_deleted_rows_come_back_with_the_commands_of_the_page(tmp_path: Path) -> None:
+    """The site is that of the page about operations, on one machine and with a continuous backup."""
+    pytest.importorskip("geraft_django", reason="make .venv/dev installs it")
+    site = (ROOT / "docs" / "operating-a-site.md").read_text().partition("\n## The site's commands")[0]
+    site = site.replace("GERAFT_ROLE=spawn", "GERAFT_ROLE=spawn GERAFT_BACKUP_URL=$PWD/bucket")
+    mistake = """
+<!-- run: sleep 1; date '+%F %T.%N' > before; sleep 1; python manage.py dbshell "DELETE FROM wall_note" -->
+<!-- run: until python manage.py geraft db export probe --force --at "$(cat before)" | grep lasted; do sleep 1; done -->
+"""
+    page = (
+        (ROOT / "docs" / "recovery.md")
+        .read_text()
+        .partition("\n## Other accidents")[0]
+        .replace('ite3 --at "10 minutes ago"', 'ite3 --at "$(cat before)"')
+    )
+    end = "```console\n$ curl http://127.0.0.1:8001/notes\n1 pinned\n```\n<!-- kill: n1 -->"
+    assert page.count("\n$ ") == 5
+    run_page(site + mistake + page + end, tmp_path)
+
+
+@pytest.mark.parametrize("name", [name for name in PAGES if name != "recovery"])
 def test_tutorial_commands_print_the_documented_output(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:

@@ -58,6 +58,13 @@ MUTATIONS = (
         "True",
         ("test_rule_25_version_is_confirmed_only_from_the_feature_level_of_the_queue_on",),
     ),
+    Mutation(
+        "a dropped database makes room below the feature level of the queue",
+        "app.py",
+        "DROPPED_MAX if self.app.context.feature_level >= QUEUE_LEVEL else 0",
+        "DROPPED_MAX",
+        ("test_rule_18_dropped_database_makes_room_only_from_the_feature_level_of_the_queue_on",),
+    ),
     # Rule 26
     Mutation(
         "a page store is kept although its last commit is not in the log",
@@ -97,8 +104,8 @@ MUTATIONS = (
     Mutation(
         "a snapshot lacks postponed commits",
         "app.py",
-        "self._files.resume()\n        readers",
-        "readers",
+        "self._files.resume()\n        for store",
+        "for store",
         ("test_rule_26_snapshot_and_hash_include_postponed_commits",),
     ),
     Mutation(

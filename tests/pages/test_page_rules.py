@@ -5,10 +5,10 @@ from __future__ import annotations
 from contextlib import closing
 
 import pytest
-from single_app import change_store, page, single_app, store_path, token
+from single_app import NAME, change_store, page, single_app, store_path, token
 
 from geraft.errors import Refused, SnapshotFailed, StorageCorrupt
-from geraft.pages.commands import LEASE_SECONDS, QUEUE_LEVEL, Kind
+from geraft.pages.commands import COMMIT_HEAD, DROPPED, LEASE_SECONDS, QUEUE_LEVEL, TOKEN_BYTES, Kind, encode_request
 from geraft.pages.deltas import encode_difference, encode_whole
 from geraft.pages.reader import PageReader
 
@@ -69,6 +69,23 @@ def test_rule_25_version_is_confirmed_only_from_the_feature_level_of_the_queue_o
             node.write(Kind.RELEASE, "s", token("b"))
         node.app.feature_level_raised(QUEUE_LEVEL)
         assert [node.write(Kind.RELEASE, "s", token(base)).is_accepted for base in "ab"] == [False, True]
+
+
+def test_rule_18_dropped_database_makes_room_only_from_the_feature_level_of_the_queue_on(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """A member of 0.3.0 counts it, and refuses the new one."""
+    monkeypatch.setattr("geraft.pages.app.DATABASES_MAX", 1)
+    dropping, new = DROPPED.ljust(TOKEN_BYTES), encode_request(Kind.ACQUIRE, "new", token("n"))
+    with single_app() as node:
+        node.commit_in_turn("a")
+        body = COMMIT_HEAD.pack(1, token("a"), 1, 0) + encode_whole(1, page("d"))
+        node.app.process_write(encode_request(Kind.COMMIT, NAME, dropping, body), 3)
+        with pytest.raises(Refused, match="a cluster may have 1 databases"):
+            node.app.process_write(new, 4)
+        node.app.feature_level_raised(QUEUE_LEVEL)
+        node.app.process_write(new, 5)
+        assert [database.name for database in node.app._geraft_databases()] == ["new"]
 
 
 # 26: a page store is kept only if this log leads to it

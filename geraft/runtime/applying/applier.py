@@ -27,6 +27,7 @@ from geraft.replicated.user_class import user_class_app
 from geraft.runtime.applying.app_disk import AppDisk
 from geraft.runtime.applying.costly_entries import ClusterView, CostlyEntries
 from geraft.runtime.applying.state_hash_checker import StateHashChecker
+from geraft.runtime.disk_reserve import DiskReserve
 from geraft.runtime.log_io import read_log
 from geraft.runtime.loop.callers import Proposal, answer_calls
 from geraft.runtime.reads.recent_entries import RecentEntries
@@ -287,6 +288,7 @@ class Applier(WorkerThread):
         """A callback that is called after the user's class has applied entries."""
         self._copy_requested = False  # to be made after the next commit to the app's own disk
         self.recent = RecentEntries()
+        self.disk: DiskReserve | None = None
         self._interrupt = CooperativeQueue()
         self._may_rest = False
         self._is_resting = False
@@ -751,6 +753,8 @@ class Applier(WorkerThread):
 
         Returns the app's reply, or the error that the caller gets instead. In both cases the entry counts as applied.
         """
+        if self.disk is not None and self.disk.is_low:
+            self.disk.note_command(command)
         try:
             answer: Any = self._app.process_write(command, index)
         except Refused as refused:

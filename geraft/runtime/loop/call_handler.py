@@ -44,6 +44,7 @@ from geraft.replicated import cluster_state, sessions
 from geraft.replicated.encoding import EntryVerdict, encode_level, encode_session_write, encode_verdict
 from geraft.rights import AccessRules
 from geraft.runtime.applying.watchdog import Watchdog
+from geraft.runtime.disk_reserve import DiskReserve
 from geraft.runtime.key_authorizer import KeyAuthorizer
 from geraft.runtime.loop.callers import WaitingCallers
 from geraft.runtime.loop.feature_levels import FeatureLevels
@@ -102,6 +103,7 @@ class CallHandler:
         session_limits: sessions.SessionLimits,
         why_no_leader: Callable[[], str],
         key_authorizer: KeyAuthorizer,
+        disk: DiskReserve,
         cluster_level: Callable[[], int],
         applied_birth: Callable[[], Birth],
         level_allowed: int,
@@ -121,6 +123,7 @@ class CallHandler:
         self.session_limits = session_limits
         self._why_no_leader = why_no_leader
         self._key_authorizer = key_authorizer
+        self._disk = disk
         self._index_calls = 0  # upper limit of how many INDEX and READ_INDEX calls wait among the reads
         self.levels = FeatureLevels(
             driver,
@@ -182,6 +185,7 @@ class CallHandler:
             calls[:] = self._allowed(calls, rules)
         if kind is EntryKind.SESSION and not self.levels.level:
             calls[:] = self._readable_by_members(calls, self._callers.large_writes)
+        calls[:] = self._disk.fitting(self._raft, calls)
         if self.leases is not None:
             calls[:] = [admitted for call in calls for admitted in self.leases.admit(call)]
         size_bytes = position = 0
@@ -248,6 +252,10 @@ class CallHandler:
     def propose_verdict(self, verdict: EntryVerdict) -> None:
         """Append the verdict, if this node leads. The applier proposes it again if Raft refuses it."""
         self._propose_own(EntryKind.VERDICT, encode_verdict(verdict))
+
+    def propose_nothing(self) -> None:
+        """Append an entry without an effect, if this node leads: no session has the name 0."""
+        self._propose_own(EntryKind.SESSION, sessions.close_session_command(0))
 
     def _propose_own(self, kind: EntryKind, command: bytes) -> int:
         """Append an entry that no caller has requested. Return its index, or 0 if Raft refused it."""

@@ -8,6 +8,7 @@ from geraft.core.entries import INDEX_MAX
 from geraft.core.events import LogRetentionChanged
 from geraft.feeds.marks import FeedMarks
 from geraft.runtime.applying.applier import Applier
+from geraft.runtime.disk_reserve import DiskReserve
 
 ENTRY_BYTES = 200
 """Assumed average size of an entry until the first entry has been applied."""
@@ -20,10 +21,14 @@ class FeedLogRetention:
 
     update: a function that passes the LogRetentionChanged event to the core.
     log_bytes_max: the maximum number of bytes of the log that are kept for feeds. It is converted to a number of
-    entries, using the average size of the entries applied since the start.
+    entries, using the average size of the entries applied since the start. Feeds also get at most half of the
+    free space above the disk's reserve.
     """
 
-    def __init__(self, applier: Applier, update: Callable[[LogRetentionChanged], None], log_bytes_max: int) -> None:
+    def __init__(
+        self, applier: Applier, update: Callable[[LogRetentionChanged], None], log_bytes_max: int, disk: DiskReserve
+    ) -> None:
+        self._disk = disk
         self._applier = applier
         self._update = update
         self.log_bytes_max = log_bytes_max
@@ -71,7 +76,9 @@ class FeedLogRetention:
 
     def _needed(self, feeds: FeedMarks) -> LogRetentionChanged:
         needed = [mark.index for mark in feeds.records if mark.store_id in ("", self._store_id)]
-        entries_max = int(self.log_bytes_max / self.entry_bytes)
+        free_bytes, reserve_bytes = self._disk.space
+        room_bytes = max(free_bytes - reserve_bytes, 0) // 2 if reserve_bytes else self.log_bytes_max
+        entries_max = int(min(self.log_bytes_max, room_bytes) / self.entry_bytes)
         return LogRetentionChanged(after=min(needed, default=INDEX_MAX), entries_max=entries_max)
 
     @property

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
+from functools import partial
 from itertools import repeat
 from typing import Any
 
@@ -19,7 +20,7 @@ from geraft.feeds.items import AdminAct, Compacted, FeedItem, FeedPage, FeedRequ
 from geraft.pb import geraft_pb2 as pb
 from geraft.replicated.applied_time import log_time_of
 from geraft.replicated.cluster_state import ClusterState, admin_act_in
-from geraft.replicated.encoding import decode_session_write
+from geraft.replicated.encoding import decode_session_write, encode_batch
 from geraft.replicated.sessions import SessionAnswer
 from geraft.runtime.applying.applier import Applier
 from geraft.runtime.key_authorizer import KeyAuthorizer
@@ -96,6 +97,20 @@ class AppliedLog:
             elif batch.kind is EntryKind.SESSION:
                 items += _writes(batch, outcomes, after, cluster_state, acts)
         return FeedPage(items, max(found[-1].batch.last_index, after))
+
+    def read_whole(self, after: int, bytes_max: int) -> FeedPage:
+        """Return a page with the encoded batches that follow the entry `after`. They always come from the store, so
+        that the applier has no work with this reader."""
+        readable = min(self._applier.applied_index, self._durable_index())  # evaluate in this order
+        if readable <= after:
+            return FeedPage((), after)
+        found = read_log(self._storage, after + 1, readable, bytes_max)
+        if not found:
+            return self._behind(after)
+        if len(found) > 1 and found[-1].size_bytes > bytes_max:  # together they might not fit into a message
+            del found[-1]
+        cut = (batch.slice(max(batch.first_index, after + 1), min(batch.last_index, readable)) for batch in found)
+        return FeedPage((), readable, batches=list(map(encode_batch, cut)))
 
     def _behind(self, after: int) -> FeedPage:
         """Return the page for a consumer whose next entry was removed by log compaction."""
@@ -208,13 +223,15 @@ class NodeFeeds:
 
     def _read(self, ask: FeedRequest) -> FeedPage:
         """Read the next page. Wait for entries if there are none, but no longer than the request allows."""
+        if ask.whole:
+            return self._look(partial(self._applied_log.read_whole, ask.after, ask.bytes_max))
         applier = self._applier
         deadline = monotonic() + ask.wait_seconds
         after = ask.after
         while True:
             news = applier.recent.waiter()  # created before the read, so that no entry in between is missed
             try:
-                page = self._look(after, ask.bytes_max, ask.acts)
+                page = self._look(partial(self._applied_log.read, after, ask.bytes_max, acts=ask.acts))
                 applier.allow_rest(False)  # a read prevents the applier's next pause, but ends no running one
                 if page.items:
                     return page
@@ -231,9 +248,9 @@ class NodeFeeds:
                 applier.recent.leave(news)
             self._check()
 
-    def _look(self, after: int, bytes_max: int, acts: bool) -> FeedPage:
+    def _look(self, read: Callable[[], FeedPage]) -> FeedPage:
         try:
-            return self._applied_log.read(after, bytes_max, acts=acts)
+            return read()
         except StorageError:
             self._check()  # a store that is closed by a stopping node raises, too
             raise

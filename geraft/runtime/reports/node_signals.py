@@ -21,6 +21,7 @@ from geraft.core.membership import Member
 from geraft.core.progress import FollowerProgress, ReplicationState
 from geraft.runtime.applying.applier import Applier
 from geraft.runtime.applying.watchdog import APP_SLOW_SECONDS, StallHistory, Watchdog
+from geraft.runtime.disk_reserve import DiskReserve
 from geraft.runtime.log_io import LogWriter
 from geraft.runtime.loop.raft_driver import RaftDriver
 from geraft.runtime.loop.snapshot_handler import SnapshotHandler
@@ -168,6 +169,7 @@ class ConditionMonitor:
         log_writer: LogWriter,
         snapshots: SnapshotHandler,
         stalls: StallHistory,
+        disk: DiskReserve,
         label: str,
     ) -> None:
         self._driver = driver
@@ -179,12 +181,15 @@ class ConditionMonitor:
         self._log_writer = log_writer
         self._snapshots = snapshots
         self._stalls = stalls
+        self._disk = disk
         self._label = label
         self.lease_requested = False
         """Whether a caller has asked for the remaining time of the exclusive lease. Any thread may set this.
 
         The caller is expected to ask again, so the leader keeps its lease alive from then on.
         """
+        self.free_space: Callable[[], None] = lambda: None
+        """A callback that is called with each measurement of the disk."""
         self._health = ProcessHealth()
         self._behind: set[str] = set()  # followers that lag
         self._committed = 0  # commit index at the last tick
@@ -208,22 +213,31 @@ class ConditionMonitor:
         since = self._log_writer.busy_since()
         if since is not None:
             self._check_disk(since)
+        if self._disk.is_due(self._driver.clock()):
+            self._log_writer.queue.put(self._disk.measure)
+            self.free_space()
         self._check_process()
         self._dispatcher.replace_blocked_thread()
 
     def _check_process(self) -> None:
-        """Report stalls, the need for a lease and an unreachable leader to the core, if they have changed."""
+        """Report stalls, free space, the need for a lease and an unreachable leader to the core, if they have
+        changed."""
+        stalls, space = self._stalls.is_starved(self._driver.clock()), self._disk.space
         works = self.lease_requested or self._dispatcher.has_receivers(signals.leader_confirmed, signals.leader_lost)
-        starved = self._stalls.is_starved(self._driver.clock())
-        known = self._health
-        unreachable = self._readiness.leader_to_replace
-        if (known.starved, known.needs_exclusive_lease, known.unreachable_leader) != (starved, works, unreachable):
+        known, unreachable = self._health, self._readiness.leader_to_replace
+        health = ProcessHealth(
+            starved=stalls or space.is_low,
+            needs_exclusive_lease=works,
+            unreachable_leader=unreachable,
+            disk_space=space,
+        )
+        if health != known:
             if unreachable and unreachable != known.unreachable_leader:
                 log.warning("%s: can't connect to the leader %s, and asks it to hand over", self._label, unreachable)
-            if starved and not known.starved:
+            if stalls and not known.starved:
                 log.warning("%s: this process stalls repeatedly: another server is to lead", self._label)
-            self._health = ProcessHealth(starved=starved, needs_exclusive_lease=works, unreachable_leader=unreachable)
-            self._driver.step(self._health)
+            self._health = health
+            self._driver.step(health)
 
     def _check_followers(self, followers: dict[str, FollowerProgress]) -> None:
         behind, committed = self._behind, self._committed

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import os
 import re
+import time
 import uuid
 from collections.abc import Iterable, Mapping
 
@@ -16,6 +17,7 @@ from geraft.core.entries import INDEX_MAX
 from geraft.core.membership import Birth, Configuration, advice_after_data_loss, initial_configuration
 from geraft.core.progress import ReplicationState
 from geraft.core.raft import Raft
+from geraft.files import DiskSpace
 from geraft.names import printable
 from geraft.replicated.app_files import databases_in
 from geraft.runtime.reports.measurements import Measurements, failed_calls
@@ -186,6 +188,11 @@ class StatusReporter:
         not_ready_reason = parts.readiness.not_ready_reason
         if not_ready_reason and raft.leader_id and not (apply_error or fetch or raft.is_removed):
             explanation += f"; is not ready: {not_ready_reason}"  # the explanation already has the other reasons
+        databases, space = databases_in(parts.app), parts.disk.space
+        state_bytes = max(sum(one.size_bytes for one in databases), newest.size_bytes if newest is not None else 0)
+        if disk_warning := explain_disk(space, state_bytes):
+            explanation += f"; {disk_warning}"
+        backup = parts.applier.cluster_state.feeds.of_backup
         return NodeStatus(
             id=raft.id,
             address=self._life.address,
@@ -216,7 +223,7 @@ class StatusReporter:
             hub_stalls=parts.stalls.count,
             hub_stalled_seconds=parts.stalls.seconds,
             feeds=feed_statuses(parts),
-            databases=tuple(map(leases.describe, databases_in(parts.app))) if (leases := parts.calls.leases) else (),
+            databases=tuple(map(leases.describe, databases)) if (leases := parts.calls.leases) else (),
             app=_name_of(parts.app),
             log_size_bytes=int((raft.log.last_entry.index - raft.log.base.index) * parts.feed_retention.entry_bytes),
             release=__version__,
@@ -230,6 +237,11 @@ class StatusReporter:
             generation=self.birth.generation,
             run_id=self.run_id,
             vote_error=parts.readiness.vote_error,
+            disk_free_bytes=space.free_bytes,
+            disk_reserve_bytes=space.reserve_bytes,
+            disk_warning=disk_warning,
+            backup_age_seconds=max(time.time() - backup.wall_us / 1e6, 0.001) if backup.wall_us else 0.0,
+            backup_error=printable(backup.error),
             feature_level=parts.applier.cluster_state.feature_level,
             feature_level_supported=FEATURE_LEVEL,
             feature_level_allowed=parts.calls.levels.allowed,
@@ -297,6 +309,13 @@ def membership_of(raft: Raft) -> str:
     if raft.id in raft.configuration.voter_ids:
         return "voter"
     return "learner" if raft.id in raft.configuration.members else "none"
+
+
+def explain_disk(space: DiskSpace, state_bytes: int) -> str:
+    """Return a warning if the disk lacks room for three reserves, the next snapshot and the log until then; else ""."""
+    if not space.reserve_bytes or space.free_bytes >= 3 * space.reserve_bytes + 2 * state_bytes:
+        return ""
+    return f"the disk {'has no room for new data' if space.is_low else 'is filling up'}: {space}"
 
 
 def explain_change(raft: Raft) -> str:

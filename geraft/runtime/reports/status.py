@@ -207,6 +207,16 @@ class NodeStatus:
     """A random id that the node draws at each start, so that copies of a directory differ. Empty before 0.4.0."""
     vote_error: str = ""
     """Why the node lacks the vote that it is meant to have. Empty if it has it or is a learner on purpose."""
+    disk_free_bytes: int = 0
+    """Free space on the node's disk."""
+    disk_reserve_bytes: int = 0
+    """Free space below which the node has no room for new data; 0 without a disk, and before 0.4.0."""
+    disk_warning: str = ""
+    """Why the disk needs more space soon; empty if it has enough."""
+    backup_age_seconds: float = 0.0
+    """Age of the newest entry that the continuous backup has saved; 0 if there is none."""
+    backup_error: str = ""
+    """Why the continuous backup fails; empty if it works, or the cluster has none."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -95,6 +95,7 @@ FAILURES_MAX = 10
 this limit caps the backoff."""
 BATCH_BYTES = 256
 """Approximate size of a batch in the log, in addition to its entries."""
+FREED_BYTES_MIN = 4 * 1024 * 1024
 ENDED = "the node ended before the snapshot was made and recorded"
 
 
@@ -169,6 +170,7 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
         self._log_bytes_min = 0
         self._grown_bytes = 0  # growth of the log since the last snapshot was started; the applier's thread only
         self._due_bytes = math.inf  # growth that starts the next one
+        self.has_oversized_spare = False  # whether the state has shrunk, so that another snapshot frees much space
         self._guard = native_lock()  # guards the following; never held across a wait
         self._asking: list[Waiter] = []  # callers whose snapshot has no index yet
         self._wanted: dict[int, list[Waiter]] = {}  # callers by the index of the snapshot that they wait for
@@ -222,8 +224,9 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
     def log_grew(self, size_bytes: int) -> None:
         """Add the size of a batch to the log's growth, and start a snapshot if one is due. On the applier's thread."""
         self._grown_bytes += size_bytes + BATCH_BYTES
-        if self._grown_bytes >= self._due_bytes:
-            self._ask(None, may_copy=True, by_growth=True)
+        if self._grown_bytes >= self._due_bytes or self.has_oversized_spare:
+            by_growth, self.has_oversized_spare = not self.has_oversized_spare, False
+            self._ask(None, may_copy=True, by_growth=by_growth)
 
     def copied(self, index: int, sessions: bytes, store: Callable[[], None] | None, *, by_growth: bool = False) -> None:
         """Queue a copy of the state to be stored and recorded. The app may have stored it already. On the applier's
@@ -282,7 +285,10 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
 
     def recorded(self, snapshot: Snapshot) -> None:
         """Note that the store has recorded the snapshot, and remove all but the two newest snapshots."""
+        spare = self.newest
         self.catalogue.recorded(snapshot)
+        freed_bytes = spare.size_bytes - snapshot.size_bytes if spare is not None and self.is_automatic else 0
+        self.has_oversized_spare = freed_bytes >= max(FREED_BYTES_MIN, snapshot.size_bytes / 3)
         with self._guard:
             self._failure, self._failures = "", 0
         self._set_due()

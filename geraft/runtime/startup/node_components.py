@@ -22,11 +22,12 @@ from geraft.core.entries import NO_TIME
 from geraft.core.founding import Wait
 from geraft.core.raft import Raft
 from geraft.core.snapshots import Snapshot
-from geraft.replicated.app_files import AppWithFiles
+from geraft.replicated.app_files import AppWithFiles, databases_in
 from geraft.replicated.user_class import user_class_app
 from geraft.runtime.applying.applier import Applier
 from geraft.runtime.applying.applier_events import NodeApplierEvents, cluster_view
 from geraft.runtime.applying.watchdog import StallHistory, Watchdog
+from geraft.runtime.disk_reserve import DiskReserve
 from geraft.runtime.key_authorizer import KeyAuthorizer
 from geraft.runtime.log_io import LogReader, LogWriter, read_log
 from geraft.runtime.loop.admin_requests import AdminRequestHandler
@@ -121,6 +122,8 @@ class NodeComponents:
         self.events = events = self.events_kind()
         self.log_writer = LogWriter(storage, events.persisted, events.put, on_crash, storage_pool)
         self.log_writer.traced = self._spans("log_write")
+        self.disk = DiskReserve(app, storage.path, settings.disk_reserve_bytes, label)
+        self.log_writer.on_written = self.disk.written
         self.log_reader = LogReader(storage, events.put, on_crash, storage_pool)
         self.applier = applier = self.applier_kind(
             app,
@@ -131,7 +134,10 @@ class NodeComponents:
             pool=app_pool,
             label=label,
         )
-        self.feed_retention = FeedLogRetention(applier, events.put_without_waking, settings.feed_log_bytes_max)
+        applier.disk = self.disk
+        self.feed_retention = FeedLogRetention(
+            applier, events.put_without_waking, settings.feed_log_bytes_max, self.disk
+        )
         self.snapshot_manager = self.snapshot_manager_kind(
             app, storage, applier, self.log_writer, self.feed_retention, events, dispatcher, on_crash, app_pool
         )
@@ -153,6 +159,7 @@ class NodeComponents:
     def open_store(self) -> StoredState:
         state = self.storage.open()
         self.is_store_open = True
+        self.disk.measure()
         self._log_time = time_of_last_entry(self.storage, state)
         return state
 
@@ -258,7 +265,7 @@ class NodeComponents:
         )
         self.readiness = readiness = Readiness(driver, transport, watchdog, applier, readiness_changed)
         self.monitor = ConditionMonitor(
-            driver, dispatcher, watchdog, readiness, applier, log_writer, snapshots, self.stalls, label
+            driver, dispatcher, watchdog, readiness, applier, log_writer, snapshots, self.stalls, self.disk, label
         )
 
         make_leases = getattr(self.app, "_geraft_write_leases", None)
@@ -274,12 +281,14 @@ class NodeComponents:
             session_limits=settings.sessions,
             why_no_leader=why_no_leader,
             key_authorizer=self.key_authorizer,
+            disk=self.disk,
             cluster_level=lambda: applier.cluster_state.feature_level,
             applied_birth=lambda: applier.cluster_state.birth_in(self.identity.cluster_id),
             level_allowed=settings.level_allowed,
             make_leases=make_leases and partial(make_leases, lambda id: id in applier.cluster_state.sessions),
             label=label,
         )
+        self.monitor.free_space = self._free_space
         calls.follower_reads.enabled = settings.followers_read
         admin_requests = AdminRequestHandler(
             driver,
@@ -352,6 +361,25 @@ class NodeComponents:
 
     # While the node runs
 
+    def _free_space(self) -> None:
+        """Replace the snapshots after a delete on a low disk, because refused writes never make one due. On the node
+        loop."""
+        disk, manager = self.disk, self.snapshot_manager
+        if not disk.should_free_space(self.clock()) or not manager.is_automatic:
+            return
+        newest, page_bytes = manager.newest, sum(database.size_bytes for database in databases_in(self.app))
+        if (
+            disk.has_removed
+            and newest is not None
+            and page_bytes < newest.size_bytes
+            and disk.space.has_room(page_bytes)
+        ):
+            disk.has_removed = False
+            manager.make()
+        if disk.has_refused or manager.has_oversized_spare:
+            disk.has_refused = False
+            self.calls.propose_nothing()  # a node replaces its spare snapshot only at a further entry
+
     def tune(self, settings: ComponentSettings) -> None:
         """Apply changed settings to all components but the core. On the node loop, between two steps of the core."""
         self._settings = settings
@@ -363,6 +391,7 @@ class NodeComponents:
         self.applier.retry_max_seconds = settings.apply_retry_max_seconds
         self.compactor.tune(settings.compaction_interval_seconds)
         self.snapshot_manager.tune(settings.compaction_log_bytes)
+        self.disk.wanted_bytes = settings.disk_reserve_bytes
         self.feed_retention.log_bytes_max = settings.feed_log_bytes_max
 
     def measure(self) -> Timings:

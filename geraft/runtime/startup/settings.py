@@ -74,6 +74,7 @@ class ComponentSettings:
     followers_read: bool = True
     feed_log_bytes_max: int = 1024 * 1024 * 1024
     level_allowed: int = 1
+    disk_reserve_bytes: int = 0
 
 
 def component_settings(config: Config) -> ComponentSettings:
@@ -87,6 +88,7 @@ def component_settings(config: Config) -> ComponentSettings:
         apply_stuck_seconds=config.apply_stuck_seconds,
         read_threads=max(int(config.read_threads), 1),
         feed_log_bytes_max=int(config.feed_log_bytes_max),
+        disk_reserve_bytes=int(config.disk_reserve_bytes),
         level_allowed=allowed_level(int(config.feature_level_max)),
     )
 

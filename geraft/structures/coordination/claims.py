@@ -10,7 +10,7 @@ from typing import Any, ClassVar, Self, TypeVar
 import gevent
 
 from geraft.client.retry import retry_until
-from geraft.errors import LeaseLost, NodeStopped, NothingHappened, OutcomeUnknown
+from geraft.errors import DiskFull, LeaseLost, NodeStopped, NothingHappened, OutcomeUnknown
 from geraft.structures.base.handle import StructureHandle, call_store, checked_seconds
 from geraft.structures.base.state import StructureState
 from geraft.structures.coordination.block_exit import BlockExit, BlockExitCall, pending, pending_exit
@@ -270,7 +270,7 @@ def retry_idempotent(attempt: Callable[[], R], deadline: float) -> R:
     """Call `attempt` until its outcome is known, or the deadline has passed. For commands that are safe to repeat."""
 
     def may_retry(error: BaseException) -> bool:
-        return isinstance(error, NothingHappened | OutcomeUnknown) and not isinstance(error, NodeStopped)
+        return isinstance(error, NothingHappened | OutcomeUnknown) and not isinstance(error, NodeStopped | DiskFull)
 
     return retry_until(deadline, attempt, may_retry)
 

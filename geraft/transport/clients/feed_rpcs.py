@@ -13,10 +13,11 @@ from geraft.config import ENVELOPE_BYTES
 from geraft.core.entries import EntryTime
 from geraft.errors import ConfigError, GeraftError, ProposalDropped
 from geraft.feeds.items import AdminAct, Compacted, FeedItem, FeedPage, FeedRequest
+from geraft.feeds.marks import ERROR_CHARACTERS_MAX
 from geraft.names import check_id, printable
 from geraft.pb import geraft_pb2 as pb
 from geraft.replicated.applied_time import log_time_of
-from geraft.security.identity import SecurityRole
+from geraft.security.identity import SecurityRole, TlsIdentity
 from geraft.transport.protocol import failures, wire
 from geraft.transport.protocol.rpcs import Context, limited_by_deadline
 from geraft.transport.protocol.wire import BadMessage
@@ -43,6 +44,8 @@ class FeedRpcs:
     def __init__(self, services: Services, message_bytes_max: int, authorizer: Authorizer) -> None:
         self._authorizer = authorizer
         self._services = services
+        self._log_reader: TlsIdentity | None = None
+        """The last caller that was allowed to read the log. Each check writes a line to the audit log."""
         self._bytes_max = message_bytes_max - ENVELOPE_BYTES
 
     def read_feed(self, encoded: bytes, context: Context) -> bytes:
@@ -51,6 +54,9 @@ class FeedRpcs:
         identity = self._authorizer.caller(context)
         if ask.acts:
             self._authorizer.check(SecurityRole.ADMIN, "read what admins did", identity)
+        if ask.whole and identity != self._log_reader:
+            self._authorizer.check(SecurityRole.ADMIN, "read the log", identity)
+            self._log_reader = identity
         client = client_for_key_rules(identity) or ask.client
         rules = self._services.access_rules
         if ask.mark is not None and client and rules is not None:
@@ -81,6 +87,9 @@ def checked_mark(record: pb.FeedMark) -> pb.FeedMark:
     except ConfigError as error:
         raise BadMessage(str(error)) from None
     wire.checked_index(record.index)
+    wire.checked_index(record.wall_us)
+    if len(record.error) > ERROR_CHARACTERS_MAX:
+        raise BadMessage(f"the error in the position of a feed may have {ERROR_CHARACTERS_MAX} characters")
     return record
 
 
@@ -93,6 +102,7 @@ def encode_ask(ask: FeedRequest) -> pb.ReadFeedReq:
         timeout_ms=timeout_in_ms(ask.wait_seconds) if ask.wait_seconds else 0,
         client=ask.client,
         acts=ask.acts,
+        whole=ask.whole,
     )
 
 
@@ -100,7 +110,9 @@ def decode_ask(record: pb.ReadFeedReq) -> FeedRequest:
     """Decode a feed request. Raises BadMessage."""
     mark = checked_mark(record.mark) if record.HasField("mark") else None
     after, wait_seconds = wire.checked_index(record.after), record.timeout_ms / 1000
-    return FeedRequest(mark, record.of_node, after, record.bytes_max, wait_seconds, record.client, record.acts)
+    return FeedRequest(
+        mark, record.of_node, after, record.bytes_max, wait_seconds, record.client, record.acts, record.whole
+    )
 
 
 def encode_page(page: FeedPage, bytes_max: int) -> bytes:
@@ -110,7 +122,7 @@ def encode_page(page: FeedPage, bytes_max: int) -> bytes:
     """
     items = page.items
     count = _fitting(items, bytes_max)
-    record = pb.ReadFeedRep(mark=page.mark, upto=page.upto, generation=page.generation)
+    record = pb.ReadFeedRep(mark=page.mark, upto=page.upto, generation=page.generation, batches=page.batches)
     if count < len(items):
         items = items[:count] or [items[0]._replace(result=None)]
         record.upto = items[-1].index
@@ -182,7 +194,7 @@ def decode_page(record: pb.ReadFeedRep) -> FeedPage:
         items += [kind(index, term, time, *each) for index, *each in zip(indexes, commands, results, strict=True)]
     compacted = Compacted(wire.checked_index(record.compacted_index)) if record.compacted_index else None
     mark = record.mark if record.HasField("mark") else None
-    return FeedPage(items, wire.checked_index(record.upto), compacted, mark, record.generation)
+    return FeedPage(items, wire.checked_index(record.upto), compacted, mark, record.generation, list(record.batches))
 
 
 def ask_by(ask_node: Callable[[str, Any, Any], Any], ask: FeedRequest) -> FeedPage:

@@ -73,7 +73,7 @@ def status_from_error(error: BaseException) -> grpc.StatusCode:
         return grpc.StatusCode.FAILED_PRECONDITION
     if isinstance(error, UnknownGroup):
         return grpc.StatusCode.NOT_FOUND
-    if isinstance(error, errors.ProposalDropped | errors.NodeFull):
+    if isinstance(error, errors.ProposalDropped | errors.NodeFull | errors.DiskFull):
         return grpc.StatusCode.RESOURCE_EXHAUSTED
     if isinstance(error, errors.ReadTimeout | OutcomeUnknown):
         return grpc.StatusCode.DEADLINE_EXCEEDED

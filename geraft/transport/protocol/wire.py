@@ -185,6 +185,8 @@ def encode_in_pieces(
                 wall_us=message.wall_us,
                 starved=message.starved,
                 cannot_call=message.cannot_call,
+                disk_free_bytes=message.disk_space[0],
+                disk_reserve_bytes=message.disk_space[1],
                 state_hashes=map(records.encode_state_hash, message.state_hashes),
                 state_wanted_from=message.state_wanted_from,
             )
@@ -437,6 +439,7 @@ def heartbeat_reply(record: pb.HeartbeatRep) -> HeartbeatReply:
         wall_us=_checked_time(record.wall_us),
         starved=record.starved,
         cannot_call=record.cannot_call,
+        disk_space=(record.disk_free_bytes, record.disk_reserve_bytes),
         state_hashes=_checked_hashes(record) if record.state_hashes else (),
         state_wanted_from=checked_index(record.state_wanted_from),
         lost_data=header.forgot,

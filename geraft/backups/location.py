@@ -1,0 +1,212 @@
+"""BackupDirectory: the files below a backup's URL.
+
+    TIME-INDEX.geraft                          a full backup, named after its last entry
+    log/HISTORY/INDEX/TIME-FIRST-LAST.segment  the entries from FIRST to LAST, of which the last has that time
+
+A history is named IDENTITY.GENERATION, so each restore or recovery of a cluster begins a new one.
+
+A directory of segments is called a run, and is named after its first entry. One Saver writes it, and begins a new one
+after SEGMENTS_PER_RUN segments, so that no listing is long. Segments of different runs may overlap.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+from collections.abc import Generator, Iterable, Iterator
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple
+
+from geraft.errors import GeraftError, StorageFailed
+from geraft.files import disk_space, make_directory, new_file, write_all
+from geraft.pb import geraft_pb2 as pb
+from geraft.storage.snapshot_repositories import file_system_at, is_local_file_system
+
+TIME = r"(\d{4}-\d\d-\d\dT\d\d-\d\d-\d\d\.\d{6}Z)"
+NAME = re.compile(rf"{TIME}-(\d+)\.geraft")
+SEGMENT_NAME = re.compile(rf"{TIME}-(\d+)-(\d+)\.segment")
+NAMED_TIME = "%Y-%m-%dT%H-%M-%S.%fZ"
+TEMPORARY = ".temporary"
+PIECE_BYTES = 2**21
+SEGMENTS_PER_RUN = 1000
+CLOCK_TOLERANCE = timedelta(hours=1)
+"""Largest difference between two clocks that both count as correct."""
+
+
+class Segment(NamedTuple):
+    """The file of a segment. path: its name below the URL."""
+
+    first_index: int
+    last_index: int
+    at: datetime
+    run: int
+    path: str
+
+
+def history_of(head: pb.BackupHead) -> str:
+    """Return the history to which a full backup belongs; "" for a cluster without an identity."""
+    table = pb.SessionTable.FromString(head.sessions)
+    return table.identity and f"{table.identity}.{table.time.generation}"
+
+
+def time_in(name: str) -> datetime:
+    """Return the time in the name of a backup or segment."""
+    return datetime.strptime(name[:27], NAMED_TIME).replace(tzinfo=UTC)
+
+
+class BackupDirectory:
+    """The files below an fsspec URL. Raises ConfigError for the URL, and StorageFailed for errors of its file system.
+
+    url: the URL without a password, for messages.
+    """
+
+    def __init__(self, url: str) -> None:
+        self.url = re.sub(r"(://[^/:@]*):[^/]*@", r"\1@", url.rstrip("/"))
+        self._files, root = file_system_at(url)
+        self._root = root.rstrip("/")
+        self._is_local = is_local_file_system(self._files)
+
+    # Full backups
+
+    def put(self, pieces: Iterable[bytes], at: datetime, last_index: int) -> str:
+        """Upload a backup and return its URL. The file gets its name once it is complete."""
+        name = f"{at:{NAMED_TIME}}-{last_index}.geraft"
+        path = f"{self._root}/{name}"
+        with self._explaining_errors("written"):
+            if self._is_local:
+                _write_locally(path, pieces)
+                return f"{self.url}/{name}"
+            self._files.makedirs(self._root, exist_ok=True)
+            try:
+                with self._files.open(path + TEMPORARY, "wb") as file:
+                    for piece in pieces:
+                        file.write(piece)
+                self._files.mv(path + TEMPORARY, path)
+            except BaseException:
+                with contextlib.suppress(Exception):
+                    self._files.rm_file(path + TEMPORARY)
+                raise
+        return f"{self.url}/{name}"
+
+    def names(self, now: datetime) -> list[str]:
+        """Return the names of all backups, the oldest first.
+
+        Backups with a time in the future count as the oldest: the clocks were wrong when they were written, and they
+        must not displace later backups.
+        """
+        found = [match for name in self._list("") if (match := NAME.fullmatch(name))]
+        latest = f"{now + CLOCK_TOLERANCE:{NAMED_TIME}}"
+        return [match[0] for match in sorted(found, key=lambda match: (match[1] <= latest, match[1], int(match[2])))]
+
+    def keep(self, count: int, now: datetime) -> list[str]:
+        """Keep the newest `count` backups, delete the others, and return the names of the deleted ones.
+
+        now: the time of the latest backup. Backups with a time in the future count as the oldest, as in names().
+
+        Deletes nothing beside a continuous backup, which needs older backups and deletes them itself.
+        """
+        deleted = [] if self.histories() else self.names(now)[:-count]
+        self._delete(deleted)
+        return deleted
+
+    def delete_unfinished(self) -> None:
+        """Delete what killed processes have left of their backups."""
+        self._delete([name for name in self._list("") if name.endswith(TEMPORARY) and NAME.match(name)])
+
+    def read_in_pieces(self, name: str) -> Generator[bytes, None, None]:
+        with self._explaining_errors("read"), self._files.open(f"{self._root}/{name}", block_size=PIECE_BYTES) as file:
+            yield from iter(partial(file.read, PIECE_BYTES), b"")
+
+    def fetch(self, name: str, file: Path) -> None:
+        with self._explaining_errors("read"):
+            self._files.get_file(f"{self._root}/{name}", str(file))
+
+    # Segments
+
+    def histories(self) -> list[str]:
+        return [name for name in self._list("log") if re.fullmatch(r"[^.]+\.[0-9]+", name)]
+
+    def runs(self, history: str) -> list[int]:
+        """Return the first index of each run of a history, ascending."""
+        return sorted(int(name) for name in self._list(f"log/{history}") if re.fullmatch("[0-9]+", name))
+
+    def segments(self, history: str, run: int) -> list[Segment]:
+        directory = f"log/{history}/{run}"
+        found = (match for name in self._list(directory) if (match := SEGMENT_NAME.fullmatch(name)))
+        return sorted(Segment(int(one[2]), int(one[3]), time_in(one[0]), run, f"{directory}/{one[0]}") for one in found)
+
+    def last_segment(self, history: str) -> Segment | None:
+        return next((found[-1] for run in reversed(self.runs(history)) if (found := self.segments(history, run))), None)
+
+    def put_segment(self, history: str, run: int, first_index: int, last_index: int, at: datetime, data: bytes) -> None:
+        """Write a segment. Where a killed writer can leave a part of it, the next Saver notices that."""
+        path = f"{self._root}/log/{history}/{run}/{at:{NAMED_TIME}}-{first_index}-{last_index}.segment"
+        with self._explaining_errors("written"):
+            if self._is_local:
+                return _write_locally(path, [data])
+            if first_index == run:
+                self._files.makedirs(path.rpartition("/")[0], exist_ok=True)
+            self._files.pipe_file(path, data)
+
+    def read(self, segment: Segment) -> bytes:
+        with self._explaining_errors("read"):
+            return bytes(self._files.cat_file(f"{self._root}/{segment.path}"))
+
+    def expire(self, now: datetime, kept: timedelta) -> None:
+        """Delete the backups and runs that no moment within `kept` needs. now: as for keep().
+
+        At least one backup for each day stays, so that a clock which jumps ahead does not delete them all.
+        """
+        names = self.names(now)
+        base = next(
+            (name for name in reversed(names[: max(len(names) - kept.days, 0)]) if time_in(name) <= now - kept), None
+        )
+        if base is None:
+            return
+        self._delete(names[: names.index(base)])
+        for history in self.histories():
+            for run in self.runs(history):
+                if any(one.at >= time_in(base) - CLOCK_TOLERANCE for one in self.segments(history, run)):
+                    break
+                with self._explaining_errors("cleaned up"):
+                    self._files.rm(f"{self._root}/log/{history}/{run}/", recursive=True)
+
+    def _list(self, directory: str) -> list[str]:
+        with self._explaining_errors("listed"):
+            self._files.invalidate_cache()
+            try:
+                paths = self._files.ls(f"{self._root}/{directory}".removesuffix("/"), detail=False)
+            except (FileNotFoundError, NotADirectoryError):
+                return []
+        return [path.rstrip("/").rpartition("/")[2] for path in paths]
+
+    def _delete(self, names: list[str]) -> None:
+        with self._explaining_errors("cleaned up"):
+            for name in names:
+                self._files.rm_file(f"{self._root}/{name}")
+
+    @contextlib.contextmanager
+    def _explaining_errors(self, action: str) -> Iterator[None]:
+        """Convert exceptions to StorageFailed, because each fsspec file system has its own types."""
+        try:
+            yield
+        except GeraftError:  # from the source of a backup
+            raise
+        except Exception as error:
+            raise StorageFailed(f"{self.url} can't be {action}: {str(error) or type(error).__name__}") from error
+
+
+def _write_locally(path: str, pieces: Iterable[bytes]) -> None:
+    """Write a file atomically and durably. It leaves the reserve of the disk free, as a node may use that disk too."""
+    make_directory(directory := os.path.dirname(path))
+    with contextlib.ExitStack() as stack, new_file(path, path + TEMPORARY) as descriptor:
+        stack.callback(os.close, descriptor)
+        offset = 0
+        for piece in pieces:
+            if (space := disk_space(directory)).is_low:
+                raise OSError(f"its disk is nearly full: {space}")
+            write_all(descriptor, [piece], offset)
+            offset += len(piece)

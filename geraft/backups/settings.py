@@ -1,0 +1,51 @@
+"""ContinuousBackup: where a cluster is saved, and for how long."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass
+from importlib.util import find_spec
+
+from geraft.errors import ConfigError
+
+KEEP_DAYS = 7.0
+KEEP_DAYS_MAX = 36_500
+
+
+@dataclass(frozen=True)
+class ContinuousBackup:
+    """The settings of a continuous backup, for geraft.open. Raises ConfigError.
+
+    url: any URL of fsspec, such as s3://bucket/site, or the absolute path of a directory.
+    key_file: a file with keys of 64 hexadecimal digits, of which the first encrypts; "" for no encryption.
+    keep_days: for how long each moment can be restored.
+    """
+
+    url: str
+    key_file: str = ""
+    keep_days: float = KEEP_DAYS
+
+    def __post_init__(self) -> None:
+        if not isinstance(self.url, str | os.PathLike) or not ("://" in str(self.url) or os.path.isabs(self.url)):
+            raise ConfigError(f"a backup needs a URL such as s3://bucket/site, or an absolute path, not {self.url!r}")
+        if type(self.keep_days) not in (int, float) or not 0 < self.keep_days <= KEEP_DAYS_MAX:
+            raise ConfigError(f"backups must be kept for a number of days above 0, not {self.keep_days!r}")
+        object.__setattr__(self, "url", os.fspath(self.url))
+        object.__setattr__(self, "key_file", self.key_file and os.path.abspath(self.key_file))
+
+    def check(self) -> None:
+        """Raise ConfigError if a package is missing, or the key is invalid. Does not import the URL's package."""
+        if find_spec("fsspec") is None:
+            raise ConfigError("a continuous backup needs the package fsspec: run `pip install fsspec`")
+        from fsspec.registry import known_implementations, registry
+
+        protocol = self.url.partition("://")[0].rpartition("::")[2] if "://" in self.url else "file"
+        if protocol not in registry:
+            if protocol not in known_implementations:
+                raise ConfigError(f"a backup can't be written to {protocol}://, which fsspec does not know")
+            if find_spec(package := known_implementations[protocol]["class"].partition(".")[0]) is None:
+                raise ConfigError(f"a backup to {protocol}:// needs the package {package}: install it")
+        if self.key_file:
+            from geraft.security.at_rest import keys_in, seal
+
+            next(seal((), keys_in(self.key_file), ""))

@@ -1,0 +1,309 @@
+"""The state of a cluster at an earlier moment, for `geraft restore` and `geraft db export --at`.
+
+A moment is a state to begin with, and a log store with the entries that follow it. The state is a backup, or a snapshot
+of a node. The log is that of a node, or a temporary one that is filled with the segments of a continuous backup.
+"""
+
+from __future__ import annotations
+
+import re
+import sqlite3
+import tempfile
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager
+from dataclasses import replace
+from datetime import UTC, datetime, time, timedelta
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import click
+
+from geraft.admin.command import Failed, ParamType, one_line
+from geraft.backups.location import NAME, BackupDirectory, Segment, history_of, time_in
+from geraft.cli.backup_files import decrypted_backup, fetched_backup, read_app_state, read_verified_head
+from geraft.cli.log import find_store, open_log_store, read_batches
+from geraft.core.entries import EntryBatch, EntryId
+from geraft.core.snapshots import Snapshot
+from geraft.errors import StorageCorrupt, StorageError
+from geraft.pb import geraft_pb2 as pb
+from geraft.replicated.encoding import decode_snapshot, time_in_session_table
+from geraft.storage.base import Identity, RaftStorage, StoredState
+
+UNITS = {"second": 1, "minute": 60, "hour": 3600, "day": 86400, "week": 604800}
+DURATION = re.compile(r"\s*(\d+(?:\.\d+)?)\s*([a-z]+),?")
+EPOCH = datetime.fromtimestamp(0, UTC)
+FETCHES = 16
+"""Number of segments that are fetched at the same time."""
+
+
+class TimestampParam(ParamType[datetime]):
+    """A point in time: a date and time, a time of today, or "10 minutes ago". Without a zone it is local time."""
+
+    name = "time"
+
+    def convert(self, value: Any, parameter: click.Parameter | None, context: click.Context | None) -> datetime:
+        text = str(value).strip()
+        try:
+            if (durations := text.lower().removesuffix(" ago")) != text.lower():
+                return datetime.now(UTC) - timedelta(seconds=_seconds_in(durations))
+            if re.match(r"\d\d:", text):
+                return datetime.combine(datetime.now(), time.fromisoformat(text)).astimezone(UTC)
+            return datetime.fromisoformat(text).astimezone(UTC)
+        except (ValueError, OverflowError):
+            self.fail(f'{value!r} is not a time such as 2026-12-24T18:00:00Z or "10 minutes ago"', parameter, context)
+
+
+def _seconds_in(text: str) -> float:
+    """Add up durations such as "1 hour 30 min". Raises ValueError."""
+    if DURATION.sub("", text):
+        raise ValueError(text)
+    seconds = 0.0
+    for number, word in DURATION.findall(text):
+        (unit,) = (unit for unit in UNITS if unit.startswith(word.removesuffix("s") if len(word) > 2 else word))
+        seconds += float(number) * UNITS[unit]
+    return seconds
+
+
+def local_time(moment: datetime) -> str:
+    """Format a time so that --at reads it back exactly."""
+    return moment.astimezone().isoformat(timespec="microseconds")
+
+
+def _time_of(wall_us: int) -> datetime:
+    return EPOCH + timedelta(microseconds=wall_us)
+
+
+class Moment(NamedTuple):
+    """The state of a cluster after `last_entry`, which was written at the time `at`.
+
+    begin, chunks: the record and the bytes of a snapshot; None and no bytes if the log begins with the empty state.
+    log: a store with the entries after that snapshot; None if only the snapshot is known.
+    is_end: whether no later entry is known.
+    """
+
+    cluster_id: str
+    begin: Snapshot | None
+    chunks: Callable[[], Iterator[bytes]]
+    log: RaftStorage | None
+    last_entry: EntryId
+    at: datetime
+    is_end: bool = True
+
+    def describe(self, wanted: datetime | None) -> str:
+        """Return a line that names the moment. wanted: the value of --at."""
+        reached = f"this is the state of {local_time(self.at)}"
+        if wanted is None or wanted <= self.at:
+            return reached
+        if self.is_end:
+            return f"{reached}, the last known moment before {local_time(wanted)}"
+        return f"{reached}, which lasted until {local_time(wanted)}"
+
+
+def last_until(batches: Iterable[EntryBatch], until_us: float) -> EntryId | None:
+    """Return the id of the last entry written no later than until_us (Unix time in microseconds); None if there is
+    none.
+
+    Entry times can decrease: this happens when a majority of the clocks was ahead and is corrected. An entry after such
+    a correction is judged by its own time, even if entries before it have times later than until_us.
+    """
+    last, wall_us, is_later = None, 0, False
+    for batch in batches:
+        if batch.time.wall_us > until_us:
+            is_later = True
+        elif not is_later or batch.time.wall_us >= wall_us:
+            last, wall_us, is_later = batch.last_entry, batch.time.wall_us, False
+    return last
+
+
+def _followed(moment: Moment, log: RaftStorage, last_index: int, at: datetime | None) -> Moment:
+    """Return the moment that the entries of the log lead to, up to the time."""
+    until_us = float("inf") if at is None else (at - EPOCH) // timedelta(microseconds=1)
+    if last := last_until(read_batches(log, moment.last_entry.index + 1, last_index), until_us):
+        wall_us = next(read_batches(log, last.index, last.index)).time.wall_us
+        moment = moment._replace(last_entry=last, at=_time_of(wall_us))
+    return moment._replace(log=log, is_end=moment.last_entry.index == last_index)
+
+
+# From a backup --------------------------------------------------------------------------------------------------------
+
+
+@contextmanager
+def moment_in_backup(
+    source: str, at: datetime | None, key_file: Path | None, log_place: Path | None = None
+) -> Iterator[Moment]:
+    """Yield the last moment up to `at` that a backup reaches. Raises Failed and StorageError.
+
+    source: as for fetched_backup. The segments beside a backup are used too, unless its own URL is given without `at`.
+    log_place: the directory of a stopped node, whose log is used in place of segments.
+    """
+    with ExitStack() as stack:
+        above, _, name = source.rpartition("/")
+        is_named = bool(NAME.fullmatch(name))
+        url = (above or ".") if is_named else source
+        fetched = stack.enter_context(fetched_backup(source, at))
+        try:
+            file = stack.enter_context(decrypted_backup(fetched, key_file))
+            head = read_verified_head(file)
+        except (Failed, StorageCorrupt) as error:
+            if is_named or fetched == Path(source) or "damaged" not in str(error):
+                raise
+            raise Failed(f"{source}/{fetched.name} is damaged: name an earlier backup there, and pass --at") from error
+        begin = replace(decode_snapshot(head.snapshot), sessions=head.sessions or _only_time(head.snapshot.time))
+        written_at = _time_of(head.snapshot.time.wall_us)
+        if at is not None and written_at > at:
+            raise Failed(f"{source} has writes up to {local_time(written_at)}, after --at: use an earlier backup")
+        moment = Moment(head.cluster_id, begin, partial(read_app_state, file), None, begin.last_entry, written_at)
+        if log_place is not None:
+            if not head.sessions:
+                raise Failed("the backup is from an earlier geraft and lacks data that --log needs: leave --log out")
+            moment = _continued_by_node(moment, log_place, *stack.enter_context(open_log_store(log_place)), at)
+        elif (at or not is_named) and ("://" in url or Path(url, "log").is_dir()):
+            place = BackupDirectory(url)
+            if (history := history_of(head)) in place.histories():
+                store = stack.enter_context(_temporary_log(head.cluster_id, begin))
+                last_index = _fetch_segments(place, history, moment, store, at, str(key_file or ""))
+                moment = _followed(moment, store, last_index, at)
+        yield moment
+
+
+def _only_time(applied: pb.AppliedTime) -> bytes:
+    return pb.SessionTable(time=applied).SerializeToString()
+
+
+@contextmanager
+def _temporary_log(cluster_id: str, begin: Snapshot) -> Iterator[RaftStorage]:
+    from geraft.storage import SqliteStorage
+
+    with tempfile.TemporaryDirectory(prefix="geraft-restore-") as directory:
+        store = SqliteStorage(Path(directory) / "log.db", synchronous="OFF")
+        store.open()
+        with closing(store):
+            store.initialise(Identity(cluster_id, "backup", "backup"), [])
+            store.reset(begin)
+            yield store
+
+
+def _list_segments(place: BackupDirectory, history: str, after: int, at: datetime | None) -> list[Segment]:
+    """Return the segments behind an entry. They reach a day beyond `at`, as clocks may have been set back meanwhile."""
+    runs, now = place.runs(history), datetime.now(UTC)
+    start, segments = max((run for run in runs if run <= after + 1), default=0), list[Segment]()
+    for run in (run for run in runs if run >= start):
+        segments += (one for one in place.segments(history, run) if one.last_index > after)
+        if at is not None and segments and segments[-1].at < now and segments[-1].at - at > timedelta(days=1):
+            break
+    return segments
+
+
+def _fetch_segments(
+    place: BackupDirectory, history: str, moment: Moment, store: RaftStorage, at: datetime | None, key_file: str
+) -> int:
+    """Append the segments that follow the moment to the store, as far as `at` needs them. Return the last index.
+
+    Raises Failed if a segment is missing or damaged, and `at` lies behind the segments before it.
+    """
+    from geraft.backups.claim import read_history
+    from geraft.backups.segments import decode_segment
+
+    index, reached = moment.last_entry.index, moment.at
+    segments = _list_segments(place, history, index, at)
+    due_index = max((one.last_index for one in segments if at is None or one.at <= at), default=0)
+
+    def fetch(segment: Segment) -> list[EntryBatch] | StorageError:
+        try:
+            return decode_segment(place.read(segment), history, segment.first_index, key_file)
+        except StorageError as error:
+            return error
+
+    def end_at_hole(reason: object) -> int:
+        if at is not None and at <= reached and index >= due_index:
+            return index
+        raise Failed(
+            f"the backup at {place.url} is incomplete: {one_line(reason)}. The last reachable moment before that is"
+            f" --at {local_time(reached)}"
+        )
+
+    with ThreadPoolExecutor(FETCHES) as threads:
+        for some in (segments[start : start + FETCHES] for start in range(0, len(segments), FETCHES)):
+            for segment, batches in zip(some, threads.map(fetch, some), strict=True):
+                if segment.last_index <= index:
+                    continue
+                if segment.first_index > index + 1:
+                    batches = StorageError(f"entries {index + 1} to {segment.first_index - 1} are missing")
+                if isinstance(batches, StorageError):
+                    return end_at_hole(batches)
+                later = [one for one in batches if one.last_index > index]
+                store.write(None, [one.slice(max(one.first_index, index + 1), one.last_index) for one in later])
+                index, reached = segment.last_index, segment.at
+                if at is not None and at < reached and index > due_index:
+                    return index
+    newer = next((name for name in place.names(datetime.now(UTC)) if at and time_in(name) > at), None)
+    if newer is not None and read_history(place, newer, key_file) == history:
+        return end_at_hole(f"the entries from {index + 1} to the backup {newer} are missing")
+    return index
+
+
+# From a node ----------------------------------------------------------------------------------------------------------
+
+
+def _continued_by_node(
+    moment: Moment, place: Path, log: RaftStorage, state: StoredState, at: datetime | None
+) -> Moment:
+    """Return the moment that a node's log leads to, from the backup or else from a snapshot of the node."""
+    last = moment.last_entry
+    if state.identity is None or state.identity.cluster_id != moment.cluster_id:
+        raise Failed(f"{place} belongs to another cluster than the backup")
+    if last.index < state.base.index:
+        return _in_store(place, log, state, log.snapshots_path, at)
+    if last.index > state.last_entry.index:
+        raise Failed(
+            f"the log in {place} has entries {state.first_index} to {state.last_entry.index}, and the backup ends at"
+            f" {last.index}: use another backup, or the log of another node"
+        )
+    term = state.base.term if last.index == state.base.index else next(read_batches(log, last.index, last.index)).term
+    if term != last.term:
+        raise Failed(f"{place} and the backup differ in entry {last.index}: use the log of another node")
+    return _followed(moment, log, state.last_entry.index, at)
+
+
+@contextmanager
+def moment_in_node(place: Path, at: datetime) -> Iterator[Moment]:
+    """Yield the last moment up to `at` in the directory of a node, which may run. Raises Failed and StorageError."""
+    from geraft.storage import SqliteStorage
+    from geraft.storage.store_lock import is_held
+
+    _, original = find_store(place)
+    with ExitStack() as stack:
+        path = Path(original.path)
+        if isinstance(original, SqliteStorage) and is_held(original.lock_path):
+            path = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="geraft-export-"))) / "log.db"
+            _copy_running_log(Path(original.path), path)
+        yield _in_store(place, *stack.enter_context(open_log_store(path)), original.snapshots_path, at)
+
+
+def _copy_running_log(path: Path, target: Path) -> None:
+    try:
+        with (
+            closing(sqlite3.connect(f"{path.absolute().as_uri()}?mode=ro", uri=True)) as source,
+            closing(sqlite3.connect(target)) as copy,
+        ):
+            source.backup(copy)
+    except sqlite3.Error as error:
+        raise Failed(f"{path} can't be copied to {target.parent}: {error}") from error
+
+
+def _in_store(place: Path, log: RaftStorage, state: StoredState, snapshots_path: str, at: datetime | None) -> Moment:
+    from geraft.simple import FileRepository
+
+    cluster_id = state.identity.cluster_id if state.identity is not None else ""
+    moments = [] if state.base.index else [Moment(cluster_id, None, partial(iter, ()), None, EntryId(0, 0), EPOCH)]
+    for one in state.snapshots:
+        if one.index >= state.base.index:
+            chunks = partial(FileRepository(snapshots_path).open, one.index)
+            written_at = _time_of(time_in_session_table(one.sessions).wall_us)
+            moments.append(Moment(cluster_id, one, chunks, None, one.last_entry, written_at))
+    if not (usable := [one for one in moments if at is None or one.at <= at]):
+        reach = f"only back to {local_time(moments[0].at)}" if moments else "no earlier moment"
+        raise Failed(f"the snapshots and the log in {place} reach {reach}: use another node, or a backup alone")
+    return _followed(usable[-1], log, state.last_entry.index, at)

@@ -1,0 +1,116 @@
+"""The process that runs the continuous backup of an opened directory, as long as the directory's node leads.
+
+A process of its own keeps the libraries of buckets, their memory and their event loop away from the site. It has one
+socket to the node's process: it gets its settings there, writes its warnings there, and ends when the socket does.
+A byte on the socket asks it to save the last entries first.
+"""
+
+from __future__ import annotations
+
+import _socket
+import os
+import sys
+import traceback
+from contextlib import closing, suppress
+from functools import partial
+from typing import NoReturn
+
+from geraft.backups.settings import ContinuousBackup
+from geraft.client.client import Client
+from geraft.common.logs import Logger
+from geraft.errors import GeraftError
+from geraft.names import printable
+from geraft.node.raft_node import RaftNode
+from geraft.node.spawning import pickled, start_process
+from geraft.security.tls import Tls
+from geraft.threads.native import monotonic, start_native_thread
+from geraft.threads.waiters import Waiter, finish, sleep
+
+log = Logger(__name__)
+
+WATCH_SECONDS = 0.2
+RESTART_SECONDS = 5.0
+"""Shortest time between two starts of the process by a node that keeps leading."""
+
+
+class BackupProcess:
+    """Keeps the process running whenever the node leads. The node must have started."""
+
+    def __init__(self, node: RaftNode, settings: ContinuousBackup) -> None:
+        self._node, self._settings = node, settings
+        self._is_finishing = False
+        self._ended = Waiter()
+        start_native_thread(self._watch, name="geraft backup")
+        node._before_stop = self.finish
+
+    def finish(self, timeout_seconds: float) -> None:
+        """Block until the entries so far are saved, because the node is about to stop."""
+        self._is_finishing = True
+        if self._leads() and not self._ended.wait(timeout_seconds):
+            log.warning("%s stops before its last writes are in the continuous backup", self._node.id)
+
+    def _leads(self) -> bool:
+        return self._node._runtime.life.runs_here and self._node._runtime.parts.raft.leadership is not None
+
+    def _watch(self) -> None:
+        start_at, is_done = 0.0, False
+        while self._node.running and not is_done:
+            is_done = self._is_finishing
+            if not self._leads():
+                start_at = 0.0
+            elif is_done or monotonic() >= start_at:
+                start_at = monotonic() + RESTART_SECONDS
+                try:
+                    is_done |= self._run_process()
+                except OSError as error:
+                    log.warning("%s: the process of the continuous backup has failed: %s", self._node.id, error)
+            sleep(0.0 if is_done else WATCH_SECONDS)
+        finish([self._ended], [None])
+
+    def _run_process(self) -> bool:
+        """Run the process until it ends, or the node no longer leads. Return whether it was asked to finish."""
+        node, was_asked = self._node, False
+        ours, theirs = _socket.socketpair()  # which gevent does not patch
+        with closing(ours):
+            with closing(theirs):
+                start_process(f"backup of {node.id}", [theirs.fileno()] * 4)
+            try:
+                ours.settimeout(RESTART_SECONDS)
+                ours.sendall(pickled([sys.path, partial(_save, node.reached_at, node._tls, self._settings)]))
+                ours.settimeout(WATCH_SECONDS)
+                while self._leads():
+                    if self._is_finishing and not was_asked:
+                        was_asked = bool(ours.send(b"."))
+                    with suppress(TimeoutError):
+                        if not (output := ours.recv(65536)):
+                            break
+                        for line in filter(None, output.decode(errors="replace").splitlines()):
+                            log.warning("%s: %s", node.id, printable(line))
+            finally:
+                with suppress(OSError):
+                    ours.shutdown(_socket.SHUT_RDWR)  # a forked child may have the socket too
+        return was_asked
+
+
+def _save(address: str, tls: Tls | None, settings: ContinuousBackup) -> NoReturn:
+    """The main function of the process."""
+    from geraft.backups.saver import Saver
+
+    def end_with_socket() -> None:
+        with suppress(OSError):
+            while sys.stdin.buffer.read(1):
+                saver.finish()
+        os._exit(0)
+
+    def warn(line: str) -> None:
+        os.write(2, f"{line}\n".encode(errors="replace"))
+
+    try:
+        saver = Saver(Client(address, secret="", tls=tls), settings, lambda line: None, warn)
+        start_native_thread(end_with_socket, name="geraft watch of the node")
+        saver.run()
+    except GeraftError as error:
+        warn(f"the continuous backup has ended: {error}")
+    except Exception:
+        warn(traceback.format_exc())
+    os._exit(0)

@@ -1,0 +1,27 @@
+"""SpaceNeed: how much free disk space a command needs, so that a leader may append it (runtime/disk_reserve.py).
+
+An app describes its commands in the method `_geraft_space_need`. The result never changes what an entry does.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+
+class SpaceNeed(NamedTuple):
+    """The free space that a command needs.
+
+    reserve_share: the part of the reserve that must stay free.
+    size_bytes: the size of the whole transaction, if the command only begins it.
+    """
+
+    reserve_share: float
+    size_bytes: int = 0
+
+
+ADDS = SpaceNeed(1.0)
+CHANGES = SpaceNeed(1 / 2)
+"""For a command that changes data in place, or whose effect is unknown. It still makes the log grow."""
+REMOVES = SpaceNeed(1 / 4)
+"""For a command that deletes data, and for geraft's own commands. The rest of the reserve is for elections,
+membership changes, and the WALs of the log and the page stores, which are yet to be copied."""

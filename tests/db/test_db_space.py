@@ -1,0 +1,107 @@
+"""Disk space comes back after VACUUM and after a database is dropped."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Callable
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+from click.testing import CliRunner
+
+import geraft
+import geraft.db
+from geraft.cli import main
+from geraft.errors import Refused
+from geraft.files import DiskSpace
+from geraft.structures import Structures
+from geraft.testing.cluster import wait_until
+
+
+def megabytes_in(directory: Path) -> float:
+    size_bytes = 0
+    for path in directory.rglob("*"):
+        with suppress(FileNotFoundError):
+            size_bytes += path.stat().st_size
+    return size_bytes / 1e6
+
+
+@pytest.mark.slow
+def test_whole_directory_of_an_idle_node_shrinks_after_vacuum(tmp_path: Path) -> None:
+    options: dict[str, Any] = {
+        "id": "n1",
+        "members": {"n1": "127.0.0.1:0"},
+        "config": geraft.Config(cache_bytes_max=10**6),
+    }
+    with geraft.open(tmp_path, Structures, **options) as store:
+        writer, idle = (geraft.db.connect(store, isolation_level=None) for _ in range(2))
+        writer.execute("CREATE TABLE t (number, data)")
+        writer.executemany("INSERT INTO t VALUES (?, randomblob(9e5))", [(number,) for number in range(50)])
+        assert idle.execute("SELECT count(*) FROM t").fetchone() == (50,)
+        assert megabytes_in(tmp_path) > 90
+        writer.executescript("DELETE FROM t WHERE number > 1; VACUUM")
+        wait_until("the page store shrinks", lambda: megabytes_in(tmp_path / "databases") < 3, 60)
+        wait_until("the snapshots shrink", lambda: megabytes_in(tmp_path / "snapshots") < 5, 60)
+        wait_until("the log shrinks", lambda: (tmp_path / "log.db").stat().st_size < 10**7, 60)
+        idle.execute("INSERT INTO t VALUES (2, '')")
+        writer.close()
+        idle.close()
+    with geraft.open(tmp_path, Structures, **options) as store, closing(geraft.db.connect(store)) as connection:
+        assert connection.execute("SELECT number FROM t").fetchall() == [(0,), (1,), (2,)]
+        assert connection.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
+
+
+def test_wal_counts_as_used_space_and_is_not_copied_into_a_full_disk(
+    store: Any, name: str, connect: Callable[..., geraft.db.Connection], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("geraft.pages.checkpoints.disk_space", lambda path: DiskSpace(4 * 2**20, 64 * 2**20))
+    connection, app = connect(), store.node.raft_node._runtime.parts.app
+    for _ in range(6):
+        connection.execute("INSERT INTO t VALUES (NULL, randomblob(9e5))")
+    assert megabytes_in(Path(app.databases_directory)) > 5 > Path(app._files.stores[name].path).stat().st_size / 1e5
+    assert app._geraft_owed_bytes() > 5 * 10**6
+
+
+def test_dropped_database_is_gone_for_open_connections_and_its_name_is_free(
+    store: Any, name: str, connect: Callable[..., geraft.db.Connection], tmp_path: Path
+) -> None:
+    def is_listed() -> bool:
+        return name in [database.name for database in store.node.status().databases]
+
+    idle = connect()
+    assert idle.execute("SELECT * FROM t").fetchall() == [(1, 0)] and is_listed()
+    for _ in range(200):  # this process gets its next write lease in advance
+        idle.execute("UPDATE t SET v = v + 1")
+    geraft.db.drop(store, name)
+    assert not is_listed()
+    for use in (lambda: geraft.db.drop(store, name), lambda: geraft.db.export_file(store, tmp_path / "file", name)):
+        with pytest.raises(Refused, match="there is no database"):
+            use()
+    connect().executescript("CREATE TABLE other (text); INSERT INTO other VALUES ('new')")
+    with pytest.raises(sqlite3.OperationalError, match="no such table: t"):
+        idle.execute("SELECT * FROM t")
+    assert idle.execute("SELECT * FROM other").fetchall() == [("new",)] and is_listed()
+
+
+def test_transaction_whose_temporary_files_do_not_fit_is_refused(
+    connect: Callable[..., geraft.db.Connection], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("geraft.db.spill.disk_space", lambda path: DiskSpace(20 * 2**20, 64 * 2**20))
+    connection = connect()
+    with pytest.raises(geraft.db.Full, match="database or disk is full: the transaction is too large"):
+        connection.execute("INSERT INTO t VALUES (2, zeroblob(9e6))")
+    connection.rollback()
+    connection.execute("INSERT INTO t VALUES (3, 0)")
+    assert connect().execute("SELECT id FROM t").fetchall() == [(1,), (3,)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("answer", "status"), [("", 1), ("n\n", 1), ("y\n", 0)])
+def test_command_drops_a_database_only_after_a_confirmation(
+    store: Any, name: str, connect: Callable[..., geraft.db.Connection], answer: str, status: int
+) -> None:
+    directory = str(Path(store.node.lock_path).parent)
+    assert CliRunner().invoke(main, ["db", "drop", name, "--data-dir", directory], input=answer).exit_code == status
+    assert connect().execute("SELECT count(*) FROM sqlite_schema").fetchone() == (status,)
