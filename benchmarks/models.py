@@ -7,7 +7,7 @@ The column "overlap" is geraft with that option, and "per-request" is geraft wit
 second cluster whose nodes and workers run the code of another source tree, with its defaults. PostgreSQL has a primary
 and two standbys, and a commit waits until one of them has synced it. Its workers use psycopg 3 over TCP without TLS,
 with Django's defaults. SQLite is one file in WAL mode with `synchronous = FULL` and immediate transactions; it is
-measured only without a delay.
+measured only without a delay. "backup" is a further cluster with a continuous backup below --backup-url.
 
 --delay-ms is the time that bytes take from one machine to another, one way: a round trip takes twice as long. Each node
 and each server of PostgreSQL counts as a machine, and each delay gets new servers and workers. A worker reaches the
@@ -52,10 +52,11 @@ from relay import Relay
 from run_limits import parse_and_supervise
 from web_worker import Process, Processes, free_ports
 
-from geraft.testing.cluster import free_addresses
+from geraft import Client
+from geraft.testing.cluster import free_addresses, wait_until
 
-COLUMNS = ("geraft", "overlap", "per-request", "baseline", "PostgreSQL", "SQLite")
-GERAFT, OVERLAP, PER_REQUEST, BASELINE, POSTGRESQL, SQLITE = COLUMNS
+COLUMNS = ("geraft", "overlap", "per-request", "baseline", "backup", "PostgreSQL", "SQLite")
+GERAFT, OVERLAP, PER_REQUEST, BASELINE, BACKUP, POSTGRESQL, SQLITE = COLUMNS
 GERAFT_DATABASE = {"ENGINE": "geraft_django.db"}
 WAIT_SECONDS = 60.0
 MISSING = "" if all(map(find_spec, ("django", "geraft_django", "apsw"))) else "make .venv/peers"
@@ -107,7 +108,10 @@ class Machine(NamedTuple):
 class Cluster:
     """Three nodes, each in a process of a Django site. The constructor blocks until they have a leader."""
 
-    def __init__(self, processes: Processes, folder: Path, relay: Relay, tree: Path | None = None) -> None:
+    def __init__(
+        self, processes: Processes, folder: Path, relay: Relay, tree: Path | None = None, backup_url: str = ""
+    ) -> None:
+        self._backup = {"BACKUP_URL": backup_url} if backup_url else {}
         self.folder, self.members = folder, dict(zip(IDS, free_addresses(3), strict=True))
         self._proxies = {id: relay.route_to(address) for id, address in self.members.items()}
         self.nodes = {
@@ -121,7 +125,7 @@ class Cluster:
     def site(self, id: str, role: str) -> dict[str, Any]:
         """Return the setting GERAFT for a process of this member."""
         member = {"DIRECTORY": str(self.folder / id), "ID": id, "MEMBERS": self.members}
-        return {**member, "ROLE": role, "OPEN_TIMEOUT_SECONDS": WAIT_SECONDS}
+        return {**member, **self._backup, "ROLE": role, "OPEN_TIMEOUT_SECONDS": WAIT_SECONDS}
 
     def _routes(self, id: str) -> dict[str, str]:
         """Return the proxies through which the machine of this member reaches the addresses of the others."""
@@ -165,7 +169,7 @@ def start_postgresql(processes: Processes, folder: Path, programs: Path, relay: 
         processes.callback(server.wait, WAIT_SECONDS)
         processes.callback(server.send_signal, signal.SIGQUIT)  # SIGKILL would leave its children and shared memory
 
-    def wait_until(condition: str) -> None:
+    def wait_for(condition: str) -> None:
         deadline = time.monotonic() + WAIT_SECONDS
         while time.monotonic() < deadline:
             with (
@@ -181,12 +185,12 @@ def start_postgresql(processes: Processes, folder: Path, programs: Path, relay: 
     if subprocess.run(initdb, check=False, **options).returncode:
         raise SystemExit(f"initdb failed: PostgreSQL's user must be able to reach {folder}; choose a --directory")
     start(primary, "--synchronous_standby_names=ANY 1 (*)")
-    wait_until("true")
+    wait_for("true")
     for port in standbys:
         copy = ["-D", str(port), "-d", f"host={host} port={routed_port} user=bench", "-R", "-N", "--checkpoint=fast"]
         subprocess.run([programs / "pg_basebackup", *copy], check=True, **options)
         start(port)
-    wait_until("count(*) = 2 FROM pg_stat_replication WHERE state = 'streaming' AND sync_state = 'quorum'")
+    wait_for("count(*) = 2 FROM pg_stat_replication WHERE state = 'streaming' AND sync_state = 'quorum'")
     os.sync()  # or the first round would wait for the files of the three servers
     database = {"ENGINE": "django.db.backends.postgresql", "HOST": host, "USER": "bench", "NAME": "postgres"}
     return [Machine(database | {"PORT": port}) for port in (routed_port, primary, routed_port)]
@@ -262,6 +266,12 @@ def measure(folder: Path, names: list[str], relay: Relay, given: argparse.Namesp
         if BASELINE in names:
             clusters.append(cluster := Cluster(processes, folder / BASELINE, relay, given.baseline))
             machines[BASELINE] = cluster.machines({})
+        if BACKUP in names:
+            url = f"{given.backup_url}/{os.urandom(8).hex()}"  # a URL belongs to one cluster
+            clusters.append(cluster := Cluster(processes, folder / BACKUP, relay, backup_url=url))
+            machines[BACKUP] = cluster.machines({})
+            with Client(list(cluster.members.values())) as client:
+                wait_until("the backup has begun", lambda: client.status().backup_age_seconds, WAIT_SECONDS)
         if {GERAFT, OVERLAP, PER_REQUEST} & set(names):
             clusters.append(cluster := Cluster(processes, folder / GERAFT, relay))
             machines[GERAFT] = cluster.machines({})
@@ -310,6 +320,7 @@ def report_delay(delay_ms: float, names: list[str], given: argparse.Namespace) -
     print("ratios of speed: median of the rounds (least to most)")
     print_ratios(figures, GERAFT, BASELINE, BASELINE_TARGETS)
     print_ratios(figures, PER_REQUEST, BASELINE)
+    print_ratios(figures, BACKUP, GERAFT, (0.9, 0.9, 0.9))
     print_ratios(figures, OVERLAP, POSTGRESQL, POSTGRESQL_TARGETS.get(delay_ms, ()))
     print_ratios(figures, OVERLAP, GERAFT)
     print_ratios(figures, GERAFT, POSTGRESQL)
@@ -319,6 +330,7 @@ def report_delay(delay_ms: float, names: list[str], given: argparse.Namespace) -
 def choose_columns(given: argparse.Namespace) -> list[str]:
     """Return the requested columns that can be measured."""
     left_out = {BASELINE} if given.baseline is None else set()
+    left_out |= set() if given.backup_url else {BACKUP}
     if given.no_reads:
         left_out.add(PER_REQUEST)
     if POSTGRESQL in given.only and find_postgresql() is None:
@@ -336,6 +348,7 @@ def main() -> None:
     arguments.add_argument("--only", nargs="+", choices=COLUMNS, default=COLUMNS, help="the columns to measure")
     arguments.add_argument("--no-reads", action="store_true", help="measure only transfers")
     arguments.add_argument("--baseline", type=Path, metavar="TREE", help="the source of another version of geraft")
+    arguments.add_argument("--backup-url", metavar="URL", help="adds the column backup: a cluster with this BACKUP_URL")
     given = parse_and_supervise(arguments)
     if given.rounds < 1 or not 1 <= given.processes <= 64 or not 0 < given.seconds <= 600:
         arguments.error("--rounds must be at least 1, --processes 1 to 64, and --seconds above 0 and at most 600")
