@@ -177,6 +177,7 @@ def run_page(page: str, tmp_path: Path) -> None:
     page = page.replace('"geraft_django.db"}', '"geraft_django.db", "OPTIONS": {"timeout": 60}}')
     page = page.replace("exactly_once=True)", f"{PATIENT_SCRIPT})")
     for file, code in re.findall(r"```\w+\n# (\S+)\n(.*?)```", page, re.DOTALL):
+        assert (tmp_path / file).resolve().is_relative_to(tmp_path.resolve()), f"{file} is outside of the test"
         (tmp_path / file).parent.mkdir(exist_ok=True)
         (tmp_path / file).write_text(code)
     programs = tmp_path / "bin"
