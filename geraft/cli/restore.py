@@ -189,7 +189,8 @@ def restore(
         start = f"start the site, whose members are {', '.join(sorted(voters))}"
     click.echo(f"{data_dir} holds node {node_id} with the state after entry {moment.last_entry.index}; {start}")
     others = f"; restore the other nodes with --at {local_time(moment.at)}" if len(voters) > 1 and moment.log else ""
-    click.echo(moment.describe(at) + others)
+    if at is not None or moment.log is not None:  # else the moment is that of the backup
+        click.echo(moment.describe(at) + others)
 
 
 def _running_member(node_id: str, voters: dict[str, str]) -> str:

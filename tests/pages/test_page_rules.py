@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import closing
+from unittest.mock import patch
 
 import pytest
 from single_app import NAME, change_store, page, single_app, store_path, token
@@ -71,13 +72,10 @@ def test_rule_25_version_is_confirmed_only_from_the_feature_level_of_the_queue_o
         assert [node.write(Kind.RELEASE, "s", token(base)).is_accepted for base in "ab"] == [False, True]
 
 
-def test_rule_18_dropped_database_makes_room_only_from_the_feature_level_of_the_queue_on(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_rule_18_dropped_database_makes_room_only_from_the_feature_level_of_the_queue_on() -> None:
     """A member of 0.3.0 counts it, and refuses the new one."""
-    monkeypatch.setattr("geraft.pages.app.DATABASES_MAX", 1)
     dropping, new = DROPPED.ljust(TOKEN_BYTES), encode_request(Kind.ACQUIRE, "new", token("n"))
-    with single_app() as node:
+    with single_app() as node, patch("geraft.pages.app.DATABASES_MAX", 1):
         node.commit_in_turn("a")
         body = COMMIT_HEAD.pack(1, token("a"), 1, 0) + encode_whole(1, page("d"))
         node.app.process_write(encode_request(Kind.COMMIT, NAME, dropping, body), 3)
