@@ -49,6 +49,14 @@ def test_status_shows_lag_and_silence_of_each_member(three: Servers) -> None:
     wait_until(lambda: leader.status().last_applied == {p.id: p for p in leader.status().peers}[stays].applied_index)
 
 
+def test_status_counts_every_answered_write_as_applied(three: Servers) -> None:
+    leader = three.nodes[three.leader()]
+    for _ in range(50):
+        index = int(leader.apply(b"x", timeout_seconds=20))
+        status = leader.status()
+        assert index <= status.last_applied <= status.commit_index
+
+
 def test_new_leader_reports_nothing_about_members_without_a_message(three: Servers) -> None:
     number = three.leader()
     leader, gone = three.nodes[number], three.nodes[number - 1]

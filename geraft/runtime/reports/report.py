@@ -193,6 +193,9 @@ class StatusReporter:
         if disk_warning := explain_disk(space, state_bytes):
             explanation += f"; {disk_warning}"
         backup = parts.applier.cluster_state.feeds.of_backup
+        # The core learns of applied entries only after their callers. This index is read before the other indexes, so
+        # that they cover it: CostlyEntries relies on that.
+        last_applied = max(raft.last_applied, parts.applier.applied_index)
         return NodeStatus(
             id=raft.id,
             address=self._life.address,
@@ -201,7 +204,7 @@ class StatusReporter:
             term=raft.term,
             leader_id=raft.leader_id,
             commit_index=raft.commit_index,
-            last_applied=raft.last_applied,
+            last_applied=last_applied,
             last_log_index=raft.log.last_entry.index,
             snapshot_index=newest.index if newest is not None else 0,
             snapshot_size_bytes=newest.size_bytes if newest is not None else 0,

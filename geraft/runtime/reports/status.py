@@ -123,7 +123,7 @@ class NodeStatus:
     commit_index: int
     """Index of the last entry that the node knows to be committed."""
     last_applied: int
-    """Index of the last entry that the app has applied."""
+    """Index of the last entry that the app has applied. It includes every write that this app has answered."""
     last_log_index: int
     """Index of the last entry in the node's log."""
     snapshot_index: int
