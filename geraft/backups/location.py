@@ -97,7 +97,7 @@ class BackupDirectory:
         Backups with a time in the future count as the oldest: the clocks were wrong when they were written, and they
         must not displace later backups.
         """
-        found = [match for name in self._list("") if (match := NAME.fullmatch(name))]
+        found = self._list_dated("", NAME)
         latest = f"{now + CLOCK_TOLERANCE:{NAMED_TIME}}"
         return [match[0] for match in sorted(found, key=lambda match: (match[1] <= latest, match[1], int(match[2])))]
 
@@ -135,7 +135,7 @@ class BackupDirectory:
 
     def segments(self, history: str, run: int) -> list[Segment]:
         directory = f"log/{history}/{run}"
-        found = (match for name in self._list(directory) if (match := SEGMENT_NAME.fullmatch(name)))
+        found = self._list_dated(directory, SEGMENT_NAME)
         return sorted(Segment(int(one[2]), int(one[3]), time_in(one[0]), run, f"{directory}/{one[0]}") for one in found)
 
     def last_segment(self, history: str) -> Segment | None:
@@ -173,6 +173,15 @@ class BackupDirectory:
                     break
                 with self._explaining_errors("cleaned up"):
                     self._files.rm(f"{self._root}/log/{history}/{run}/", recursive=True)
+
+    def _list_dated(self, directory: str, pattern: re.Pattern[str]) -> Iterator[re.Match[str]]:
+        """Yield the names that fit the pattern, and begin with a time that exists."""
+        for match in filter(None, map(pattern.fullmatch, self._list(directory))):
+            try:
+                time_in(match[0])
+            except ValueError:
+                continue
+            yield match
 
     def _list(self, directory: str) -> list[str]:
         with self._explaining_errors("listed"):

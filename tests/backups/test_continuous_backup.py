@@ -380,6 +380,15 @@ def test_clock_that_jumps_ahead_deletes_one_old_backup_at_most(tmp_path: Path) -
     assert len(place.names(now)) == 8
 
 
+def test_files_with_an_impossible_date_are_no_part_of_the_backup(tmp_path: Path) -> None:
+    place, now, day = BackupDirectory(str(tmp_path)), datetime.now(UTC), "2020-02-30T00-00-00.000000Z"
+    place.put([b"state"], now, 1)
+    place.put_segment("identity.0", 2, 2, 2, now, b"entries")
+    (tmp_path / f"{day}-1.geraft").touch()
+    (tmp_path / "log" / "identity.0" / "2" / f"{day}-3-3.segment").touch()
+    assert list(map(time_in, place.names(now))) == [one.at for one in place.segments("identity.0", 2)] == [now]
+
+
 def test_moment_after_a_corrected_clock_is_found(site: Site) -> None:
     site.follow()
     site.wait_until_saved()
