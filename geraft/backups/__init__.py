@@ -3,7 +3,7 @@
 settings  ContinuousBackup: where a cluster is saved, and for how long
 location  BackupDirectory: the names of the files below a URL, and their transfer and expiry
 segments  the bytes of a segment, which holds consecutive entries of the log
-claim     Claim: whether a cluster may save to a URL
+claim     Claim: which full backup belongs to a cluster, and whether it may save to a URL
 saver     Saver: the loop that follows a cluster
 
 A site runs the Saver through node/backup_process.py. cli/history.py reads what it has saved.

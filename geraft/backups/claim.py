@@ -1,17 +1,18 @@
-"""Claim: decides from the files at a URL whether a history may save there, and where it continues.
+"""Claim: decides from the files at a URL which full backup belongs to a history, and whether it may save there.
 
-A restore takes the newest full backup, and the segments of that backup's history. So the history that saves must have
-the newest full backup, and only one history may save at a time. The one that has saved last keeps the URL.
+A URL belongs to the last history that has segments there. A restore reads only that owner's files, or for an earlier
+moment those of the owner at that time. Full backups of other histories count for nothing, whatever their names say.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Sequence
 from contextlib import closing, suppress
 from datetime import UTC, datetime, timedelta
 
 from google.protobuf.message import DecodeError
 
-from geraft.backups.location import BackupDirectory, Segment, history_of
+from geraft.backups.location import BackupDirectory, history_of, order_of
 from geraft.client.backups import HEAD, MAGIC, SEALED
 from geraft.errors import ConfigError, StorageCorrupt, StorageFailed
 from geraft.pb import geraft_pb2 as pb
@@ -24,42 +25,55 @@ QUIET = timedelta(seconds=25)
 class Claim:
     """The view of one history on a URL. All methods raise StorageFailed and ConfigError."""
 
-    def __init__(self, place: BackupDirectory, identity: str, generation: int, key_file: str) -> None:
-        self._place, self._identity, self._key_file = place, identity, key_file
-        self._born_at = datetime.fromtimestamp(generation + 1, UTC)  # a generation is a time in whole seconds
-        self._known: tuple[object, str] = None, ""
-        """The newest full backup and the keys with which it was read, and its history."""
-        self.history = f"{identity}.{generation}"
-        self.newest_name = ""
+    def __init__(self, place: BackupDirectory, history: str, key_file: str) -> None:
+        self._place, self.history, self._key_file = place, history, key_file
+        self._histories: dict[tuple[str | bytes, ...], str] = {}
+        """The history of each full backup, by its name and the keys with which it was read."""
 
-    def has_newest_backup(self) -> bool:
-        """Return whether the newest full backup is of this history, and can be read with the present keys."""
-        self.newest_name = "".join(self._place.names(datetime.now(UTC))[-1:])
-        if (read := (self.newest_name, self._key_file and at_rest.keys_in(self._key_file)())) != self._known[0]:
-            self._known = read, self.newest_name and read_history(self._place, self.newest_name, self._key_file)
-        return self._known[1] == self.history
+    def history_of(self, name: str) -> str:
+        """Return the history of a full backup; "" if it has none, is damaged, or does not fit the key."""
+        keys = at_rest.keys_in(self._key_file)() if self._key_file else []
+        if (name, *keys) not in self._histories:
+            with closing(self._place.read_in_pieces(name)) as stored:
+                pieces = at_rest.unseal(stored, lambda: keys, SEALED) if self._key_file else stored
+                self._histories[name, *keys] = history_in(pieces)
+        return self._histories[name, *keys]
 
-    def check_free(self, own: Segment | None) -> None:
-        """Raise unless this history may write the newest full backup. own: its last segment."""
-        place, since = self._place, own.at if own is not None else self._born_at
-        others = {one: last for one in place.histories() if one != self.history and (last := place.last_segment(one))}
-        if own is None and any(one and one.partition(".")[0] != self._identity for one in (*others, self._known[1])):
+    def newest_of(self, names: Sequence[str]) -> str:
+        """Return the last of the full backups that is not known to be of another history; "" if there is none."""
+        return next((name for name in reversed(names) if self.history_of(name) in ("", self.history)), "")
+
+    def find_full_backup(self) -> str:
+        """Return the full backup from which a restore would start; "" if there is none that the keys can read."""
+        name = self.newest_of(self._place.names(datetime.now(UTC)))
+        return name if name and self.history_of(name) else ""
+
+    def check_free(self) -> None:
+        """Raise unless this history owns the URL, or may take it over."""
+        place, now = self._place, datetime.now(UTC)
+        if (owner := place.owner()) == self.history:
+            return
+        before = owner or "".join(map(self.history_of, place.names(now)[-1:]))
+        if before and before.partition(".")[0] != self.history.partition(".")[0]:
             raise ConfigError(f"{place.url} holds the backup of another cluster: restore it, or choose another URL")
-        if any(last.at > since for last in others.values()):
+        if not owner:
+            return
+        last = place.last_segment(owner)
+        born_at = datetime.fromtimestamp(order_of(self.history)[0] + 1, UTC)  # a generation is a time in whole seconds
+        if order_of(owner) > order_of(self.history) or (last and last.at > born_at):
             raise ConfigError(f"another copy of this cluster has saved to {place.url} meanwhile: choose another URL")
-        if own is None and any(last.at > datetime.now(UTC) - QUIET for last in others.values()):
+        if last and last.at > now - QUIET:
             raise StorageFailed(f"the cluster before this one may still save to {place.url}")
 
 
-def read_history(place: BackupDirectory, name: str, key_file: str) -> str:
-    """Return the history in the header of a full backup; "" if it is damaged, or does not fit the key."""
-    with closing(place.read_in_pieces(name)) as stored:
-        pieces, start = at_rest.unseal(stored, at_rest.keys_in(key_file), SEALED) if key_file else stored, b""
-        with suppress(StorageCorrupt, at_rest.KeyMissing, DecodeError):
-            for piece in pieces:
-                start, at = start + piece, len(MAGIC) + HEAD.size
-                if len(start) < at or not start.startswith(MAGIC):
-                    break
-                if len(start) >= at + (length := HEAD.unpack_from(start, len(MAGIC))[0]):
-                    return history_of(pb.BackupHead.FromString(start[at : at + length]))
+def history_in(pieces: Iterable[bytes]) -> str:
+    """Return the history in the header of a full backup; "" if it can't be read."""
+    start = b""
+    with suppress(StorageCorrupt, at_rest.KeyMissing, DecodeError):
+        for piece in pieces:
+            start, at = start + piece, len(MAGIC) + HEAD.size
+            if len(start) < at or not start.startswith(MAGIC):
+                break
+            if len(start) >= at + (length := HEAD.unpack_from(start, len(MAGIC))[0]):
+                return history_of(pb.BackupHead.FromString(start[at : at + length]))
     return ""

@@ -52,9 +52,19 @@ def history_of(head: pb.BackupHead) -> str:
     return table.identity and f"{table.identity}.{table.time.generation}"
 
 
+def order_of(history: str) -> tuple[int, str]:
+    """Return a key that sorts histories by their generation, which is the Unix time of their start, or 0."""
+    return int(history.rpartition(".")[2]), history
+
+
 def time_in(name: str) -> datetime:
     """Return the time in the name of a backup or segment."""
     return datetime.strptime(name[:27], NAMED_TIME).replace(tzinfo=UTC)
+
+
+def index_in(name: str) -> int:
+    """Return the last index in the name of a backup."""
+    return int(name.removesuffix(".geraft").rpartition("-")[2])
 
 
 class BackupDirectory:
@@ -127,7 +137,12 @@ class BackupDirectory:
     # Segments
 
     def histories(self) -> list[str]:
-        return [name for name in self._list("log") if re.fullmatch(r"[^.]+\.[0-9]+", name)]
+        return [name for name in self._list("log") if re.fullmatch(r"[^.]+\.[0-9]+", name) and self.runs(name)]
+
+    def owner(self, at: datetime | None = None) -> str:
+        """Return the last history that has segments and had begun at the time; "" if there is none."""
+        begun = (one for one in self.histories() if at is None or order_of(one)[0] <= at.timestamp())
+        return max(begun, key=order_of, default="")
 
     def runs(self, history: str) -> list[int]:
         """Return the first index of each run of a history, ascending."""

@@ -103,7 +103,7 @@ class Saver:
         error = status.backup_error or ("" if status.backup_age_seconds else "nothing is saved yet")
         mark = pb.FeedMark(name=BACKUP_FEED, reader=self._reader, opens=True, error=error[:ERROR_CHARACTERS_MAX])
         self._client.ask_feed(FeedRequest(mark, of_node=False))
-        return Claim(self._place, status.identity, self._read(status.last_applied).generation, self._key_file)
+        return Claim(self._place, f"{status.identity}.{self._read(status.last_applied).generation}", self._key_file)
 
     def _read(self, after: int) -> FeedPage:
         page = self._client.ask_feed(FeedRequest(None, False, after, SEGMENT_BYTES, whole=True))
@@ -134,7 +134,8 @@ class Saver:
             if batches is None:
                 return
             if began_at > check_at:
-                if not claim.has_newest_backup() or len(self._place.segments(claim.history, run)) != count:
+                claim.check_free()
+                if not claim.find_full_backup() or len(self._place.segments(claim.history, run)) != count:
                     return
                 check_at = began_at + CHECK_SECONDS
             is_news = False
@@ -158,18 +159,16 @@ class Saver:
 
     def _find_end(self, claim: Claim) -> int | None:
         """Return the last entry that the files lead up to; None if a full backup is needed. Raises ConfigError."""
+        claim.check_free()
         last = self._place.last_segment(claim.history)
-        gap = self._find_gap(claim, last) if last is not None else ""
-        if not claim.has_newest_backup():
-            claim.check_free(last)
-            gap = gap or "its full backup is gone, is not the newest, or has another key"
         if last is None:
             return None
-        if gap:
+        full = claim.find_full_backup()
+        if gap := self._find_gap(claim, last) or ("" if full else "its full backup is gone, or has another key"):
             if not self._full_error:  # else this is a further attempt
                 self._warn(f"the continuous backup has a gap, and starts from a new full backup: {gap}")
             return None
-        self._full_at = time_in(claim.newest_name)
+        self._full_at = time_in(full)
         return last.last_index
 
     def _find_gap(self, claim: Claim, last: Segment) -> str:

@@ -5,7 +5,9 @@ from __future__ import annotations
 import os
 import secrets
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
+from contextlib import suppress
+from itertools import chain
 from pathlib import Path
 
 import click
@@ -19,11 +21,12 @@ from geraft.admin.command import (
     make_timeout_option,
     one_line,
 )
+from geraft.backups.claim import Claim, history_in
 from geraft.backups.location import BackupDirectory
 from geraft.backups.settings import KEEP_DAYS, ContinuousBackup
 from geraft.cli.backup_files import encrypt_backup, key_option
 from geraft.client.backups import LEADER_SECONDS, Backup
-from geraft.errors import GeraftError, NotLeader
+from geraft.errors import GeraftError, NotLeader, StorageFailed
 from geraft.files import new_file
 from geraft.storage.node_files import check_no_node_file
 
@@ -121,7 +124,7 @@ def backup(
     if keep_days is not None:
         raise click.UsageError("--keep-days needs --follow")
 
-    def save(write: Callable[[Backup, Iterator[bytes]], str]) -> Backup | None:
+    def save(write: Callable[[Backup], str]) -> Backup | None:
         """Pass the backup to `write`, which returns its name. Return None if --if-leader prevents it."""
         with client_of(seeds if address is None else (address,), LEADER_SECONDS, group) as client:
             try:
@@ -131,17 +134,22 @@ def backup(
                     raise
                 click.echo(f"{address} is not the leader: nothing to do")
                 return None
-            click.echo(f"{write(made, encrypt_backup(made.pieces, key_file))}: {_describe(made)}")
+            click.echo(f"{write(made)}: {_describe(made)}")
         return made
 
-    def write_file(_: Backup, pieces: Iterator[bytes]) -> str:
+    def write_file(made: Backup) -> str:
         temporary = f"{path}.{secrets.token_hex(8)}.temporary"
         with new_file(path, temporary) as descriptor, os.fdopen(descriptor, "wb", closefd=False) as out:
-            out.writelines(pieces)
+            out.writelines(encrypt_backup(made.pieces, key_file))
         return destination
 
+    def upload(made: Backup) -> str:
+        head = next(made.pieces)
+        _check_owner(place, history_in([head]), key_file)
+        return place.put(encrypt_backup(chain([head], made.pieces), key_file), made.written_at, made.last_index)
+
     def put() -> None:
-        made = save(lambda made, pieces: place.put(pieces, made.written_at, made.last_index))
+        made = save(upload)
         if made is not None and keep is not None and (deleted := place.keep(keep, made.written_at)):
             click.echo(f"{place.url}: deleted {', '.join(deleted)}")
 
@@ -170,6 +178,18 @@ def backup(
         except (Failed, GeraftError, OSError) as error:
             click.echo(f"geraft: {one_line(error) or type(error).__name__}", err=True)
         time.sleep(interval_seconds)
+
+
+def _check_owner(place: BackupDirectory, history: str, key_file: Path | None) -> None:
+    """Raise Failed if the URL has a continuous backup whose restore would not use a full backup of this history."""
+    with suppress(StorageFailed):  # credentials may allow only uploads
+        if not (owner := place.owner()):
+            return
+        claim = Claim(place, owner, str(key_file or ""))
+        if owner != history:
+            raise Failed(f"{place.url} holds the continuous backup of another cluster: choose another URL")
+        if not claim.find_full_backup():
+            raise Failed(f"{place.url} holds a continuous backup with another key: pass its --key-file")
 
 
 def _follow(settings: ContinuousBackup, seeds: tuple[str, ...], group: str) -> None:

@@ -13,15 +13,15 @@ from zlib import crc32
 import click
 
 from geraft.admin.command import Failed, Verb
+from geraft.backups.claim import Claim
 from geraft.backups.location import NAME, BackupDirectory, time_in
 from geraft.client.backups import HEAD, MAGIC, SEALED
 from geraft.pb import geraft_pb2 as pb
+from geraft.security import at_rest
 
 CHUNK_BYTES = 1024 * 1024
 BACKUP_INDEX_MAX = 1 << 56
 """Highest log index that is accepted in a backup. No real cluster reaches it."""
-SEALED_MAGIC = b"geraft encrypted 1\n"
-"""First bytes of an encrypted file. Copied from geraft.security.at_rest, because that module takes long to import."""
 
 
 def key_option(verb: Verb) -> Verb:
@@ -39,9 +39,7 @@ def encrypt_backup(pieces: Iterator[bytes], key_file: Path | None) -> Iterator[b
     """Encrypt the pieces of a backup with the first key of the file. Without a key file, return them unchanged."""
     if key_file is None:
         return pieces
-    from geraft.security.at_rest import keys_in, seal
-
-    return seal(pieces, keys_in(key_file), SEALED)
+    return at_rest.seal(pieces, at_rest.keys_in(key_file), SEALED)
 
 
 @contextlib.contextmanager
@@ -55,29 +53,30 @@ def decrypted_backup(file: Path, key_file: Path | None) -> Iterator[Path]:
         yield file
         return
     with file.open("rb") as opened:
-        if opened.read(len(SEALED_MAGIC)) != SEALED_MAGIC:
+        if opened.read(len(at_rest.MAGIC)) != at_rest.MAGIC:
             if key_file is not None:
                 raise Failed(f"{file} is not encrypted, so it may be forged: leave out --key-file to accept it")
             yield file
             return
         if key_file is None:
             raise Failed(f"{file} is encrypted: pass the file that holds its key to --key-file")
-        from geraft.security.at_rest import keys_in, unseal
-
         opened.seek(0)
         with tempfile.TemporaryDirectory(prefix="geraft-restore-") as directory:
             plain = Path(directory) / file.name
             with plain.open("wb") as out:
-                for piece in unseal(iter(lambda: opened.read(CHUNK_BYTES), b""), keys_in(key_file), SEALED):
+                for piece in at_rest.unseal(
+                    iter(lambda: opened.read(CHUNK_BYTES), b""), at_rest.keys_in(key_file), SEALED
+                ):
                     out.write(piece)
             yield plain
 
 
 @contextlib.contextmanager
-def fetched_backup(source: str, at: datetime | None) -> Iterator[Path]:
+def fetched_backup(source: str, at: datetime | None, key_file: Path | None = None) -> Iterator[Path]:
     """Yield the path of a local file that holds the backup. Raises Failed.
 
-    source: a file, the URL of a backup, or a directory of backups or its URL. From a directory, the newest is taken.
+    source: a file, the URL of a backup, or a directory of backups or its URL. From a directory, the newest is taken;
+    beside a continuous backup, the newest of the cluster that was saved at that time.
     at: if given, backups later than this time are ignored.
     """
     if "://" not in source and not os.path.isdir(source):
@@ -95,7 +94,13 @@ def fetched_backup(source: str, at: datetime | None) -> Iterator[Path]:
             names = [name for name in names if time_in(name) <= at]
         if not names:
             raise Failed(f"{source} has no backup{f' of {at.astimezone()} or before' if at else ''}")
-        name = names[-1]
+        owner = place.owner(at)
+        name = Claim(place, owner, str(key_file or "")).newest_of(names) if owner else names[-1]
+        if not name:
+            raise Failed(
+                f"{source} has no full backup of the cluster that ran at that time. It may have expired, or the cluster"
+                " was restored or recovered just before: choose another time"
+            )
     with tempfile.TemporaryDirectory(prefix="geraft-restore-") as directory:
         file = Path(directory) / name
         place.fetch(name, file)

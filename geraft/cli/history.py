@@ -21,7 +21,9 @@ from typing import Any, NamedTuple
 import click
 
 from geraft.admin.command import Failed, ParamType, one_line
-from geraft.backups.location import NAME, BackupDirectory, Segment, history_of, time_in
+from geraft.backups.claim import Claim
+from geraft.backups.location import NAME, BackupDirectory, Segment, history_of, index_in, time_in
+from geraft.backups.segments import decode_segment
 from geraft.cli.backup_files import decrypted_backup, fetched_backup, read_app_state, read_verified_head
 from geraft.cli.log import find_store, open_log_store, read_batches
 from geraft.core.entries import EntryBatch, EntryId
@@ -142,7 +144,7 @@ def moment_in_backup(
         above, _, name = source.rpartition("/")
         is_named = bool(NAME.fullmatch(name))
         url = (above or ".") if is_named else source
-        fetched = stack.enter_context(fetched_backup(source, at))
+        fetched = stack.enter_context(fetched_backup(source, at, key_file))
         try:
             file = stack.enter_context(decrypted_backup(fetched, key_file))
             head = read_verified_head(file)
@@ -203,9 +205,6 @@ def _fetch_segments(
 
     Raises Failed if a segment is missing or damaged, and `at` lies behind the segments before it.
     """
-    from geraft.backups.claim import read_history
-    from geraft.backups.segments import decode_segment
-
     index, reached = moment.last_entry.index, moment.at
     segments = _list_segments(place, history, index, at)
     due_index = max((one.last_index for one in segments if at is None or one.at <= at), default=0)
@@ -238,9 +237,10 @@ def _fetch_segments(
                 index, reached = segment.last_index, segment.at
                 if at is not None and at < reached and index > due_index:
                     return index
-    newer = next((name for name in place.names(datetime.now(UTC)) if at and time_in(name) > at), None)
-    if newer is not None and read_history(place, newer, key_file) == history:
-        return end_at_hole(f"the entries from {index + 1} to the backup {newer} are missing")
+    for name in place.names(datetime.now(UTC)):
+        is_later = at is not None and time_in(name) > at and index_in(name) > index
+        if is_later and Claim(place, history, key_file).history_of(name) == history:
+            return end_at_hole(f"the entries from {index + 1} to the backup {name} are missing")
     return index
 
 

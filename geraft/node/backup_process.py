@@ -47,7 +47,7 @@ class BackupProcess:
         """Block until the entries so far are saved, because the node is about to stop."""
         self._is_finishing = True
         if self._leads() and not self._ended.wait(timeout_seconds):
-            log.warning("%s stops before its last writes are in the continuous backup", self._node.id)
+            log.warning("%s stops, and its last writes may not be in the continuous backup", self._node.id)
 
     def _leads(self) -> bool:
         return self._node._runtime.life.runs_here and self._node._runtime.parts.raft.leadership is not None

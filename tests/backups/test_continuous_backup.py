@@ -101,9 +101,9 @@ class Site:
         self.wait_until_saved()
         return at
 
-    def export(self, at: datetime | str, *options: object) -> list[int]:
-        file, when = self.directory / "then.db", at if isinstance(at, str) else at.isoformat()
-        run("db", "export", file, "--force", "--at", when, *(options or ("--backup", self.bucket)))
+    def export(self, at: datetime | str | None, *options: object) -> list[int]:
+        file, when = self.directory / "then.db", ("--at", at) if at else ()
+        run("db", "export", file, "--force", *when, *(options or ("--backup", self.bucket)))
         with closing(sqlite3.connect(file)) as then:
             assert then.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
             return [number for (number,) in then.execute("SELECT number FROM numbers")]
@@ -141,6 +141,8 @@ def test_each_moment_comes_back_from_an_encrypted_backup(
     for count, at in enumerate(times, 1):
         assert site.export(at, "--backup", site.bucket, "--key-file", key) == list(range(count))
     assert not any(b"a secret" in path.read_bytes() for path in site.bucket.rglob("*.*") if path.is_file())
+    with pytest.raises(Failed, match="with another key"):
+        run("backup", f"file://{site.bucket}", "--seeds", site.address)
     assert len(list(site.bucket.glob("*.geraft"))) == 1 and site.warnings == []
 
     restored, app = site.directory / "restored", f"{__name__}:Shop"
@@ -279,7 +281,16 @@ def test_rule_30_cluster_that_was_founded_anew_writes_nothing_to_the_url(site: S
     other = Site(site.directory, stack, "other")
     other.follow()
     wait_until("it is refused", lambda: "backup of another cluster" in other.store.node.status().backup_error)
+    with pytest.raises(Failed, match="continuous backup of another cluster"):
+        run("backup", f"file://{site.bucket}", "--seeds", other.address)
     assert sorted(site.bucket.rglob("*")) == files
+
+    other.add(1)
+    name = f"{datetime.now(UTC):{NAMED_TIME}}-1.geraft"
+    run("backup", site.bucket / name, "--seeds", other.address)  # as an earlier release would leave it there
+    other.follow()
+    wait_until("the next one is refused", lambda: sum("another cluster" in line for line in other.warnings) == 2)
+    assert site.export(datetime.now(UTC)) == [0]
 
 
 def test_emptied_bucket_and_replaced_key_get_a_full_backup(site: Site) -> None:
@@ -319,16 +330,26 @@ def test_rule_30_restored_copies_save_only_after_their_predecessor_has_ended(
         drill = restore_copy(site, stack, "drill", at)
         drill.follow()
         wait_until("it is refused", lambda: "another copy" in drill.store.node.status().backup_error)
+        with pytest.raises(Failed, match="continuous backup of another cluster"):
+            run("backup", f"file://{site.bucket}", "--seeds", drill.address)
     site.add_saved(1)
     site.end_following()
+    (first,) = site.bucket.glob("*.geraft")
+    ahead = f"{datetime.now(UTC) + timedelta(minutes=10):{NAMED_TIME}}{first.name[27:]}"
+    shutil.copy(first, site.bucket / ahead)  # written while the clock was wrong
+    assert site.export(datetime.now(UTC)) == [0, 1]
     monkeypatch.setattr(claim, "QUIET", timedelta(0))
     for number in (2, 3):  # both clusters have the same id
         with ExitStack() as stack:
             time.sleep(1 - time.time() % 1)  # a generation is a time in whole seconds
             copy = restore_copy(site, stack, f"copy{number}", at)
+            unsaved = copy.add(-number)
+            copy.connection.execute("DELETE FROM numbers WHERE rowid > 1")
             copy.follow()
             copy.wait_until_saved()
-            assert site.export(copy.add_saved(number)) == [0, number]
+            assert site.export(copy.add_saved(number)) == site.export(None) == [0, number]
+            with pytest.raises(Failed, match="was restored or recovered"):
+                site.export(unsaved)
     site.follow()
     wait_until("the original is refused", lambda: "another copy" in site.store.node.status().backup_error)
 
