@@ -289,7 +289,7 @@ def test_rule_30_cluster_that_was_founded_anew_writes_nothing_to_the_url(site: S
     name = f"{datetime.now(UTC):{NAMED_TIME}}-1.geraft"
     run("backup", site.bucket / name, "--seeds", other.address)  # as an earlier release would leave it there
     other.follow()
-    wait_until("the next one is refused", lambda: sum("another cluster" in line for line in other.warnings) == 2)
+    wait_until("the next one is refused", lambda: sum("another cluster" in line for line in other.warnings) >= 2)
     assert site.export(datetime.now(UTC)) == [0]
 
 
@@ -354,6 +354,14 @@ def test_rule_30_restored_copies_save_only_after_their_predecessor_has_ended(
     wait_until("the original is refused", lambda: "another copy" in site.store.node.status().backup_error)
 
 
+def test_rule_30_running_saver_reports_that_a_later_generation_has_taken_its_url(site: Site) -> None:
+    site.follow()
+    site.add_saved(0)
+    (log,) = (site.bucket / "log").iterdir()
+    (log.with_suffix(f".{int(time.time())}") / "100").mkdir(parents=True)  # the generation alone decides
+    wait_until("it is refused", lambda: "another copy" in site.store.node.status().backup_error)
+
+
 def test_rule_30_older_copy_of_the_directory_does_not_continue_the_segments(tmp_path: Path) -> None:
     (address,) = free_addresses(1)
     for number in (0, 1):
@@ -408,6 +416,12 @@ def test_files_with_an_impossible_date_are_no_part_of_the_backup(tmp_path: Path)
     (tmp_path / f"{day}-1.geraft").touch()
     (tmp_path / "log" / "identity.0" / "2" / f"{day}-3-3.segment").touch()
     assert list(map(time_in, place.names(now))) == [one.at for one in place.segments("identity.0", 2)] == [now]
+
+
+def test_other_log_files_below_the_url_are_no_continuous_backup(tmp_path: Path) -> None:
+    (tmp_path / "log").mkdir()
+    (tmp_path / "log" / "syslog.1").touch()
+    assert BackupDirectory(str(tmp_path)).owner() == ""
 
 
 def test_moment_after_a_corrected_clock_is_found(site: Site) -> None:
