@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import shutil
+import time
 from collections.abc import Callable
+from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
 
 from geraft.calls.requests import CallKind, SessionWrite
-from geraft.core.entries import INDEX_MAX, Ballot, EntryBatch, EntryId, EntryKind
+from geraft.core.entries import INDEX_MAX, Ballot, EntryBatch, EntryId, EntryKind, EntryTime
 from geraft.core.membership import Configuration, Member
 from geraft.core.snapshots import Snapshot
 from geraft.errors import ConfigError, RecoveryRefused, SessionExpired, StorageLocked
@@ -193,6 +195,21 @@ def test_node_without_terms_left_reports_it_and_works_after_a_recovery(tmp_path:
     with running(path) as node:
         assert node.apply(b"new", 30) == b"done new"
         assert node.read(b"", timeout_seconds=30) == b"kept new"
+
+
+@pytest.mark.parametrize("recoveries", [1, 2])
+def test_log_time_continues_after_a_recovery(tmp_path: Path, recoveries: int) -> None:
+    store = SqliteStorage(tmp_path / "log.db")
+    store.open()
+    day = EntryTime(elapsed_us=86400 * 10**6, wall_us=int((time.time() - 60) * 10**6))
+    store.initialise(OLD, [entry(1, 1, MEMBERS), replace(entry(2, 2), time=day)])
+    store.close()
+    for _ in range(recoveries):
+        recover(store, voters={"n1": "127.0.0.1:0"})
+    with running(tmp_path / "log.db") as node:
+        node.apply(b"new", 30)
+        applied = node._runtime.parts.applier.time
+    assert applied.elapsed_us > day.elapsed_us and applied.wall_us > day.wall_us + 50 * 10**6
 
 
 def write_in_session(node: RaftNode, session: int, number: int, command: bytes) -> bytes:

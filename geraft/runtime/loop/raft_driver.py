@@ -114,12 +114,16 @@ def raft_from(
 
 
 def time_of_last_entry(storage: RaftStorage, state: StoredState) -> EntryTime:
-    """Log time of the last entry in the open store. Blocks as RaftStorage.read does."""
-    last_index = state.last_entry.index
-    if last_index == state.base.index:
-        return NO_TIME
-    batches = storage.read(last_index, last_index, 1)
-    return batches[-1].time if batches else NO_TIME
+    """Log time of the last entry in the open store. Blocks as RaftStorage.read does.
+
+    The entries of a recovery have a date, but no elapsed time. The time continues from the entry before them.
+    """
+    index = state.last_entry.index
+    while index > state.base.index and (batches := storage.read(index, index, 1)):
+        if (time := batches[-1].time).elapsed_us or not time.wall_us:
+            return time
+        index -= 1
+    return NO_TIME
 
 
 class PeerTransport(Protocol):
