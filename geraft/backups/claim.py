@@ -12,7 +12,7 @@ from datetime import UTC, datetime, timedelta
 
 from google.protobuf.message import DecodeError
 
-from geraft.backups.location import BackupDirectory, history_of, order_of
+from geraft.backups.location import BackupDirectory, history_of, order_of, time_in
 from geraft.client.backups import HEAD, MAGIC, SEALED
 from geraft.errors import ConfigError, StorageCorrupt, StorageFailed
 from geraft.pb import geraft_pb2 as pb
@@ -53,16 +53,19 @@ class Claim:
         place, now = self._place, datetime.now(UTC)
         if (owner := place.owner()) == self.history:
             return
-        before = owner or "".join(map(self.history_of, place.names(now)[-1:]))
-        if before and before.partition(".")[0] != self.history.partition(".")[0]:
-            raise ConfigError(f"{place.url} holds the backup of another cluster: restore it, or choose another URL")
-        if not owner:
+        if owner:
+            last = place.last_segment(owner)
+            saved_at = last.at if last is not None else datetime.fromtimestamp(0, UTC)
+        elif names := place.names(now):  # scheduled backups
+            owner, saved_at = self.history_of(names[-1]), time_in(names[-1])
+        if owner in ("", self.history):
             return
-        last = place.last_segment(owner)
+        if owner.partition(".")[0] != self.history.partition(".")[0]:
+            raise ConfigError(f"{place.url} holds the backup of another cluster: restore it, or choose another URL")
         born_at = datetime.fromtimestamp(order_of(self.history)[0] + 1, UTC)  # a generation is a time in whole seconds
-        if order_of(owner) > order_of(self.history) or (last and last.at > born_at):
+        if order_of(owner) > order_of(self.history) or saved_at > born_at:
             raise ConfigError(f"another copy of this cluster has saved to {place.url} meanwhile: choose another URL")
-        if last and last.at > now - QUIET:
+        if saved_at > now - QUIET:
             raise StorageFailed(f"the cluster before this one may still save to {place.url}")
 
 

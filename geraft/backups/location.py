@@ -141,8 +141,14 @@ class BackupDirectory:
 
     def owner(self, at: datetime | None = None) -> str:
         """Return the last history that has segments and had begun at the time; "" if there is none."""
-        begun = (one for one in self.histories() if at is None or order_of(one)[0] <= at.timestamp())
+        begun = (one for one in self.histories() if at is None or self._has_begun(one, at))
         return max(begun, key=order_of, default="")
+
+    def _has_begun(self, history: str, at: datetime) -> bool:
+        """The first run decides if the generation is 0, or was taken from a clock that was ahead."""
+        return 0 < order_of(history)[0] <= at.timestamp() or any(
+            one.at <= at for run in self.runs(history)[:1] for one in self.segments(history, run)
+        )
 
     def runs(self, history: str) -> list[int]:
         """Return the first index of each run of a history, ascending."""

@@ -21,7 +21,7 @@ from geraft.admin.command import (
     make_timeout_option,
     one_line,
 )
-from geraft.backups.claim import Claim, history_in
+from geraft.backups.claim import history_in
 from geraft.backups.location import BackupDirectory
 from geraft.backups.settings import KEEP_DAYS, ContinuousBackup
 from geraft.cli.backup_files import encrypt_backup, key_option
@@ -145,7 +145,9 @@ def backup(
 
     def upload(made: Backup) -> str:
         head = next(made.pieces)
-        _check_owner(place, history_in([head]), key_file)
+        with suppress(StorageFailed):  # the credentials may allow only uploads
+            if place.owner() not in ("", history_in([head])):  # a restore would ignore this backup
+                raise Failed(f"{place.url} holds the continuous backup of another cluster: choose another URL")
         return place.put(encrypt_backup(chain([head], made.pieces), key_file), made.written_at, made.last_index)
 
     def put() -> None:
@@ -178,18 +180,6 @@ def backup(
         except (Failed, GeraftError, OSError) as error:
             click.echo(f"geraft: {one_line(error) or type(error).__name__}", err=True)
         time.sleep(interval_seconds)
-
-
-def _check_owner(place: BackupDirectory, history: str, key_file: Path | None) -> None:
-    """Raise Failed if the URL has a continuous backup whose restore would not use a full backup of this history."""
-    with suppress(StorageFailed):  # credentials may allow only uploads
-        if not (owner := place.owner()):
-            return
-        claim = Claim(place, owner, str(key_file or ""))
-        if owner != history:
-            raise Failed(f"{place.url} holds the continuous backup of another cluster: choose another URL")
-        if not claim.find_full_backup():
-            raise Failed(f"{place.url} holds a continuous backup with another key: pass its --key-file")
 
 
 def _follow(settings: ContinuousBackup, seeds: tuple[str, ...], group: str) -> None:

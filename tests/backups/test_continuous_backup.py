@@ -141,8 +141,6 @@ def test_each_moment_comes_back_from_an_encrypted_backup(
     for count, at in enumerate(times, 1):
         assert site.export(at, "--backup", site.bucket, "--key-file", key) == list(range(count))
     assert not any(b"a secret" in path.read_bytes() for path in site.bucket.rglob("*.*") if path.is_file())
-    with pytest.raises(Failed, match="with another key"):
-        run("backup", f"file://{site.bucket}", "--seeds", site.address)
     assert len(list(site.bucket.glob("*.geraft"))) == 1 and site.warnings == []
 
     restored, app = site.directory / "restored", f"{__name__}:Shop"
@@ -354,6 +352,18 @@ def test_rule_30_restored_copies_save_only_after_their_predecessor_has_ended(
     wait_until("the original is refused", lambda: "another copy" in site.store.node.status().backup_error)
 
 
+def test_rule_30_restored_copy_leaves_a_url_to_the_scheduled_backups_of_its_original(
+    site: Site, stack: ExitStack
+) -> None:
+    run("backup", f"file://{site.bucket}", "--seeds", site.address)
+    drill = restore_copy(site, stack, "drill", datetime.now(UTC))
+    time.sleep(1.05 - time.time() % 1)  # a generation is a time in whole seconds
+    site.add(0)
+    run("backup", f"file://{site.bucket}", "--seeds", site.address)
+    drill.follow()
+    wait_until("it is refused", lambda: "another copy" in drill.store.node.status().backup_error)
+
+
 def test_rule_30_running_saver_reports_that_a_later_generation_has_taken_its_url(site: Site) -> None:
     site.follow()
     site.add_saved(0)
@@ -416,6 +426,15 @@ def test_files_with_an_impossible_date_are_no_part_of_the_backup(tmp_path: Path)
     (tmp_path / f"{day}-1.geraft").touch()
     (tmp_path / "log" / "identity.0" / "2" / f"{day}-3-3.segment").touch()
     assert list(map(time_in, place.names(now))) == [one.at for one in place.segments("identity.0", 2)] == [now]
+
+
+def test_history_owns_a_url_from_its_start_also_if_its_clock_was_ahead(tmp_path: Path) -> None:
+    place, now, hour = BackupDirectory(str(tmp_path)), datetime.now(UTC), timedelta(hours=1)
+    restored = f"identity.{int((now + 2 * hour).timestamp())}"
+    place.put_segment("identity.0", 1, 1, 1, now - 2 * hour, b"entries")
+    place.put_segment(restored, 1, 1, 1, now + 2 * hour, b"entries")
+    place.put_segment(restored, 1, 2, 2, now, b"entries")
+    assert [place.owner(now - hours * hour) for hours in (3, 1, 0)] == ["", "identity.0", restored]
 
 
 def test_other_log_files_below_the_url_are_no_continuous_backup(tmp_path: Path) -> None:
