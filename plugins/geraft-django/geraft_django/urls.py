@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from django.conf import settings
-from django.db import transaction
+from django.db import connections
 from django.http import HttpRequest, JsonResponse
 from django.urls import path
 from django.views.decorators.cache import never_cache
@@ -23,8 +22,9 @@ def ready(request: HttpRequest) -> JsonResponse:
     return JsonResponse(why, status=status)
 
 
-for alias in settings.DATABASES:  # with ATOMIC_REQUESTS, the page would wait for the write lease
-    transaction.non_atomic_requests(alias)(ready)
+# This is transaction.non_atomic_requests for every alias, without reading the settings during the import. With
+# ATOMIC_REQUESTS, the page would wait for the write lease.
+ready._non_atomic_requests = connections
 
 app_name = "geraft"
 urlpatterns = [path("", ready, name="ready")]

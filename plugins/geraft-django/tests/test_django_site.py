@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import re
+import subprocess
+import sys
 import unittest
 from pathlib import Path
 from typing import Any
@@ -96,6 +98,20 @@ def test_health_page_names_the_reason_and_only_the_log_the_path(
         answer = Client().get("/health/")
     assert answer.status_code == 503 and "can't open ...: " in json.loads(answer.content)["explanation"]
     assert str(tmp_path).encode() not in answer.content and str(tmp_path / "n1") in caplog.text
+
+
+@pytest.mark.slow
+def test_modules_can_be_imported_before_the_settings_are_configured() -> None:
+    program = """
+import importlib, os, pkgutil
+os.environ.pop("DJANGO_SETTINGS_MODULE", None)
+import django, geraft_django
+for module in pkgutil.walk_packages(geraft_django.__path__, "geraft_django."):
+    if module.name != "geraft_django.tasks" or django.VERSION >= (6, 0):
+        importlib.import_module(module.name)
+"""
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60)
+    assert done.returncode == 0, done.stderr
 
 
 def test_log_has_no_complete_session_key(cluster: Any, caplog: pytest.LogCaptureFixture) -> None:
