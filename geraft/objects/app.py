@@ -182,6 +182,7 @@ class ObjectApp(SimpleRaftApp):
         self._user_code = UserCode(kind)
         self._user_commands, self._outer = self._user_code.commands, self._user_code.outer
         self._geraft_has_user_code = bool(self._user_code)
+        self._geraft_describe_variables = self._user_code.describe_variables
         self._geraft_command_index = 0
         self._time_index = 0  # the last entry for which the user's time_passed has run
         self._is_plain = not has_snapshot_methods(kind)

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from geraft.common.logs import Logger
-from geraft.objects.outer_state import OuterState, Variable
+from geraft.objects.outer_state import OuterState
 from geraft.objects.registry import by_name
 from geraft.objects.snapshots import check_unshared, has_snapshot_methods
 from geraft.objects.values import Unserializable
@@ -42,10 +42,18 @@ class UserCode:
     def __bool__(self) -> bool:
         return bool(self.commands) or self.has_time_passed
 
+    def describe_variables(self) -> str:
+        """Return a warning that names the variables outside the object that commands have changed; "" for none."""
+        if not self.outer.changed:
+            return ""
+        names = " and ".join(
+            f"the {'class attribute' if variable.is_of_class else 'global variable'} {variable.label}"
+            for variable in self.outer.changed
+        )
+        return f"commands change {names}, which no snapshot contains: keep all state in attributes that __init__ sets"
+
     def report_variables(self) -> None:
-        """Warn about the variables outside the object that commands have changed."""
-        for variable in self.outer.changed:
-            self._warn_once(_describe_change(variable))
+        self._warn_once(self.describe_variables())
 
     def _warn_once(self, message: str) -> None:
         if message not in self._reported:
@@ -53,13 +61,11 @@ class UserCode:
             log.warning("%s", message)
 
     def check_before_snapshot(self, state: Any) -> None:
-        """Raise Unserializable if commands have changed a class attribute. Warn about anything else that the snapshot
-        may not reproduce, because a global variable may be a mere cache, and the log must not grow without end."""
+        """Warn about anything that the snapshot may not reproduce. The snapshot is made nevertheless: a variable
+        outside the object may be a mere cache, backups need a snapshot, and the log must not grow without end."""
         try:
             self.check_restorable(state, WARNED_PARTS_MAX)
         except Unserializable as error:
-            if any(variable.is_of_class for variable in self.outer.changed):
-                raise
             self._warn_once(f"a snapshot of the {type(state).__name__} may not restore its state exactly: {error}")
 
     def check_restorable(self, state: Any, parts_max: int | None) -> None:
@@ -68,19 +74,11 @@ class UserCode:
         parts_max: as for check_unshared.
         """
         self.outer.check_large_values()
-        if self.outer.changed:
-            raise Unserializable(_describe_change(max(self.outer.changed, key=lambda variable: variable.is_of_class)))
+        if warning := self.describe_variables():
+            raise Unserializable(warning)
         if late := sorted(by_name.keys() - self._known_types):
             raise Unserializable(
                 f"the type {late[0]} was registered after the object was opened: register it before geraft.open()"
             )
         if not self.has_snapshot:
             check_unshared(state, parts_max)
-
-
-def _describe_change(variable: Variable) -> str:
-    kind = "class attribute" if variable.is_of_class else "global variable"
-    return (
-        f"commands change the {kind} {variable.label}, which no snapshot contains: keep all state in attributes that"
-        " __init__ sets"
-    )

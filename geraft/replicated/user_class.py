@@ -18,6 +18,10 @@ class UserClassApp(Protocol):
     """Function that returns a hash of the whole state, prefixed with the hash's version. It is None if the user's
     class defines its own state_hash."""
 
+    _geraft_describe_variables: Callable[[], str]
+    """Function that returns a warning about the class attributes and global variables that commands have changed, or
+    "". Any thread may call it."""
+
     _geraft_command_index: int
     """The last entry that has called a command of the user."""
 

@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 from restarts import STRUCTURES, Machine, bank_class
 
-from geraft.errors import SnapshotFailed
 from geraft.objects.user_code import UserCode
 from geraft.objects.values import Unserializable
 
@@ -79,7 +78,7 @@ def test_variables_that_the_rest_of_the_program_changes_are_no_state() -> None:
 
 @pytest.mark.slow
 @pytest.mark.essential
-def test_rule_20_class_attribute_that_commands_change_prevents_snapshots(
+def test_rule_20_class_attribute_that_commands_change_is_replayed_after_a_clean_stop(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     machine = Machine(tmp_path)
@@ -87,11 +86,27 @@ def test_rule_20_class_attribute_that_commands_change_prevents_snapshots(
     for item in ("tea", "rum"):
         with machine.run(*edits) as bank:
             bank.close(item)
-            with pytest.raises(SnapshotFailed, match=r"class attribute Bank\.last"):
-                bank.node.take_snapshot()
             balances = bank.all()
     assert balances == {"bob": 0, 1: "tea", 2: "rum"}
     assert "class attribute Bank.last" in caplog.text
+
+
+@pytest.mark.slow
+@pytest.mark.essential
+def test_rule_20_status_names_the_variables_that_a_snapshot_lacks(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    edits = in_class("cache = {}"), in_module("calls = []"), (CLOSE, "self.cache[account] = 1; calls.append(1)")
+    with Machine(tmp_path).run(*edits) as bank:
+        bank.deposit("bob", 5)
+        assert "commands change" not in bank.node.status().explanation
+        bank.close("bob")
+        bank.node.take_snapshot()
+        status = bank.node.status()
+    assert (status.snapshot_index > 0, status.snapshot_error, status.not_ready_reason) == (True, "", "")
+    warning = "commands change the class attribute Bank.cache and the global variable calls,"
+    assert warning in status.explanation
+    assert f"may not restore its state exactly: {warning}" in caplog.text
 
 
 SHARED = "self.balances['a'] = self.balances['b'] = []"

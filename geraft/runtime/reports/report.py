@@ -192,6 +192,8 @@ class StatusReporter:
         state_bytes = max(sum(one.size_bytes for one in databases), newest.size_bytes if newest is not None else 0)
         if disk_warning := explain_disk(space, state_bytes):
             explanation += f"; {disk_warning}"
+        if parts.user_class is not None and (variables_warning := parts.user_class._geraft_describe_variables()):
+            explanation += f"; {variables_warning}"
         backup = parts.applier.cluster_state.feeds.of_backup
         # The core learns of applied entries only after their callers. This index is read before the other indexes, so
         # that they cover it: CostlyEntries relies on that.
