@@ -138,7 +138,7 @@ def test_every_error_is_documented() -> None:
 
 
 def test_required_methods_of_raft_app_are_listed_with_their_parameters() -> None:
-    page = (DOCS / "snapshots.md").read_text()
+    page = (DOCS / "state-machine.md").read_text()
     listed = re.findall(r"^\| `(\w+)\((.*?)\)` \|", page, re.MULTILINE)
     required = [
         (name, ", ".join(list(inspect.signature(getattr(RaftApp, name)).parameters)[1:]))

@@ -163,7 +163,7 @@ def _node(member: MemberReport, committed: int) -> Iterator[Finding]:
         yield Finding(
             member.id,
             f"its log holds {entries:,} entries, which it applies again at each start",
-            "let it create snapshots: docs/snapshots.md",
+            "let it create snapshots: docs/state-machine.md",
             serious=False,
         )
 
