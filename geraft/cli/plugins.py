@@ -138,19 +138,19 @@ import threading
 
 import click
 
-from geraft import Client, signals
+from geraft import Client, RaftNode, signals
 from geraft.errors import NodeStopped, NoLeader
 
 PATIENCE_SECONDS = 10.0  # an election takes about a second, as when the leader is restarted
 
 
 def connect():
-    """Called once per process, when its first node starts."""
+    """Called once per process, when it first starts or opens a node."""
     signals.leader_changed.connect(leader_changed)
 
 
 def leader_changed(node, *, leader_id, **_):
-    if not leader_id:
+    if isinstance(node, RaftNode) and not leader_id:  # only in the process that runs the node
         threading.Thread(target=watch, args=[node], daemon=True).start()  # a receiver must return at once
 
 
