@@ -84,7 +84,8 @@ BLOCKS = [
 def is_run_here(block: Block) -> bool:
     is_file = re.match(r"# [\w/]+\.py\n", block.text) and "```console" in PAGES[block.page]  # the tutorials run it
     whole_program = "make_raft_service(" in block.text  # tests/integration/test_services.py runs it
-    return block.language == "python" and block.page not in PLAYED and not is_file and not whole_program
+    needs_stubs = "RaftStub(" in block.text  # tests/integration/test_toolkit_pages.py runs it
+    return block.language == "python" and block.page not in PLAYED and not (is_file or whole_program or needs_stubs)
 
 
 def test_every_code_block_names_its_kind() -> None:
