@@ -27,7 +27,7 @@ from geraft.names import check_id, printable
 from geraft.node.opened_node import OpenedNode
 from geraft.node.raft_node import RaftNode
 from geraft.pages.commands import is_database_request
-from geraft.threads.signal_handlers import forwards_exit
+from geraft.threads.forked_greenlets import daemon_thread
 from geraft.words import in_words
 
 log = Logger(__name__)
@@ -99,7 +99,7 @@ class Webhook:
         self._feed: Feed | None = None
         self.error = ""
         """Why the last request was not accepted, "" if it was."""
-        self._thread = threading.Thread(target=self._run, name=f"geraft {name}", daemon=True)
+        self._thread = daemon_thread(self._run, name=f"geraft {name}")
         self._thread.start()
 
     def __enter__(self) -> Self:
@@ -120,7 +120,6 @@ class Webhook:
 
     # Methods that run in the thread of the webhook
 
-    @forwards_exit
     def _run(self) -> None:
         while not self._closed.wait(LOOK_SECONDS):
             try:

@@ -182,6 +182,7 @@ MAY_IMPORT: dict[str, set[str]] = {
         "app",
         "common.lazy",
         "common.logs",
+        "common.scratch_directory",
         "errors",
         "files",
         "node",
@@ -200,6 +201,7 @@ MAY_IMPORT: dict[str, set[str]] = {
             "app",
             "common.forks",
             "common.logs",
+            "common.scratch_directory",
             "errors",
             "files",
             "names",
@@ -289,7 +291,7 @@ MAY_IMPORT: dict[str, set[str]] = {
         "names",
         "node",
         "pages.commands",
-        "threads.signal_handlers",
+        "threads.forked_greenlets",
         "words",
     },
     "web": {"calls.requests", "common.logs", "errors", "pages.requests", "plugins", "runtime.reports.status"},
@@ -314,7 +316,7 @@ MAY_IMPORT: dict[str, set[str]] = {
     "doctor": {"common.platform", "common.versions", "config", "doctor", "names", "security"},
     "admin": {
         *("admin", "client", "doctor.disk", "kv", "objects.factory", "plugins", "runtime.reports.measurements"),
-        *("doctor.faults", "security", "sites", "testing.cluster", "testing.ports", "threads.signal_handlers"),
+        *("doctor.faults", "security", "sites", "testing.cluster", "testing.ports", "threads.forked_greenlets"),
         *("transport.protocol.groups", *PLAIN),
     },
     "cli": {"*"},
@@ -577,6 +579,7 @@ def test_code_on_native_threads_uses_nothing_that_gevent_patches() -> None:
         "geraft.structures.queueing.queue_groups",
     )
     never_there += ("geraft.webhook", "geraft.structures.queueing.workers")  # run on threads of the application
+    never_there += ("geraft.threads.forked_greenlets",)  # creates those threads
     never_there += ("geraft.doctor", "geraft.backups.saver")  # run in a process of their own
     never_there += ("geraft.threads.native",)  # reads a flag at the end of the interpreter, and takes no lock
     users = {module for module, path in modules().items() if patched.search(path.read_text())}
@@ -586,6 +589,14 @@ def test_code_on_native_threads_uses_nothing_that_gevent_patches() -> None:
         "geraft.transport.protocol.grpc_mode",
         "geraft.service",
     }
+
+
+def test_no_thread_in_a_users_process_would_continue_in_a_forked_child() -> None:
+    """In a patched process a threading.Thread is a greenlet, which a fork copies. daemon_thread prevents that."""
+    in_own_process = ("geraft.cli", "geraft.testing", "geraft.backups.saver")
+    paths = [path for module, path in modules().items() if not module.startswith(in_own_process)]
+    paths += [*ROOT.glob("plugins/*/geraft_*.py"), *ROOT.glob("plugins/*/geraft_*/**/*.py")]
+    assert {path.name for path in paths if re.search(r"\bThread\(", path.read_text())} == {"forked_greenlets.py"}
 
 
 def test_only_verbs_for_trials_and_tests_import_test_code() -> None:

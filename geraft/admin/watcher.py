@@ -14,7 +14,7 @@ from geraft.admin.survey import query_status, survey_members
 from geraft.common.logs import Logger
 from geraft.doctor.faults import confirm_faults, faults_in
 from geraft.errors import GeraftError, ReadTimeout
-from geraft.threads.signal_handlers import forwards_exit
+from geraft.threads.forked_greenlets import daemon_thread
 
 if TYPE_CHECKING:
     from geraft.client import Client
@@ -151,7 +151,7 @@ class Watcher:
             if not self._running and not self._closed:
                 self._running = True
                 self._add_earlier_events()
-                threading.Thread(target=self._run, name="geraft watcher", daemon=True).start()
+                daemon_thread(self._run, name="geraft watcher").start()
                 after = max(after, self._latest.number)  # the last picture is outdated
             while self._latest.number <= after and not self._closed:
                 left = deadline - time.monotonic()
@@ -204,7 +204,6 @@ class Watcher:
             self._closed = True
             self._changed.notify_all()
 
-    @forwards_exit
     def _run(self) -> None:
         patience_seconds = max(self._interval_seconds, ANSWER_SECONDS) + GRACE_SECONDS
         answers = StatusPoller(self._ask, patience_seconds)

@@ -13,6 +13,7 @@ import grpc
 
 from geraft.client.gateway import Gateway
 from geraft.errors import GeraftError, NodeForked, NodeStopped
+from geraft.threads.forked_greenlets import bound_to_process
 from geraft.threads.native import monotonic
 from geraft.threads.user_hub import user_hub_callbacks
 from geraft.threads.waiters import HubCallbacks, Waiter, finish, run_and_answer, sleep
@@ -319,7 +320,7 @@ class _CallOnGrpcHub:
         if self._host is None:
             callback(*args)
         else:
-            self._host.post(gevent.spawn, callback, *args)
+            self._host.post(gevent.spawn, bound_to_process(callback), *args)
 
     def __iter__(self) -> _CallOnGrpcHub:
         return self
@@ -349,7 +350,7 @@ class _RequestsFromUserHub:
 
     def __next__(self) -> Any:
         waiter = Waiter()
-        self._host.post(gevent.spawn, run_and_answer, waiter, next, self._requests)
+        self._host.post(gevent.spawn, bound_to_process(run_and_answer), waiter, next, self._requests)
         waiter.wait(None)
         if waiter.error is not None:
             raise waiter.error

@@ -1,12 +1,13 @@
 """Modules that all other packages may import.
 
-lazy.py           names of a package that are imported at their first use
-environment.py    reading values from environment variables and command lines
-forks.py          a forked child closes its parent's sockets, and loads its own copy of gRPC
-logs.py           loggers that work on every thread, and the audit log
-moved_modules.py  the earlier import paths of modules that have moved
-platform.py       differences between Linux and macOS
-signatures.py     signatures of functions whose annotations contain undefined names
-this_process.py   the description of this process in errors
-versions.py       the release, and the feature levels of clusters
+lazy.py               names of a package that are imported at their first use
+environment.py        reading values from environment variables and command lines
+forks.py              a forked child closes its parent's sockets, and loads its own copy of gRPC
+logs.py               loggers that work on every thread, and the audit log
+moved_modules.py      the earlier import paths of modules that have moved
+platform.py           differences between Linux and macOS
+scratch_directory.py  a temporary directory that a forked child does not delete
+signatures.py         signatures of functions whose annotations contain undefined names
+this_process.py       the description of this process in errors
+versions.py           the release, and the feature levels of clusters
 """

@@ -20,15 +20,12 @@ import secrets
 import sqlite3
 import weakref
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
 from functools import partial
 from itertools import islice
 from typing import Any, Protocol
 
 import apsw
-import gevent
 
-from geraft.common.forks import never_free
 from geraft.db.overlay import Overlay
 from geraft.db.spill import SpilledBytes, WrittenPages
 from geraft.errors import StorageFailed
@@ -36,7 +33,7 @@ from geraft.pages.deltas import EMPTY_PAGE, PAGE_BYTES, encode_difference, encod
 from geraft.pages.file import find_stores
 from geraft.pages.reader import PageReader
 from geraft.pages.state import Head
-from geraft.threads.native import fork_generation
+from geraft.threads.forked_greenlets import call_in_this_process
 from geraft.threads.waiters import Waiter
 
 VFS_NAME = "geraft"
@@ -76,14 +73,7 @@ def wait_within_sqlite(wait: Callable[..., object], *arguments: object) -> None:
     If one of them forks, this greenlet exists in the child too. There it never returns, because the statement belongs
     to the parent, and SQLite would block the whole thread on the parent's mutex.
     """
-    generation = fork_generation()
-    try:
-        wait(*arguments)
-    finally:
-        while generation != fork_generation() and gevent.getcurrent().parent is not None:
-            never_free(gevent.getcurrent())
-            with suppress(BaseException):
-                gevent.get_hub().switch()
+    call_in_this_process(wait, *arguments)
 
 
 class _VirtualFile:

@@ -39,6 +39,7 @@ from geraft.runtime.startup.shared_runtime import SharedRuntime
 from geraft.security.secret import credentials_from
 from geraft.security.tls import Tls
 from geraft.storage.base import RaftStorage
+from geraft.threads.forked_greenlets import call_in_this_process
 from geraft.threads.native import monotonic
 from geraft.threads.uwsgi import run_at_exit
 from geraft.threads.waiters import check_timeout
@@ -237,7 +238,7 @@ class RaftNode(NodeMethods):
         _running.discard(self)
         self.pages.close()
         self._close_other_servers()
-        self._runtime.life.stop(seconds)
+        call_in_this_process(self._runtime.life.stop, seconds)
         self._replace_route()
 
     def __enter__(self) -> Self:

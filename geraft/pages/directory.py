@@ -10,10 +10,10 @@ from __future__ import annotations
 import contextlib
 import glob
 import os
-import tempfile
 from collections.abc import Callable, Iterator
 
 from geraft.common.logs import Logger
+from geraft.common.scratch_directory import ScratchDirectory
 from geraft.errors import StorageCorrupt, StorageFailed
 from geraft.files import wait_for_disk
 from geraft.pages.commands import COMMIT_HEAD, Kind, encode_request
@@ -37,7 +37,7 @@ class PageStores:
 
     def __init__(self, path: str = "") -> None:
         self._path = path
-        self._temporary: tempfile.TemporaryDirectory[str] | None = None
+        self._temporary: ScratchDirectory | None = None
         self._making = native_lock()
         self._last_number = 0
         self.stores: dict[str, PageStore] = {}
@@ -47,7 +47,7 @@ class PageStores:
         """The directory of the page stores. It exists only from the first commit on. Safe in any thread."""
         with self._making:
             if not self._path:
-                self._temporary = tempfile.TemporaryDirectory(prefix="geraft-db-")
+                self._temporary = ScratchDirectory(prefix="geraft-db-")
                 self._path = os.path.join(self._temporary.name, "databases")
         return self._path
 

@@ -14,13 +14,13 @@ from __future__ import annotations
 import contextlib
 import os
 import sqlite3
-import tempfile
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 import msgpack
 
 from geraft.app import DiskRaftApp, LogTime, MakeSnapshot
 from geraft.common.logs import Logger
+from geraft.common.scratch_directory import ScratchDirectory
 from geraft.errors import ReadFailed, StorageCorrupt, StorageFailed
 from geraft.files import make_directory, sync, wait_for_disk, why_denied
 from geraft.objects.omitted import OmittedEntries, add_omit_hint, omit_instructions
@@ -98,7 +98,7 @@ class DatabaseApp(DiskRaftApp):
 
     def __init__(self) -> None:
         self.path = ""
-        self._temporary: tempfile.TemporaryDirectory[str] | None = None
+        self._temporary: ScratchDirectory | None = None
         self._repository: FileRepository | None = None
         self._time = LogTime()
         self._omitted = OmittedEntries() or None
@@ -114,7 +114,7 @@ class DatabaseApp(DiskRaftApp):
 
     def open(self) -> Mapping[str, bytes]:
         if not self.path:
-            self._temporary = tempfile.TemporaryDirectory(prefix="geraft-sql-")
+            self._temporary = ScratchDirectory(prefix="geraft-sql-")
             self.keep_beside(os.path.join(self._temporary.name, "snapshots"))
         path = self.path
         for file in (path, f"{path}-wal", f"{path}-shm"):

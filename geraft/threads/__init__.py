@@ -13,6 +13,7 @@ hub.py              starts, shares and stops the hubs of nodes and clients
 user_hub.py         the user hub, and calls that must run there
 log_queue.py        log records on their way to handlers that may block
 backends.py         native threads or greenlets of the user hub, for user code
+forked_greenlets.py keeps geraft's greenlets from continuing in a forked child
 worker.py           a thread with a queue: the base of most parts of a node
 pool.py             a thread pool that many nodes share
 yield_timer.py      yielding to other greenlets during long work
@@ -21,6 +22,7 @@ stalls.py           detects hubs and processes that make no progress
 stacks.py           reads the stack of another thread
 signal_handlers.py  recognises exceptions of signal handlers, and lets their exits end the program
 per_process.py      an object that each process creates for itself
+gunicorn.py         keeps the hub of gunicorn's master running
 uwsgi.py            checks and workarounds for uWSGI
 """
 

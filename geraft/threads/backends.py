@@ -16,7 +16,9 @@ from gevent import monkey
 
 from geraft.common.logs import Logger
 from geraft.errors import ConfigError
-from geraft.threads.native import existing_hub, fork_generation, start_native_thread
+from geraft.threads.forked_greenlets import bound_to_process
+from geraft.threads.gunicorn import keep_hub_of_master_running
+from geraft.threads.native import existing_hub, start_native_thread
 from geraft.threads.queues import CooperativeQueue
 from geraft.threads.signal_handlers import forward_exit
 from geraft.threads.user_hub import name_own_greenlet, user_hub_callbacks
@@ -89,14 +91,10 @@ class UserHubGreenlets:
         self._mailbox = mailbox
 
     def queue(self) -> CooperativeQueue:
-        return CooperativeQueue(fork_generation())
+        return CooperativeQueue()
 
     def start(self, run: Callable[[], None], *, name: str) -> None:
-        generation = fork_generation()
-
         def guarded() -> None:
-            if generation != fork_generation():
-                return  # a forked child inherits copies of the functions posted to this hub
             name_own_greenlet(name)
             try:
                 run()
@@ -106,7 +104,7 @@ class UserHubGreenlets:
                 if not forward_exit(error):
                     log.exception("%s died", name)
 
-        self._mailbox.post(lambda: gevent.spawn_raw(guarded))
+        self._mailbox.post(gevent.spawn_raw, bound_to_process(guarded))
 
     @property
     def blocked_by_caller(self) -> bool:
@@ -155,4 +153,5 @@ def user_code_backend() -> ThreadBackend:
             " but this call comes from a callback or a signal handler in the hub itself:"
             " start the node in a greenlet"
         )
+    keep_hub_of_master_running()
     return threads

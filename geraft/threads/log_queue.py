@@ -30,6 +30,7 @@ from gevent import monkey
 
 from geraft.common.logs import Logger, PendingRecord
 from geraft.errors import NodeStopped
+from geraft.threads.forked_greenlets import bound_to_process
 from geraft.threads.native import existing_hub, monotonic, native_lock, own_thread_name, start_native_thread
 from geraft.threads.user_hub import known_user_hub, own_greenlet_name
 
@@ -99,7 +100,7 @@ class LogQueue:
             return
         self._progress_at = monotonic()
         if (callbacks := known_user_hub()) is not None:
-            callbacks.post(gevent.spawn_raw, self._write_all)
+            callbacks.post(gevent.spawn_raw, bound_to_process(self._write_all))
             return
         try:
             start_native_thread(self._write_all, name="geraft logging")
@@ -190,13 +191,8 @@ def flush_logs(timeout_seconds: float) -> None:
 
 
 def _reset_after_fork() -> None:
-    """In a forked child: drop the queued records, because the parent writes them.
-
-    gevent keeps a copy of the parent's writer greenlet running in the child, which would write the records a second
-    time.
-    """
+    """In a forked child: drop the queued records, because the parent writes them."""
     global _queue
-    _queue.close()
     _queue = LogQueue()
 
 

@@ -8,28 +8,19 @@ from _queue import Empty
 from collections import deque
 from typing import Any
 
-import gevent
-
-from geraft.threads.native import fork_generation
 from geraft.threads.waiters import Waiter, finish
 
 
 class CooperativeQueue:
     """A queue from which native threads and greenlets of any hub may take items. A waiting greenlet does not block
-    its
-    thread.
+    its thread.
 
     It has the methods of SimpleQueue that geraft uses. SimpleQueue is faster if all consumers are native threads.
-
-    generation: the fork_generation() of the process that consumes the items. In a forked child, gevent keeps running
-    copies of the parent's greenlets. There get() raises GreenletExit to end such a copy, because the work belongs to
-    the parent.
     """
 
-    def __init__(self, generation: int | None = None) -> None:
+    def __init__(self) -> None:
         self._items: deque[Any] = deque()
         self._takers: deque[Waiter] = deque()
-        self._generation = generation
 
     def put(self, item: Any) -> None:
         """Add an item. Safe in any thread; never blocks."""
@@ -49,8 +40,6 @@ class CooperativeQueue:
     def get(self, timeout: float | None = None) -> Any:
         """Return the next item; block until there is one. Raises Empty after `timeout` seconds."""
         while True:
-            if self._generation is not None and self._generation != fork_generation():
-                raise gevent.GreenletExit
             try:
                 item = self._items.popleft()
             except IndexError:

@@ -17,6 +17,7 @@ from gevent import monkey
 # The only mark of a greenlet in gevent's thread pool.
 from gevent.threadpool import _WorkerGreenlet as _PoolWorker  # type: ignore[attr-defined]
 
+from geraft.threads.forked_greenlets import bound_to_process
 from geraft.threads.native import existing_hub, native_thread_id, on_own_thread, start_native_thread
 from geraft.threads.waiters import HubCallbacks, Waiter, callbacks_of, run_and_answer
 
@@ -75,7 +76,7 @@ def run_in_user_hub(run: Callable[..., Any], *args: Any) -> Any:
     callbacks = _user_hub
     if callbacks is None or not on_own_thread():
         return run(*args)
-    return _run_through(lambda answer: callbacks.post(gevent.spawn, answer), run, args)
+    return _run_through(lambda answer: callbacks.post(gevent.spawn, bound_to_process(answer)), run, args)
 
 
 def _run_through(start: Callable[[Callable[[], None]], None], run: Callable[..., Any], args: Any) -> Any:

@@ -13,7 +13,6 @@ from __future__ import annotations
 import json
 import os
 import sqlite3
-import threading
 import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
@@ -29,7 +28,7 @@ from geraft.config import from_environment, typed_path
 from geraft.feeds import AdminAct, Compacted, FeedItem
 from geraft.names import printable
 from geraft.pages.commands import MARK, Kind, is_database_request
-from geraft.threads.signal_handlers import forwards_exit
+from geraft.threads.forked_greenlets import daemon_thread
 from geraft.words import in_words
 
 if TYPE_CHECKING:  # importing this takes a quarter of a second, which nodes without an audit trail need not spend
@@ -172,9 +171,8 @@ class Trail:
 
     def follow(self, node: RaftNode, **_: Any) -> None:
         """Record every command that the node applies, until it stops. Returns at once."""
-        threading.Thread(target=self._follow, args=(node,), name="geraft audit", daemon=True).start()
+        daemon_thread(self._follow, node, name="geraft audit").start()
 
-    @forwards_exit
     def _follow(self, node: RaftNode) -> None:
         while node.running:
             try:

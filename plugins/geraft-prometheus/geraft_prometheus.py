@@ -18,10 +18,11 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.registry import Collector
 
 from geraft import Measurements, NodeStatus, OpenedNode, RaftNode, signals
+from geraft.common.forks import register_private_descriptor, unregister_private_descriptor
 from geraft.common.logs import Logger
 from geraft.config import from_environment, whole_number
 from geraft.errors import GeraftError
-from geraft.threads.signal_handlers import forwards_exit
+from geraft.threads.forked_greenlets import daemon_thread
 
 log = Logger(__name__)
 
@@ -361,9 +362,8 @@ class MetricsPort:
             self._nodes.add(node)
             first = len(self._nodes) == 1
         if first:
-            threading.Thread(target=self._serve, name="geraft metrics", daemon=True).start()
+            daemon_thread(self._serve, name="geraft metrics").start()
 
-    @forwards_exit
     def _serve(self) -> None:
         has_reported = False
         while True:
@@ -372,6 +372,7 @@ class MetricsPort:
                     return
                 try:
                     self._server, _ = start_http_server(self._port, addr=self._address)
+                    register_private_descriptor(self._server.fileno())
                 except OSError as error:  # usually the process that ran the node before still holds the port
                     if not has_reported:
                         log.warning("no metrics on port %d yet: %s; it is tried again", self._port, error)
@@ -385,6 +386,7 @@ class MetricsPort:
                 return
             server, self._server = self._server, None
         server.shutdown()
+        unregister_private_descriptor(server.fileno())
         server.server_close()
 
 

@@ -36,6 +36,7 @@ from geraft.errors import GeraftError, NodeForked, NodeStopped, OutcomeUnknown, 
 from geraft.names import join_address, split_address
 from geraft.runtime.snapshots.last_snapshot import make_last_snapshot
 from geraft.runtime.startup.node_components import NodeComponents
+from geraft.threads.forked_greenlets import call_in_this_process
 from geraft.threads.log_queue import flush_logs
 from geraft.threads.native import fork_generation, monotonic, native_rlock
 from geraft.threads.signal_handlers import raised_by_signal_handler
@@ -161,7 +162,7 @@ class Lifecycle:
             self._transition_owner = gevent.getcurrent()
             self.generation = fork_generation()  # a node that was created before a fork may be started in the child
         try:
-            begin(StartDeadline(timeout_seconds, self._check_not_stopped))
+            call_in_this_process(begin, StartDeadline(timeout_seconds, self._check_not_stopped))
         except BaseException as error:
             with self._lock:
                 self.parts.events.is_open = False

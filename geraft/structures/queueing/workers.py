@@ -17,6 +17,7 @@ from geraft.structures.queueing.postponing import Postponer
 from geraft.structures.queueing.queue_groups import QueueGroup
 from geraft.structures.queueing.queues import Message, Queue, describe_error
 from geraft.structures.queueing.takes import Take
+from geraft.threads.forked_greenlets import daemon_thread
 from geraft.threads.native import monotonic
 from geraft.threads.signal_handlers import ends_process, forward_exit
 
@@ -101,10 +102,7 @@ class Worker(Generic[T]):
                     if not forward_exit(error):
                         errors.append(error)
 
-            threads = [
-                threading.Thread(target=run, name=f"geraft worker {number}", daemon=True)
-                for number in range(self._threads)
-            ]
+            threads = [daemon_thread(run, name=f"geraft worker {number}") for number in range(self._threads)]
             for one in threads:
                 one.start()
             for one in threads:

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from kombu.log import get_logger
 
 from geraft.errors import GeraftError
-from geraft.threads.signal_handlers import forwards_exit
+from geraft.threads.forked_greenlets import daemon_thread
 
 log = get_logger(__name__)
 
@@ -37,7 +37,7 @@ class Background:
             self._calls.append(call)
             self._changed.notify_all()
             if not self._runs:
-                threading.Thread(target=self._run, name=f"geraft {self._name}", daemon=True).start()
+                daemon_thread(self._run, name=f"geraft {self._name}").start()
                 self._runs = True
 
     def wait_until_done(self, timeout_seconds: float) -> bool:
@@ -45,7 +45,6 @@ class Background:
         with self._changed:
             return self._changed.wait_for(lambda: not self._calls, timeout_seconds)
 
-    @forwards_exit
     def _run(self) -> None:
         while True:
             with self._changed:

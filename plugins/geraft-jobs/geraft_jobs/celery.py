@@ -11,7 +11,6 @@ over.
 from __future__ import annotations
 
 from datetime import datetime
-from threading import Thread
 from typing import Any
 
 from celery.beat import ScheduleEntry, Scheduler
@@ -20,7 +19,7 @@ from kombu.transport import TRANSPORT_ALIASES
 
 from geraft.errors import ConfigError, Conflict, NothingHappened, OutcomeUnknown
 from geraft.structures import Dict, Election
-from geraft.threads.signal_handlers import forwards_exit
+from geraft.threads.forked_greenlets import daemon_thread
 from geraft_jobs import sending
 from geraft_jobs.stores import store_of
 
@@ -111,7 +110,7 @@ class GeraftScheduler(Scheduler):  # type: ignore[misc]
         super().close()
         if self._held is not None:
             # A signal handler may have interrupted a call of this thread, so another thread hands over.
-            resigning = Thread(target=forwards_exit(self._stand_down), daemon=True)
+            resigning = daemon_thread(self._stand_down, name="geraft resignation")
             resigning.start()
             resigning.join(RESIGN_SECONDS)
 

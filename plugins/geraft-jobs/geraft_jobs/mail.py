@@ -20,7 +20,7 @@ from kombu.utils.json import loads
 
 from geraft.errors import GeraftError
 from geraft.structures import Structures
-from geraft.threads.signal_handlers import forwards_exit
+from geraft.threads.forked_greenlets import daemon_thread
 
 log = get_logger(__name__)
 
@@ -98,7 +98,7 @@ class Mailboxes:
             self._write(exchange, [routing_key, pattern, queue, began_at + BINDING_SECONDS, by_mail])
             self._bound[exchange, routing_key, queue] = [pattern, by_mail, began_at]
             if self._renewer is None:
-                self._renewer = threading.Thread(target=self._keep_bound, name="geraft bindings", daemon=True)
+                self._renewer = daemon_thread(self._keep_bound, name="geraft bindings")
                 self._renewer.start()
         elif key_of(routing_key, queue) not in (self._bindings.get(exchange) or {}):
             self._write(exchange, [routing_key, pattern, queue, 0, False])
@@ -145,7 +145,6 @@ class Mailboxes:
                 self._write(exchange, [routing_key, pattern, queue, now + BINDING_SECONDS, by_mail])
                 bound[2] = now
 
-    @forwards_exit
     def _keep_bound(self) -> None:
         pause_seconds = RENEWAL_LOOK_SECONDS
         while not self._ended.wait(pause_seconds):
@@ -205,10 +204,9 @@ class Mailboxes:
     def _watch(self) -> None:
         if self._reader is None:
             watch = self._mail.watch(timeout_seconds=LOOK_SECONDS)
-            self._reader = threading.Thread(target=self._read, args=[watch], name="geraft mail", daemon=True)
+            self._reader = daemon_thread(self._read, watch, name="geraft mail")
             self._reader.start()
 
-    @forwards_exit
     def _read(self, watch: Any) -> None:
         while not self._ended.is_set():
             try:

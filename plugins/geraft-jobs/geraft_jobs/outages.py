@@ -36,7 +36,8 @@ from celery.worker import state as worker_state
 from kombu.exceptions import OperationalError
 
 from geraft.errors import NodeStopped, NothingHappened, OutcomeUnknown, Rejected
-from geraft.threads.signal_handlers import forwards_exit, is_exit
+from geraft.threads.forked_greenlets import daemon_thread
+from geraft.threads.signal_handlers import is_exit
 from geraft_jobs import late_acks
 from geraft_jobs.attempts import Attempt, Limits
 
@@ -217,11 +218,10 @@ class _Backlog:
     def add(self, write: _Write) -> None:
         with self._lock:
             if not self.writes:
-                threading.Thread(target=self._run, name="geraft writes", daemon=True).start()
+                daemon_thread(self._run, name="geraft writes").start()
                 self._worker.backlogs.add(self)
             self.writes.append(write)
 
-    @forwards_exit
     def _run(self) -> None:
         self._worker.local.is_background = True
         with self._lock:

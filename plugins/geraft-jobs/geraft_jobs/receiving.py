@@ -15,7 +15,7 @@ from kombu.log import get_logger
 from geraft.common.platform import WakeUp
 from geraft.errors import GeraftError
 from geraft.structures import Message, QueueGroup
-from geraft.threads.signal_handlers import forwards_exit
+from geraft.threads.forked_greenlets import daemon_thread
 from geraft_jobs.background import Background
 from geraft_jobs.celery_hooks import count_waiting_tasks
 from geraft_jobs.settling import acknowledge, release
@@ -126,7 +126,7 @@ class Receiver:
     def consumers_changed(self) -> None:
         self._release_unwanted()
         if self._thread is None and self._channel.consumed and not self._closed:
-            self._thread = threading.Thread(target=self._run, name="geraft receiver", daemon=True)
+            self._thread = daemon_thread(self._run, name="geraft receiver")
             self._thread.start()
         self.wake()
 
@@ -194,7 +194,6 @@ class Receiver:
 
     # In the taking thread
 
-    @forwards_exit
     def _run(self) -> None:
         while not self._closed:
             self._asleep.acquire(blocking=False)

@@ -17,7 +17,7 @@ from geraft.structures import Message, Once, Transaction, Worker
 from geraft.structures.queueing.queues import describe_error
 from geraft.structures.queueing.task_support import UnknownTasks, refuse, release, traceback_of
 from geraft.structures.queueing.workers import retry_delay_seconds
-from geraft.threads.signal_handlers import forwards_exit
+from geraft.threads.forked_greenlets import daemon_thread
 from geraft_jobs.records import DEATHS_MAX, Records, TaskCall, is_call, new_call
 from geraft_jobs.time_limits import TimeLimitExceeded, call_with_limit
 
@@ -175,9 +175,7 @@ class TaskWorker(Worker[Any]):
         served = [] if until_empty else [one for one in self._known.values() if one.queue in self._queue_names.values()]
         ended = threading.Event()
         threads = {
-            once: threading.Thread(
-                target=self._follow_schedule, args=[task, once, ended], name=f"geraft schedule {task.name}", daemon=True
-            )
+            once: daemon_thread(self._follow_schedule, task, once, ended, name=f"geraft schedule {task.name}")
             for task in served
             if (once := task.once()) is not None
         }
@@ -193,7 +191,6 @@ class TaskWorker(Worker[Any]):
         for thread in threads.values():
             thread.join(max(deadline - monotonic(), 0))
 
-    @forwards_exit
     def _follow_schedule(self, task: Runnable, once: Once, ended: threading.Event) -> None:
         while not ended.is_set():
             try:

@@ -24,7 +24,7 @@ from kombu.utils.functional import retry_over_time
 
 from geraft.errors import CommandTooLarge, NothingHappened, OutcomeUnknown
 from geraft.structures import Structures
-from geraft.threads.signal_handlers import forwards_exit
+from geraft.threads.forked_greenlets import daemon_thread
 from geraft_jobs.outages import UNLIMITED_SECONDS, as_caller, complete, is_behind, is_outage, is_worker, may_block
 from geraft_jobs.outbox import Outbox, Put, collecting, outbox, put_all
 from geraft_jobs.places import SCHEME
@@ -69,7 +69,7 @@ class GroupOutbox(Outbox):
         with self._lock:
             self._raise_error()
             if not self.count:
-                threading.Thread(target=as_caller(self._send_when_idle), name="geraft group", daemon=True).start()
+                daemon_thread(as_caller(self._send_when_idle), name="geraft group").start()
             if not self.puts:
                 self._held_since = monotonic()
             super().add(put)
@@ -96,7 +96,6 @@ class GroupOutbox(Outbox):
         if self._error is not None:
             raise self._error
 
-    @forwards_exit
     def _send_when_idle(self) -> None:
         seen = 1
         while not self._closed.wait(IDLE_SECONDS):

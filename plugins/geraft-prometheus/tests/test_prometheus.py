@@ -281,6 +281,38 @@ def test_geraft_serve_serves_the_metrics(tmp_path: Path) -> None:
         process.wait(20)
 
 
+FORKING_SITE = """
+import geraft.testing.patched
+import os, socket, sys, geraft, geraft_prometheus
+from geraft.testing.cluster import wait_until
+
+def is_open():
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", int(sys.argv[1]))) == 0
+
+port = geraft_prometheus.MetricsPort(int(sys.argv[1]), "127.0.0.1")
+port.connect()
+geraft.signals.node_started.send("n1")
+wait_until("the port is open", is_open)
+ours, theirs = socket.socketpair()
+if os.fork() == 0:
+    ours.close()
+    theirs.send(b".")
+    theirs.recv(1)
+    os._exit(0)
+ours.recv(1)
+geraft.signals.node_stopped.send("n1")
+print(is_open())
+"""
+
+
+@pytest.mark.slow
+def test_forked_child_does_not_keep_the_port_of_the_metrics() -> None:
+    (address,) = free_addresses(1)
+    command = [sys.executable, "-c", FORKING_SITE, address.rpartition(":")[2]]
+    assert subprocess.check_output(command, text=True, timeout=60) == "False\n"
+
+
 def fetch_soon(address: str) -> str:
     """Return the response, or "" while the port is closed."""
     try:

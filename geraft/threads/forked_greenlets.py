@@ -1,0 +1,156 @@
+"""Greenlets that do not continue in a forked child, just as native threads do not (docs/hazards.md, rule 32).
+
+A fork copies all greenlets of the forking thread, and the child's hub would resume them. A copy of a node's greenlet
+would then apply entries a second time, and write or delete the parent's files.
+
+So the child parks these greenlets before the fork returns. It can't kill them, because their `finally` blocks would
+run, flush buffers and delete temporary files. It can't just leave them out of the hub's switches either, because the
+watcher of a readable socket would keep the hub busy for ever. Instead it throws an exception into each greenlet, which
+makes gevent stop the watchers of the current wait. A trace function is called as the exception reaches the code that
+began the wait, before any handler there runs, and never returns.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from types import FrameType
+from typing import Any, NoReturn, ParamSpec, TypeVar
+
+import gevent
+from greenlet import GreenletExit, getcurrent, greenlet
+
+from geraft.common.forks import never_free
+from geraft.threads.native import fork_generation, native_ident
+from geraft.threads.signal_handlers import forwards_exit
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+WAITING_MODULES = frozenset(
+    {
+        "gevent._abstract_linkable",
+        "gevent._greenlet_primitives",
+        "gevent._hub_primitives",
+        "gevent._waiter",
+        "gevent.event",
+        "gevent.hub",
+        "gevent.queue",
+        "gevent.select",
+    }
+)
+"""Modules whose functions only end their own wait when an exception passes. Other parts of gevent do more: its
+`subprocess.run` would kill a process of the parent."""
+
+_bound: dict[greenlet, int] = {}
+"""The greenlets that a forked child parks, each with the ident of its native thread."""
+
+
+def call_in_this_process(run: Callable[..., T], *args: Any) -> T:
+    """Call the function. If another greenlet forks meanwhile, the call never continues in the child.
+
+    This does not apply to a main greenlet, without which the child could not exit.
+    """
+    current = getcurrent()
+    if current.parent is None or current in _bound:
+        return run(*args)
+    try:
+        _bound[current] = native_ident()
+        return run(*args)
+    finally:
+        _bound.pop(current, None)
+
+
+def bound_to_process(run: Callable[P, T]) -> Callable[P, T | None]:
+    """Wrap the main function of a new greenlet, so that it neither begins nor continues in a forked child.
+
+    Each greenlet that geraft starts outside its own hubs needs such a function.
+    """
+    generation = fork_generation()
+
+    def main(*args: P.args, **options: P.kwargs) -> T | None:
+        if generation != fork_generation():
+            return None
+        return call_in_this_process(partial(run, *args, **options))
+
+    return main
+
+
+def _bind_descendant(spawned: Any) -> None:
+    """Bind each greenlet or thread that a bound greenlet starts.
+
+    For example, `subprocess.run` reads the output in a greenlet, whose copy would take that output from the parent.
+    """
+    if getcurrent() in _bound:
+        spawned._run = bound_to_process(spawned._run)
+
+
+def daemon_thread(run: Callable[..., None], *args: Any, name: str) -> threading.Thread:
+    """Return an unstarted `threading.Thread`, which is a greenlet in a monkey-patched process.
+
+    Like a native thread, it does not continue in a forked child, and does not swallow the exit of a signal handler.
+    """
+    return threading.Thread(target=bound_to_process(forwards_exit(run)), args=args, name=name, daemon=True)
+
+
+def _park_all() -> None:
+    """In a forked child: park all bound greenlets except the one that has forked."""
+    inherited = _bound.copy()
+    _bound.clear()
+    inherited.pop(getcurrent(), None)
+    for suspended, ident in inherited.items():
+        never_free(suspended)  # freeing a greenlet kills it
+        if ident == native_ident():
+            sys.call_tracing(_park, (suspended,))  # tracing is off if the fork was made at a debugger's prompt
+
+
+def _park(suspended: greenlet) -> None:
+    """End the wait of the greenlet, and suspend the greenlet for ever."""
+    forking = getcurrent()
+    frame: Any = suspended.gr_frame
+    while frame.f_globals.get("__name__") in WAITING_MODULES:
+        frame = frame.f_back
+    if _is_idle_pool_thread(frame):
+        return
+    if frame.f_code.co_qualname == "GeventSelector.select":
+        frame.f_locals["self"].close()  # the only wait whose watchers outlive an exception
+
+    def on_exception(frame: FrameType, event: str, argument: object) -> None:
+        # Python turns tracing off for the whole thread until a trace function returns.
+        sys.call_tracing(_suspend_for_ever, (forking,))
+
+    frame.f_trace = on_exception
+    users_tracer = sys.gettrace()
+    sys.settrace(lambda *_: None)  # a frame's trace function is called only while its thread has one too
+    try:
+        greenlet.throw(suspended, GreenletExit)
+    finally:
+        sys.settrace(users_tracer)
+
+
+def _is_idle_pool_thread(frame: FrameType) -> bool:
+    """Return whether the frame waits for the next task of a ThreadPoolExecutor.
+
+    Such a thread has no work of the parent. The child may need it, because a receiver can share its pool with views.
+    """
+    if frame.f_globals.get("__name__") != "concurrent.futures.thread" or frame.f_code.co_name != "_worker":
+        return False
+    tasks = frame.f_locals.get("work_queue")
+    return tasks is not None and bool(tasks.empty())
+
+
+def _suspend_for_ever(forking: greenlet) -> NoReturn:
+    """Return to the forking greenlet, and ignore all later switches and exceptions, such as a gevent.Timeout."""
+    following = forking
+    while True:
+        with suppress(BaseException):
+            greenlet.switch(following)
+        following = gevent.get_hub()
+
+
+gevent.Greenlet.add_spawn_callback(_bind_descendant)
+os.register_at_fork(after_in_child=_park_all)

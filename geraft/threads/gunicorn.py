@@ -1,0 +1,25 @@
+"""A workaround for gunicorn's master process, which would block the user hub."""
+
+from __future__ import annotations
+
+import sys
+from _queue import SimpleQueue
+from traceback import walk_stack
+
+import gevent.queue
+
+
+def keep_hub_of_master_running() -> None:
+    """If gunicorn's master is loading the caller's site, make the master wait for signals without blocking its hub.
+
+    The master creates its queue of signals before `--preload` imports the site. If only the site patches the process,
+    that queue is a native one, so the master's node would never apply an entry. This function gives the master the
+    queue that it has when gunicorn.conf.py patches. The master has no signal handlers yet, so the queue is empty.
+    """
+    if "gunicorn.arbiter" not in sys.modules:
+        return
+    for frame, _ in walk_stack(sys._getframe()):
+        if frame.f_code.co_qualname == "Arbiter.__init__":
+            master = frame.f_locals.get("self")
+            if master is not None and isinstance(getattr(master, "SIG_QUEUE", None), SimpleQueue):
+                master.SIG_QUEUE = gevent.queue.SimpleQueue()

@@ -1,0 +1,104 @@
+"""A forked child neither runs its parent's node nor changes that node's files."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from web_sites import ask, running, wait_until_it_serves
+
+from geraft.testing.cluster import free_addresses, wait_until
+
+pytestmark = [pytest.mark.slow, pytest.mark.interpreter]
+
+
+def run(*arguments: object) -> str:
+    done = subprocess.run([sys.executable, *map(str, arguments)], capture_output=True, text=True, timeout=200)
+    assert done.returncode == 0, done.stderr
+    return done.stdout.strip()
+
+
+@pytest.mark.parametrize(("seed", "rounds"), [(1, 3), pytest.param(2, 50, marks=pytest.mark.long)])
+def test_rule_32_forks_at_random_moments_repeat_no_work(tmp_path: Path, seed: int, rounds: int) -> None:
+    parent = run(Path(__file__).parent / "programs" / "random_forks.py", tmp_path, seed, rounds)
+    steps = ("apply", "signal", "snapshot", "save", "backup", "delete")
+    assert set((tmp_path / "steps").read_text().splitlines()) == {f"{step} {parent} {parent}" for step in steps}
+
+
+TEMPORARY_FILES = """
+import os, sys, tempfile
+from geraft.pages.directory import PageStores
+from geraft.sql.app import DatabaseApp
+
+tempfile.tempdir = sys.argv[1]
+app, stores = DatabaseApp(), PageStores()
+app.open()
+stores.get("default")
+if os.fork() == 0:
+    sys.exit()
+os.wait()
+print(os.path.exists(app.path), os.path.exists(stores.path))
+"""
+
+
+def test_only_the_parent_deletes_the_temporary_files_of_its_apps(tmp_path: Path) -> None:
+    assert run("-c", TEMPORARY_FILES, tmp_path) == "True True"
+    assert list(tmp_path.iterdir()) == []
+
+
+FORK_DURING_START_AND_STOP = """
+import geraft.testing.patched
+import os, time, gevent, geraft
+from geraft.kv import KeyValueApp
+
+app = geraft.to_raft_app(KeyValueApp(), geraft.MemoryRepository())
+node = geraft.RaftNode(app, geraft.MemoryStorage(), id="n1", bootstrap={"n1": "127.0.0.1:0"})
+for transition in (node.start, node.stop):
+    caller = gevent.spawn(transition)
+    gevent.sleep(0)
+    assert not caller.ready()
+    child = os.fork()
+    if child == 0:
+        caller.kill(block=False)  # would run the cleanup of the node
+        time.sleep(0.3)
+        os._exit(caller.ready() or node._runtime.life.cause is not None)
+    print(os.waitpid(child, 0)[1])
+    caller.get()
+"""
+
+
+def test_start_and_stop_of_a_node_do_not_continue_in_a_child() -> None:
+    assert run("-c", FORK_DURING_START_AND_STOP).split() == ["0", "0"]
+
+
+SITE = """
+import geraft.testing.patched
+import os, geraft
+from geraft.structures import Structures
+
+store = geraft.open("n1", Structures, id="n1", members={{"n1": "{address}"}})
+
+def app(environment, start_response):
+    store.list("workers").append(os.getpid())
+    start_response("200 OK", [])
+    return [b"%d" % len(set(store.list("workers")))]
+"""
+
+
+def test_node_runs_in_the_master_of_gunicorn_if_the_preloaded_site_patches(tmp_path: Path) -> None:
+    site, address = free_addresses(2)
+    (tmp_path / "patching.py").write_text(SITE.format(address=address))
+    options = ["-k", "gevent", "--preload", "--max-requests", "2", "-b", site]
+
+    def has_second_worker_written() -> bool:
+        try:
+            return int(ask(site, "GET", "/")[1]) >= 2
+        except ConnectionError:  # an ending worker may drop a connection that it has just accepted
+            return False
+
+    with running(tmp_path, "-m", "gunicorn", *options, "patching:app") as log:
+        wait_until_it_serves(site, log, "/")
+        wait_until("a second worker has written", has_second_worker_written, 60.0)
+    assert "Traceback" not in log.read_text()
