@@ -1,6 +1,7 @@
-"""Stores for a node's log, vote and identity.
+"""Stores for a node's log, vote and identity, and all that a store of your own needs (docs/own-store.md).
 
 base.py            RaftStorage, the interface of all stores
+codec.py           the values of that interface as bytes, for stores outside geraft
 memory.py          MemoryStorage
 sqlite.py          SqliteStorage, the default: one file that any SQL tool can read
 sqlite_schema.py   its tables and views, and migrations from earlier formats
@@ -27,22 +28,101 @@ formats.py         format versions: which ones this release opens, and when earl
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from geraft.core.entries import NO_ENTRY, Ballot, EntryBatch, EntryId, EntryKind, EntryTime, StateCheck, StateHash
+    from geraft.core.membership import Birth, Configuration, Member
+    from geraft.core.snapshots import Snapshot
+    from geraft.errors import (
+        BootstrapRefused,
+        CompactionRefused,
+        LogGap,
+        StorageCorrupt,
+        StorageError,
+        StorageFailed,
+        StorageForeign,
+        StorageFormatTooNew,
+        StorageLocked,
+    )
+    from geraft.files import sync
     from geraft.storage.base import LOG_NAMES, Identity, RaftStorage, StoredState, TermStart
+    from geraft.storage.codec import (
+        decode_batch,
+        decode_configuration,
+        decode_snapshot,
+        decode_state,
+        encode_batch,
+        encode_configuration,
+        encode_snapshot,
+        encode_state,
+    )
     from geraft.storage.file import FileStorage
     from geraft.storage.memory import MemoryStorage
     from geraft.storage.rocksdb import RocksdbStorage
     from geraft.storage.sqlite import SqliteStorage
+    from geraft.storage.store_lock import locked
+    from geraft.storage.transitions import (
+        EMPTY_STATE,
+        after_compact,
+        after_reset,
+        after_snapshot_forgotten,
+        after_snapshot_recorded,
+        after_write,
+        check_no_gap,
+        next_base,
+        resolve_overlaps,
+        select_entries,
+    )
 
 __all__ = [
+    "EMPTY_STATE",
     "LOG_NAMES",
+    "NO_ENTRY",
+    "Ballot",
+    "Birth",
+    "BootstrapRefused",
+    "CompactionRefused",
+    "Configuration",
+    "EntryBatch",
+    "EntryId",
+    "EntryKind",
+    "EntryTime",
     "FileStorage",
     "Identity",
+    "LogGap",
+    "Member",
     "MemoryStorage",
     "RaftStorage",
     "RocksdbStorage",
+    "Snapshot",
     "SqliteStorage",
+    "StateCheck",
+    "StateHash",
+    "StorageCorrupt",
+    "StorageError",
+    "StorageFailed",
+    "StorageForeign",
+    "StorageFormatTooNew",
+    "StorageLocked",
     "StoredState",
     "TermStart",
+    "after_compact",
+    "after_reset",
+    "after_snapshot_forgotten",
+    "after_snapshot_recorded",
+    "after_write",
+    "check_no_gap",
+    "decode_batch",
+    "decode_configuration",
+    "decode_snapshot",
+    "decode_state",
+    "encode_batch",
+    "encode_configuration",
+    "encode_snapshot",
+    "encode_state",
+    "locked",
+    "next_base",
+    "resolve_overlaps",
+    "select_entries",
+    "sync",
 ]
 
 if not TYPE_CHECKING:
@@ -51,10 +131,57 @@ if not TYPE_CHECKING:
     __getattr__, __dir__ = lazy_exports(
         globals(),
         {
+            "geraft.core.entries": [
+                "NO_ENTRY",
+                "Ballot",
+                "EntryBatch",
+                "EntryId",
+                "EntryKind",
+                "EntryTime",
+                "StateCheck",
+                "StateHash",
+            ],
+            "geraft.core.membership": ["Birth", "Configuration", "Member"],
+            "geraft.core.snapshots": ["Snapshot"],
+            "geraft.errors": [
+                "BootstrapRefused",
+                "CompactionRefused",
+                "LogGap",
+                "StorageCorrupt",
+                "StorageError",
+                "StorageFailed",
+                "StorageForeign",
+                "StorageFormatTooNew",
+                "StorageLocked",
+            ],
+            "geraft.files": ["sync"],
             "geraft.storage.base": ["LOG_NAMES", "Identity", "RaftStorage", "StoredState", "TermStart"],
+            "geraft.storage.codec": [
+                "decode_batch",
+                "decode_configuration",
+                "decode_snapshot",
+                "decode_state",
+                "encode_batch",
+                "encode_configuration",
+                "encode_snapshot",
+                "encode_state",
+            ],
             "geraft.storage.file": ["FileStorage"],
             "geraft.storage.memory": ["MemoryStorage"],
             "geraft.storage.rocksdb": ["RocksdbStorage"],
             "geraft.storage.sqlite": ["SqliteStorage"],
+            "geraft.storage.store_lock": ["locked"],
+            "geraft.storage.transitions": [
+                "EMPTY_STATE",
+                "after_compact",
+                "after_reset",
+                "after_snapshot_forgotten",
+                "after_snapshot_recorded",
+                "after_write",
+                "check_no_gap",
+                "next_base",
+                "resolve_overlaps",
+                "select_entries",
+            ],
         },
     )

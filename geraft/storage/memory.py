@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from bisect import bisect_right
+from bisect import bisect_left
 from collections.abc import Sequence
 
 from geraft.core.entries import NO_ENTRY, Ballot, EntryBatch, EntryId
@@ -17,9 +17,10 @@ from geraft.storage.transitions import (
     after_snapshot_forgotten,
     after_snapshot_recorded,
     after_write,
-    check_compaction,
     check_no_gap,
+    next_base,
     resolve_overlaps,
+    select_entries,
 )
 
 Image = tuple[StoredState, tuple[EntryBatch, ...]]
@@ -78,21 +79,9 @@ class MemoryStorage(RaftStorage):
     def read(self, first_index: int, last_index: int, bytes_max: int) -> list[EntryBatch]:
         self._check_open()
         batches = self._batches
-        at = bisect_right(batches, first_index, key=_first_index) - 1
-        selected: list[EntryBatch] = []
-        bytes_taken = 0
-        while 0 <= at < len(batches):
-            batch = batches[at]
-            start, end = max(batch.first_index, first_index), min(batch.last_index, last_index)
-            if start > end:
-                break
-            part = batch.slice(start, end)
-            bytes_taken += part.size_bytes
-            if selected and bytes_taken > bytes_max:
-                break
-            selected.append(part)
-            at += 1
-        return selected
+        start = bisect_left(batches, first_index, key=_last_index)
+        stored = (batches[position] for position in range(start, len(batches)))
+        return select_entries(stored, first_index, last_index, bytes_max)
 
     def record_snapshot(self, snapshot: Snapshot) -> None:
         self._check_open()
@@ -104,18 +93,12 @@ class MemoryStorage(RaftStorage):
 
     def compact(self, index: int, bytes_max: int) -> EntryId:
         self._check_open()
-        check_compaction(self._state, index)
-        count, bytes_taken = 0, 0
-        for batch in self._batches:
-            bytes_taken += batch.size_bytes
-            if batch.last_index > index or (count and bytes_taken > bytes_max):
-                break
-            count += 1
-        if count:
-            base = self._batches[count - 1].last_entry
-            self._batches = self._batches[count:]
+        base = next_base(self._state, self._batches, index, bytes_max)
+        if base != self._state.base:
+            first_kept = bisect_left(self._batches, base.index + 1, key=_last_index)
+            self._batches = self._batches[first_kept:]
             self._state = after_compact(self._state, base)
-        return self._state.base
+        return base
 
     def reset(self, snapshot: Snapshot) -> None:
         self._check_open()
@@ -144,5 +127,5 @@ class MemoryStorage(RaftStorage):
         self._state = after_write(self._state, identity, ballot, resolved)
 
 
-def _first_index(batch: EntryBatch) -> int:
-    return batch.first_index
+def _last_index(batch: EntryBatch) -> int:
+    return batch.last_index

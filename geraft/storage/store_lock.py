@@ -9,6 +9,7 @@ import contextlib
 import fcntl
 import os
 import weakref
+from collections.abc import Iterator
 
 from geraft.errors import StorageFailed, StorageLocked
 from geraft.files import close_now, make_directory, occupy_standard_descriptors, open_file
@@ -74,6 +75,20 @@ def lock_store(name: str, path: str) -> FileLock:
     """
     claimed = _claims.get(name)
     return (claimed.share() if claimed is not None else None) or lock_ignoring_claims(name, path)
+
+
+@contextlib.contextmanager
+def locked(path: str) -> Iterator[None]:
+    """Lock the store at path while the context is entered, with the file `path + ".lock"`. For stores outside geraft.
+
+    Creates the file and its directory if needed. Forked children do not keep the lock. Raises StorageLocked and
+    StorageFailed.
+    """
+    lock = release_in_children(lock_store(f"{os.path.abspath(path)}.lock", path))
+    try:
+        yield
+    finally:
+        lock.release()
 
 
 def lock_ignoring_claims(name: str, path: str) -> FileLock:
@@ -181,8 +196,8 @@ _inherited: dict[str, FileLock] = {}
 lock."""
 
 _locks_without_store: weakref.WeakSet[FileLock] = weakref.WeakSet()
-"""Locks that belong to no store. A forked child must release them, or it would hold them for its whole life. Stores
-release their own locks."""
+"""Locks that belong to no DiskStorage. A forked child must release them, or it would hold them for its whole life. A
+DiskStorage releases its own locks."""
 
 
 def release_in_children(lock: FileLock) -> FileLock:

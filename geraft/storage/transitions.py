@@ -6,7 +6,7 @@ A write may replace the end of the log: each of its batches in turn replaces all
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from itertools import pairwise
 from typing import Protocol
@@ -107,6 +107,26 @@ def truncated_outline(
     )
 
 
+def select_entries(stored: Iterable[EntryBatch], first_index: int, last_index: int, bytes_max: int) -> list[EntryBatch]:
+    """Return the result of RaftStorage.read.
+
+    stored: the stored batches that end at or after first_index, in order. They are consumed only as far as needed.
+    """
+    selected: list[EntryBatch] = []
+    next_index = first_index
+    for batch in stored:
+        end = min(batch.last_index, last_index)
+        if not batch.first_index <= next_index <= end:
+            break
+        part = batch.slice(next_index, end)
+        bytes_max -= part.size_bytes
+        if selected and bytes_max < 0:
+            break
+        selected.append(part)
+        next_index = end + 1
+    return selected
+
+
 def after_snapshot_recorded(state: StoredState, snapshot: Snapshot) -> StoredState:
     """Return the state with the snapshot in the catalogue."""
     others = (other for other in state.snapshots if other.index != snapshot.index)
@@ -128,6 +148,21 @@ def check_compaction(state: StoredState, index: int, *, path: str = "") -> None:
             f" compacted up to {index}. Record a snapshot first",
             path=path,
         )
+
+
+def next_base(state: StoredState, stored: Iterable[EntryBatch], index: int, bytes_max: int) -> EntryId:
+    """Return the base after one call of RaftStorage.compact. Raises CompactionRefused.
+
+    stored: all stored batches, in order. They are consumed only as far as needed.
+    """
+    check_compaction(state, index)
+    base = state.base
+    for batch in stored:
+        bytes_max -= batch.size_bytes
+        if batch.last_index > index or (base != state.base and bytes_max < 0):
+            break
+        base = batch.last_entry
+    return base
 
 
 def after_compact(state: StoredState, base: EntryId) -> StoredState:
