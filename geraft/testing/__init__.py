@@ -2,6 +2,7 @@
 
 disk_apps.py        check that an app with a disk of its own recovers from a crash at any point
 storage_suite.py    StorageSuite: the tests that every RaftStorage must pass
+storage_values.py   its samples, and the comparison of stored values field by field
 power_loss.py       possible contents of a store after a power failure, at every point of a recorded run
 scenarios.py        scenarios of a cluster as text, with the effects that they must have
 virtual.py          one server on virtual time, with a disk that writes on request

@@ -14,6 +14,8 @@ import shutil
 import tempfile
 import threading
 from collections.abc import Iterator, Sequence
+from contextlib import closing
+from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
 
@@ -25,8 +27,16 @@ from hypothesis.stateful import RuleBasedStateMachine, precondition, rule, run_s
 from geraft.core.entries import NO_ENTRY, VOTING_DISABLED, Ballot, EntryBatch, EntryId, EntryKind
 from geraft.core.membership import Configuration, Member, initial_configuration
 from geraft.core.snapshots import Snapshot
-from geraft.errors import BootstrapRefused, CompactionRefused, LogGap, StorageFailed, StorageLocked
+from geraft.errors import BootstrapRefused, CompactionRefused, LogGap, StorageError, StorageFailed, StorageLocked
 from geraft.storage.base import Identity, RaftStorage, StoredState, TermStart
+from geraft.testing.storage_values import (
+    assert_same,
+    sample_batches,
+    sample_configuration,
+    whole,
+    whole_entries,
+    with_time_and_trace,
+)
 
 UNLIMITED = 2**62
 IDENTITY = Identity("cluster", "n1", "store-1")
@@ -547,6 +557,70 @@ class StorageSuite:
         assert not failures
         assert entry_ids(storage.read(1991, 2000, UNLIMITED)) == [EntryId(1, index) for index in range(1991, 2001)]
 
+    # Every field -----------------------------------------------------------------------------------------------------
+
+    def test_writes_keep_every_field(self) -> None:
+        with closing(_Checked(self)) as store:
+            store.initialise(sample_batches(1, 1))
+            store.check()
+            store.write_batches(Ballot(2, "n2", 0.1), sample_batches(2, store.last_entry.index + 1))
+            store.check()
+            store.write_batches(Ballot(3, "n1", 0.7), [])
+            store.check()
+
+    def test_partial_reads_keep_every_field(self) -> None:
+        with closing(_Checked(self)) as store:
+            store.fill()
+            for _ in range(2):
+                for back in range(len(store.entries)):
+                    store.read(back, 0, UNLIMITED)
+                    store.read(back, 3, 1)
+                store.reopen()
+
+    def test_truncation_keeps_every_field(self) -> None:
+        with closing(_Checked(self)) as store:
+            store.fill()
+            store.write_batches(None, sample_batches(3, store.last_entry.index))  # cuts a stored batch
+            store.check()
+            store.write_batches(None, [noop(4, store.last_entry.index - 3)])  # cuts a batch of session writes
+            store.check()
+            appended = sample_batches(4, store.last_entry.index + 1)
+            store.write_batches(None, [*appended, noop(5, appended[-1].last_index)])  # cuts a batch of the same write
+            store.check()
+
+    def test_compaction_keeps_every_field(self) -> None:
+        with closing(_Checked(self)) as store:
+            store.fill()
+            store.record(0, b"newest")
+            # The log is cut behind its first entry, within its last batch, and at its end.
+            for back in (len(store.entries) - 1, 1, 0):
+                store.compact(back, UNLIMITED)
+                store.check()
+
+    def test_snapshot_records_keep_every_field(self) -> None:
+        with closing(_Checked(self)) as store:
+            store.fill()
+            store.record(0, b"newest")
+            store.check()
+            store.forget(0)
+            store.check()
+            store.reset(10)
+            store.check()
+
+    def test_recovery_keeps_every_field(self) -> None:
+        with closing(_Checked(self)) as store:
+            if type(store.storage).recover is RaftStorage.recover:
+                pytest.skip("this kind of store can't be given another identity")
+            store.fill()
+            identity = IDENTITY._replace(cluster_id="other", store_id="store-9")
+            batches = sample_batches(3, store.last_entry.index + 1)
+            try:
+                store.recover(identity, Ballot(3, "n1", 0.7), batches)
+            except StorageError:  # the recover() of the first release takes only one batch
+                for batch in batches:
+                    store.recover(identity, Ballot(3, "n1", 0.7), [batch])
+            store.check()
+
     # Everything at once ----------------------------------------------------------------------------------------------
 
     def test_any_sequence_of_calls_agrees_with_a_list_of_entries(self) -> None:
@@ -585,7 +659,12 @@ member_lists = st.builds(
         unique_by=lambda member: member.id,
     ).map(lambda members: tuple(sorted(members))),
 )
-pieces = st.one_of(st.lists(st.binary(max_size=50), min_size=1, max_size=6), st.just(EntryKind.NOOP), member_lists)
+pieces = st.one_of(
+    st.lists(st.binary(max_size=50), min_size=1, max_size=6),
+    st.just(EntryKind.NOOP),
+    member_lists,
+    st.integers(0, 9).map(sample_configuration),
+)
 """Strategy for the content of a batch: commands, nothing, or a configuration."""
 
 
@@ -602,11 +681,11 @@ class _Checked:
         self.base = NO_ENTRY
         self.base_configurations: list[tuple[int, Configuration]] = []  # the one in force at base, if any
         self.snapshots: dict[int, Snapshot] = {}
-        self.entries: list[Entry] = []  # the entries after base
+        self.entries: list[EntryBatch] = []  # the entries after base, each as a batch of its own
 
     @property
     def last_entry(self) -> EntryId:
-        return EntryId(self.entries[-1][1], self.entries[-1][0]) if self.entries else self.base
+        return self.entries[-1].last_entry if self.entries else self.base
 
     def close(self) -> None:
         self.storage.close()
@@ -615,33 +694,51 @@ class _Checked:
     def write(
         self, ballot: Ballot | None, parts: list[tuple[int, int, list[bytes] | EntryKind | Configuration]]
     ) -> None:
-        batches, self.entries = self._batches(parts)
+        self.write_batches(ballot, self._batches(parts))
+
+    def write_batches(self, ballot: Ballot | None, batches: Sequence[EntryBatch]) -> None:
+        self._expect(batches)
         self.storage.write(ballot, batches)
         self.ballot = self.ballot if ballot is None else ballot
 
     def write_with_a_gap(self, parts: list[tuple[int, int, list[bytes] | EntryKind | Configuration]], gap: int) -> None:
-        batches, entries = self._batches(parts)
+        batches = self._batches(parts)
+        last_index = batches[-1].last_index if batches else self.last_entry.index
         with pytest.raises(LogGap):
-            self.storage.write(Ballot(77, "nobody"), [*batches, noop(9, self.base.index + len(entries) + gap)])
+            self.storage.write(Ballot(77, "nobody"), [*batches, noop(9, last_index + gap)])
 
-    def initialise(self) -> None:
-        self.storage.initialise(IDENTITY, [membership(1, 1)])
-        self.identity, self.entries = IDENTITY, entries_of([membership(1, 1)])
+    def initialise(self, batches: Sequence[EntryBatch]) -> None:
+        self._expect(batches)
+        self.storage.initialise(IDENTITY, batches)
+        self.identity = IDENTITY
+
+    def recover(self, identity: Identity, ballot: Ballot, batches: Sequence[EntryBatch]) -> None:
+        self._expect(batches)
+        self.storage.recover(identity, ballot, batches)
+        self.identity = identity
+        self.ballot = ballot
+
+    def fill(self) -> None:
+        """Write an identity, a ballot, batches of every kind and a snapshot record into the empty store."""
+        self.initialise(sample_batches(1, 1)[:1])
+        self.write_batches(Ballot(2, "n2", 0.1), sample_batches(2, 2))
+        self.record(5, b"\0sessions\xff")
 
     def read(self, back: int, count: int, bytes_max: int) -> None:
         first_index = self.last_entry.index - back
         last_index = first_index + count
-        found = entries_of(self.storage.read(first_index, last_index, bytes_max))
+        found = whole_entries(self.storage.read(first_index, last_index, bytes_max))
         if not self.base.index < first_index <= self.last_entry.index:
             assert found == []
         else:
             assert found
             start = first_index - self.base.index - 1
-            assert found == self.entries[start : start + count + 1][: len(found)]
+            expected = self.entries[start : start + count + 1][: len(found)]
+            assert_same(found, whole_entries(expected), "entries")
 
     def record(self, back: int, sessions: bytes) -> None:
         index = max(1, self.last_entry.index - back)
-        self.snapshots[index] = snapshot_of(5, index, sessions=sessions)
+        self.snapshots[index] = snapshot_of(5, index, sample_configuration(index), sessions)
         self.storage.record_snapshot(self.snapshots[index])
 
     def forget(self, back: int) -> None:
@@ -660,22 +757,27 @@ class _Checked:
         count = base.index - self.base.index
         dropped, self.entries = self.entries[:count], self.entries[count:]
         if dropped:
-            assert base == EntryId(dropped[-1][1], dropped[-1][0])
-        changes = [(each, members) for each, *_, members in dropped if members is not None]
+            assert base == dropped[-1].last_entry
+        changes = _configurations_in(dropped)
         self.base, self.base_configurations = base, [*self.base_configurations, *changes][-1:]
 
     def reset(self, away: int) -> None:
         index = max(1, self.last_entry.index + away)
-        snapshot = self.snapshots[index] = snapshot_of(5, index)
+        snapshot = self.snapshots[index] = snapshot_of(5, index, sample_configuration(index), b"\0received\xff")
         self.storage.reset(snapshot)
         self.entries, self.base = [], snapshot.last_entry
         self.base_configurations = [(snapshot.configuration_index, snapshot.configuration)]
 
+    def check(self) -> None:
+        """Compare all contents of the store, before and after reopening it."""
+        self._check_entries("entries")
+        self.reopen()
+
     def reopen(self) -> None:
         self.storage, state = self.suite.reopen(self.storage, self.directory)
-        terms = [term for _, term, *_ in self.entries]
-        configurations = [(index, members) for index, *_, members in self.entries if members is not None]
-        assert state == StoredState(
+        terms = [entry.term for entry in self.entries]
+        configurations = _configurations_in(self.entries)
+        expected = StoredState(
             identity=self.identity,
             ballot=self.ballot,
             base=self.base,
@@ -689,28 +791,45 @@ class _Checked:
             configurations=(*self.base_configurations, *configurations),
             snapshots=tuple(self.snapshots[index] for index in sorted(self.snapshots)),
         )
-        assert entries_of(self.storage.read(self.base.index + 1, 2**62, UNLIMITED)) == self.entries
+        assert_same(whole(state), whole(expected), "after reopening, state")
+        assert state == expected  # whole() does not distinguish lists from tuples
+        self._check_entries("after reopening, entries")
 
-    def _batches(
-        self, parts: list[tuple[int, int, list[bytes] | EntryKind | Configuration]]
-    ) -> tuple[list[EntryBatch], list[Entry]]:
-        """Build one batch from each part. Return the batches, and the entries that the log must hold once they are
-        written.
+    def _check_entries(self, name: str) -> None:
+        found = self.storage.read(self.base.index + 1, 2**62, UNLIMITED)
+        assert_same(whole_entries(found), whole_entries(self.entries), name)
+        assert entries_of(found) == entries_of(self.entries)
+
+    def _expect(self, batches: Sequence[EntryBatch]) -> None:
+        """Apply a write to the list of entries. EntryBatch.slice is not used, because it is under test too."""
+        for batch in batches:
+            del self.entries[batch.first_index - 1 - self.base.index :]
+            for index, command in enumerate(batch.commands, batch.first_index):
+                self.entries.append(replace(batch, first_index=index, commands=(command,), encoded=None))
+
+    def _batches(self, parts: list[tuple[int, int, list[bytes] | EntryKind | Configuration]]) -> list[EntryBatch]:
+        """Build one batch from each part.
 
         Each part is (back, term, content). Its batch overwrites the last `back` entries of the log.
         """
-        batches, entries = [], list(self.entries)
+        batches = []
+        last_index = self.last_entry.index
         for back, term, piece in parts:
-            first_index = self.base.index + max(1, len(entries) + 1 - back)
+            first_index = max(self.base.index, last_index - back) + 1
             if isinstance(piece, list):
                 batch = EntryBatch(term=term, first_index=first_index, kind=EntryKind.COMMAND, commands=tuple(piece))
             elif isinstance(piece, Configuration):
                 batch = membership(term, first_index, piece)
             else:
                 batch = noop(term, first_index)
-            batches.append(batch)
-            entries = entries[: first_index - 1 - self.base.index] + entries_of([batch])
-        return batches, entries
+            # Logs of early releases have batches without a time, so both forms must occur.
+            batches.append(with_time_and_trace(batch) if term > 1 else batch)
+            last_index = batch.last_index
+        return batches
+
+
+def _configurations_in(batches: Sequence[EntryBatch]) -> list[tuple[int, Configuration]]:
+    return [(batch.first_index, batch.configuration) for batch in batches if batch.configuration is not None]
 
 
 class StorageMachine(RuleBasedStateMachine):
@@ -742,7 +861,7 @@ class StorageMachine(RuleBasedStateMachine):
     @rule()
     def initialise(self) -> None:
         for store in self.stores:
-            store.initialise()
+            store.initialise(sample_batches(1, 1)[:1])
 
     @rule(back=st.integers(-2, 30), count=st.integers(0, 30), bytes_max=st.integers(0, 300))
     def read(self, back: int, count: int, bytes_max: int) -> None:
