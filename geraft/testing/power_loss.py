@@ -5,7 +5,8 @@
 
 `calls` is a sequence of functions that take the store, such as `lambda storage: storage.write(Ballot(2), [])`. They run
 in order, and all changes that the store makes to its files are recorded. For this the store must use the functions of
-`os` (os.open, os.pwrite, os.fdatasync, os.replace and so on), without file objects.
+`os` (os.open, os.pwrite, os.fdatasync, os.replace and so on), without file objects. A store that writes through a C
+library, to a server or outside the given directory can't be recorded: the check raises NotRecorded.
 
 For each write, sync and change of a file name, the check then generates "disks": the sets of files that a power failure
 at that point could have left. The store is opened on each disk. It must hold all data of the finished calls, and either
@@ -41,6 +42,7 @@ from geraft.core.entries import EntryKind
 from geraft.core.membership import Configuration
 from geraft.storage.base import RaftStorage, StoredState
 from geraft.storage.memory import MemoryStorage
+from geraft.testing.storage_values import differences, whole, whole_entries
 
 SECTOR_BYTES: Final = 512
 UNLIMITED: Final = 2**62
@@ -426,10 +428,17 @@ class PowerLoss:
         number = ROOT
         for name in os.path.relpath(parent, self._root).split(os.sep):
             if name != ".":
-                directory = self._inodes[number]
-                assert isinstance(directory, Directory)
-                number = directory.now()[name]
+                number = self._existing_inode(number, name)
         return number, os.path.basename(full)
+
+    def _existing_inode(self, parent: int, name: str) -> int:
+        """Return the inode of a name in a directory. Raises NotRecorded if the recording lacks the name."""
+        directory = self._inodes[parent]
+        assert isinstance(directory, Directory)
+        inode = directory.now().get(name)
+        if inode is None:
+            raise NotRecorded(f"{name} below {self._root} was not created with the functions of the module os")
+        return inode
 
     def _inode_at(self, path: Any) -> int | None:
         if not isinstance(path, int) and os.path.realpath(os.fsdecode(path)) == self._root:
@@ -515,9 +524,7 @@ class PowerLoss:
             return
         if old is None or new is None or old[0] != new[0]:
             raise NotRecorded(f"{source} was moved to another directory, {target}, which is not recorded")
-        directory = self._inodes[old[0]]
-        assert isinstance(directory, Directory)
-        self._do(Rename(old[0], ((old[1], None), (new[1], directory.now()[old[1]]))))
+        self._do(Rename(old[0], ((old[1], None), (new[1], self._existing_inode(*old)))))
 
     _replace = _rename
 
@@ -538,6 +545,11 @@ class PowerLoss:
 
 Entry = tuple[int, int, EntryKind, bytes, Configuration | None]
 Content = tuple[StoredState, list[Entry]]
+
+_RECORDABLE: Final = (
+    "a call must write to files in the given directory before it returns, with the functions of the module os."
+    " A store in memory, on a server or on a C library can't be recorded"
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -570,6 +582,20 @@ def content_of(storage: RaftStorage) -> Content:
     return state, entries
 
 
+@dataclass(frozen=True)
+class _WholeContent:
+    """The content of a store. Two of them are equal only if all fields of the state and of the entries are."""
+
+    state: StoredState
+    whole_state: object
+    entries: list[dict[str, object]]
+
+
+def _open_and_read(storage: RaftStorage) -> _WholeContent:
+    state = storage.open()
+    return _WholeContent(state, whole(state), whole_entries(storage.read(state.first_index, UNLIMITED, UNLIMITED)))
+
+
 def assert_survives_power_loss(
     make_storage: Callable[[Path], RaftStorage],
     directory: Path,
@@ -589,11 +615,11 @@ def assert_survives_power_loss(
     all writes, synced or not, in the cache of the operating system. That data must survive a later power failure.
 
     Raises AssertionError, which names the point of the failure and the simulated disk. The files of that disk are left
-    in the directory. Raises NotRecorded if the store does not use the functions of `os`.
+    in the directory. Raises NotRecorded unless the store writes to its directory with the functions of `os`.
     """
     rng = random.Random(seed)
     model = MemoryStorage()
-    expected = [content_of(model)]
+    expected = [_open_and_read(model)]
     kill_count = 0
     (directory / "run").mkdir()
     with PowerLoss(directory / "run") as power:
@@ -602,7 +628,8 @@ def assert_survives_power_loss(
         for number, call in enumerate(calls):
             call(model)
             model.close()
-            expected.append(content_of(model))
+            expected.append(_open_and_read(model))
+            changes_before = len(power.recording.changes)
             if rng.random() < kills:
                 power.changes_until_kill = rng.randint(1, 3)
             if not _done_or_killed(call, storage):
@@ -612,15 +639,20 @@ def assert_survives_power_loss(
                 storage = make_storage(directory / "run")
                 where = f"the process was killed during call {number}"
                 try:
-                    found = content_of(storage)
+                    found = _open_and_read(storage)
                 except Exception as error:
                     raise AssertionError(f"{where}. {type(error).__name__}: {error}") from error
-                assert found in expected[-2:], f"{where}. Found {_shown(found)}"
+                assert found in expected[-2:], f"{where}. {_mismatch(found, expected[-2:])}"
                 if found != expected[-1]:
                     call(storage)
             power.changes_until_kill = None
+            if expected[-1] != expected[-2] and len(power.recording.changes) == changes_before:
+                storage.close()
+                raise NotRecorded(f"the store was changed by call {number} without a recorded write: {_RECORDABLE}")
             power.mark()
         storage.close()
+    if not power.recording.changes:
+        raise NotRecorded(f"no write of the store was recorded: {_RECORDABLE}")
     disks = under_way = in_recovery = 0
     check = _Check(make_storage, directory / "disk")
     for disk in power.recording.disks(rng, random_disks=random_disks):
@@ -651,17 +683,17 @@ def _done_or_killed(call: Call, storage: RaftStorage) -> bool:
     return True
 
 
-def _lose_power_while_opening(check: _Check, disk: Disk, allowed: Sequence[Content], rng: random.Random) -> int:
+def _lose_power_while_opening(check: _Check, disk: Disk, allowed: Sequence[_WholeContent], rng: random.Random) -> int:
     disk.write_to(check.place)
     with PowerLoss(check.place) as power:
         storage = check.make_storage(check.place)
-        found = content_of(storage)
+        found = _open_and_read(storage)
         power.mark()
         storage.close()
     shutil.rmtree(check.place)
     count = 0
     for second in power.recording.disks(rng, random_disks=1):
-        # Content that the store has returned once must stay, as the node may have acted on it.
+        # _WholeContent that the store has returned once must stay, as the node may have acted on it.
         what = f"{disk.what}; then after {second.point} changes while it was opened: {second.what}"
         again = replace(second, point=disk.point, what=what)
         check(again, [found] if second.marks else allowed)
@@ -678,9 +710,9 @@ class _Check:
     def __init__(self, make_storage: Callable[[Path], RaftStorage], place: Path) -> None:
         self.make_storage = make_storage
         self.place = place
-        self._whole: dict[bytes, Content] = {}
+        self._whole: dict[bytes, _WholeContent] = {}
 
-    def __call__(self, disk: Disk, allowed: Sequence[Content]) -> bool:
+    def __call__(self, disk: Disk, allowed: Sequence[_WholeContent]) -> bool:
         """Return whether the disk holds the call in progress. Raises AssertionError if its content is not allowed."""
         digest = disk.digest()
         found = self._whole.get(digest)
@@ -725,23 +757,22 @@ def _without_syncs() -> Iterator[None]:
 
 
 def _content_on(
-    make_storage: Callable[[Path], RaftStorage], disk: Disk, place: Path, allowed: Sequence[Content]
-) -> Content:
+    make_storage: Callable[[Path], RaftStorage], disk: Disk, place: Path, allowed: Sequence[_WholeContent]
+) -> _WholeContent:
     where = f"the power failed after {disk.point} changes, {disk.marks} calls had returned; on the disk: {disk.what}"
     try:
         storage = make_storage(place)
-        found = content_of(storage)
-        assert found in allowed, (
-            f"{where}. Found {_shown(found)}, and not {' or '.join(map(_shown, allowed))}; see {place}"
-        )
+        found = _open_and_read(storage)
+        assert found in allowed, f"{where}. {_mismatch(found, allowed)}; see {place}"
         # The store must still accept writes.
-        ballot = found[0].ballot._replace(term=found[0].ballot.term + 1)
+        ballot = found.state.ballot._replace(term=found.state.ballot.term + 1)
         storage.write(ballot, [])
         storage.close()
         storage = make_storage(place)
-        state, entries = content_of(storage)
+        after = _open_and_read(storage)
         storage.close()
-        assert (state, entries) == (replace(found[0], ballot=ballot), found[1]), f"{where}, then a write; see {place}"
+        state = replace(found.state, ballot=ballot)
+        assert after == _WholeContent(state, whole(state), found.entries), f"{where}, then a write; see {place}"
     except AssertionError:
         raise
     except Exception as error:
@@ -750,8 +781,18 @@ def _content_on(
     return found
 
 
-def _shown(content: Content) -> str:
-    state, entries = content
+def _mismatch(found: _WholeContent, allowed: Sequence[_WholeContent]) -> str:
+    """Describe the contents, and the first field in which `found` differs from the last allowed one."""
+    changed = [
+        *differences(found.whole_state, allowed[-1].whole_state, "state"),
+        *differences(found.entries, allowed[-1].entries, "entries"),
+    ]
+    return ": ".join([f"Found {_shown(found)}, and not {' or '.join(map(_shown, allowed))}", *changed[:1]])
+
+
+def _shown(content: _WholeContent) -> str:
+    state = content.state
+    entries = content.entries
     return f"{len(entries)} entries after {state.base} up to {state.last_entry}, {state.ballot}, {state.identity}"
 
 

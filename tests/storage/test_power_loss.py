@@ -11,7 +11,8 @@ import os
 import random
 import shutil
 import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 from itertools import islice, pairwise
 from pathlib import Path
 
@@ -22,7 +23,7 @@ from geraft import files
 from geraft.common.platform import path_of
 from geraft.errors import StorageCorrupt
 from geraft.simple import FileRepository
-from geraft.storage import FileStorage, MemoryStorage, RaftStorage, SqliteStorage
+from geraft.storage import Ballot, EntryBatch, FileStorage, MemoryStorage, RaftStorage, RocksdbStorage, SqliteStorage
 from geraft.storage import file as file_store
 from geraft.storage import segment as segment_format
 from geraft.storage import sqlite as sqlite_store
@@ -35,6 +36,7 @@ from geraft.testing.power_loss import (
     content_of,
 )
 from geraft.testing.storage_suite import IDENTITY, membership
+from geraft.testing.storage_values import sample_batches
 
 FRAME_BYTES = 24 + sqlite_store.PAGE_BYTES
 
@@ -339,6 +341,31 @@ def test_unrecorded_file_operations_are_reported(tmp_path: Path) -> None:
         assert_survives_power_loss(
             lambda directory: SqliteStorage(directory / "n1.db"), tmp_path / "stores", calls_of(1, 3)
         )
+
+
+@pytest.mark.parametrize("count", [0, 3])
+@pytest.mark.parametrize("kind", ["memory", "elsewhere", "sqlite", "rocksdb"])
+def test_store_that_is_not_recorded_never_passes(tmp_path: Path, kind: str, count: int) -> None:
+    if kind == "rocksdb":
+        pytest.importorskip("rocksdict", reason="needs the extra rocksdb")
+    make = {
+        "memory": lambda directory: MemoryStorage(),
+        "elsewhere": lambda directory: FileStorage(tmp_path / "elsewhere"),
+        "sqlite": lambda directory: SqliteStorage(directory / "log"),
+        "rocksdb": lambda directory: RocksdbStorage(directory / "log"),
+    }[kind]
+    with pytest.raises(NotRecorded):
+        assert_survives_power_loss(make, tmp_path, calls_of(1, 3)[:count])
+
+
+def test_power_loss_test_compares_every_field(tmp_path: Path) -> None:
+    class WithoutTraces(FileStorage):
+        def write(self, ballot: Ballot | None, batches: Sequence[EntryBatch]) -> None:
+            super().write(ballot, [replace(batch, trace=b"", encoded=None) for batch in batches])
+
+    calls = [lambda storage: storage.write(None, sample_batches(1, 1)[:1])]
+    with pytest.raises(AssertionError, match=r"entries\[0\].trace is b''"):
+        assert_survives_power_loss(lambda directory: WithoutTraces(directory / "log"), tmp_path, calls)
 
 
 # SQLite -------------------------------------------------------------------------------------------------------------
