@@ -5,6 +5,7 @@ from __future__ import annotations
 import http.cookiejar
 import os
 import re
+import runpy
 import shutil
 import signal
 import socket
@@ -12,6 +13,7 @@ import subprocess
 import sys
 import urllib.request
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 from urllib.error import URLError
 
@@ -81,7 +83,7 @@ def wait_until_it_answers(url: str) -> None:
 
 def test_every_example_folder_has_a_test() -> None:
     folders = {path.name for path in (ROOT / "examples").iterdir() if path.is_dir()}
-    assert folders == COMMANDS.keys() == {"three_nodes", "flask_site", "django_site", "job"}
+    assert folders == COMMANDS.keys() == {"three_nodes", "flask_site", "django_site", "job", "lmdb_store"}
     for folder, command in COMMANDS.items():
         sources = "".join(path.read_text() for path in (ROOT / "examples" / folder).glob("*.py"))
         assert command in sources, f"no file of {folder} begins with its command"
@@ -100,6 +102,18 @@ def test_three_nodes_share_the_balance_and_keep_it(start: Start) -> None:
         assert sorted(name for name, _ in paid_in) == ["n1", "n2", "n3"]
         assert sorted(int(cents) for _, cents in paid_in) == balances
         assert process.returncode == 0
+
+
+def test_node_on_lmdb_restarts_from_its_snapshot_and_log(start: Start, tmp_path: Path) -> None:
+    for count in (1, 3):
+        process = start(COMMANDS["lmdb_store"])
+        assert process.wait(timeout=120) == 0
+        assert process.stdout.read() == f"before the snapshot: {count}\nafter the snapshot: {count + 1}\n"
+    folder = tmp_path / "examples" / "lmdb_store"
+    make_storage = runpy.run_path(str(folder / "lmdb_storage.py"))["LmdbStorage"]
+    with closing(make_storage(folder / "data" / "log.lmdb")) as storage:
+        state = storage.open()
+    assert 0 < state.base.index <= state.snapshots[-1].index < state.last_entry.index
 
 
 def test_notes_of_the_flask_site_are_read_by_all_workers(start: Start) -> None:
