@@ -574,3 +574,31 @@ def run_script(machine: Machine, source: str, calls: str) -> str:
 def test_script_that_never_stops_its_node(machine: Machine, ending: str, last_line: str) -> None:
     assert run_script(machine, source_with(), f"print(bank.deposit('bob', 5))\n{ending}") == "None"
     assert last_line in run_script(machine, source_with(FEE), "print(bank.all())")
+
+
+@pytest.mark.interpreter
+def test_command_that_lists_a_set_starts_after_a_crash(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+    source = source_with((CLOSE, "self.tags = set(account); return list(self.tags)"))
+    answers = []
+    for seed in ("1", "2"):
+        monkeypatch.setenv("PYTHONHASHSEED", seed)
+        answers.append(run_script(machine, source, "print(*bank.close('abcdefgh'), sep=''); os.kill(os.getpid(), 9)"))
+    assert answers[0] != answers[1]
+    assert sorted(answers[0]) == sorted(answers[1]) == list("abcdefgh")
+
+
+def test_remedies_for_a_command_that_reads_the_clock(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+    clock = CLOSE, "self.balances[account] = __import__('time').time()"
+    corrected = CLOSE, "self.balances[account] = self.context.now().timestamp()"
+    with machine.run_and_crash(clock) as bank:
+        bank.close("bob")
+    with pytest.raises(ClassEdited, match="such as a clock") as raised:
+        machine.run(clock)
+    monkeypatch.setenv(VARIABLE, str(raised.value).rpartition(f"{VARIABLE}=")[2])
+    machine.run(clock).node.stop()
+    monkeypatch.delenv(VARIABLE)
+    with machine.run_and_crash(corrected) as bank:
+        bank.close("ann")
+        balances = bank.all()
+    with machine.run(corrected) as bank:
+        assert bank.all() == balances
