@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import copy
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
+from typing import Any
 
 import pytest
+import yaml
 
 from geraft import (
     Config,
@@ -21,10 +24,13 @@ from geraft import (
     SimpleRaftApp,
     SnapshotRepository,
     SqliteStorage,
+    command,
     to_raft_app,
 )
-from geraft.errors import NodeForked, NothingHappened, Rejected
+from geraft.errors import CommandFailed, NodeForked, NothingHappened, Rejected
+from geraft.structures import Structures
 from geraft.testing.cluster import wait_until
+from geraft.testing.memory import MemoryCluster
 from geraft.testing.ports import free_addresses
 
 
@@ -168,3 +174,19 @@ def test_the_pytest_plugin_can_be_loaded_by_its_earlier_name(tmp_path: Path) -> 
         check=False,
     )
     assert done.returncode == 0, done.stdout + done.stderr
+
+
+class Exporter(Structures):
+    @command
+    def export(self, is_copied: bool) -> str:
+        value = self.dict("d")["value"]
+        return yaml.safe_dump(copy.deepcopy(value) if is_copied else value)
+
+
+@pytest.mark.parametrize("value", [[*range(256)], dict.fromkeys(range(256)), {"2026": {"cents": [*range(256)]}}])
+def test_remedies_for_a_library_that_needs_the_exact_type_of_a_large_value(value: Any) -> None:
+    held, raised = (MemoryCluster(Exporter, feature_level=level).object() for level in (3, 4))
+    held.dict("d")["value"] = raised.dict("d")["value"] = value
+    with pytest.raises(CommandFailed, match="RepresenterError"):  # as on a member of 0.4.0
+        raised.export(is_copied=False)
+    assert held.export(is_copied=False) == raised.export(is_copied=True) == yaml.safe_dump(value)
