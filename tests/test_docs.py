@@ -256,11 +256,17 @@ def table_rows(text: str) -> list[list[str]]:
 
 def test_figures_of_the_readme_equal_those_of_the_page_about_performance() -> None:
     section = (ROOT / "README.md").read_text().partition("\n## Figures and limits\n")[2].partition("\n## ")[0]
-    header, _, *headlines = table_rows(section)
-    measured = table_rows((DOCS / "performance.md").read_text())
-    assert len(headlines) >= 3
-    for row in (header, *headlines):
-        assert row in [other[: len(row)] for other in measured], f"README.md has {row}, docs/performance.md has not"
+    headlines = table_rows(section)[2:]
+    page = (DOCS / "performance.md").read_text()
+    tables = [table_rows(part) for part in page.split("\n\n") if part.startswith("|")]
+    assert 3 <= len(headlines) <= 8
+    for measurement, ours, system, theirs in headlines:
+        caller, name = measurement.split(": ")
+        ((header, *rows),) = [table for table in tables if caller in table[0][0] and system in table[0]]
+        assert [(row[1], row[header.index(system)]) for row in rows if row[0] == name] == [(ours, theirs)], measurement
+    (pauses,) = re.findall(r"Transactions pause longer: (.* after `kill -9`), and (about \S+ s)", section)
+    assert [pause for pause in pauses if pause not in page] == []
+    measured = table_rows(page)
     for figure in re.findall(r"\[([\d.,]+ \w+)\]\(docs/performance.md", section):  # figures within sentences
         assert any(figure in row for row in measured), f"README.md has {figure}, docs/performance.md has not"
 
@@ -360,9 +366,9 @@ def run_python(code: str, directory: Path) -> str:
 
 @pytest.mark.essential
 @pytest.mark.slow
-def test_ten_line_script_works_and_continues_where_it_stopped(tmp_path: Path) -> None:
+def test_script_of_the_readme_works_and_continues_where_it_stopped(tmp_path: Path) -> None:
     code = readme_code("class Bank")
-    assert [run_python(code, tmp_path) for _ in range(2)] == ["500\n", "1000\n"]
+    assert [run_python(code, tmp_path) for _ in range(2)] == ["n1 leads\n500\n", "n1 leads\n1000\n"]
 
 
 @pytest.mark.parametrize("patched", [False, pytest.param(True, marks=pytest.mark.slow)], ids=["", "patched"])
@@ -374,6 +380,15 @@ def test_structures_page_prints_the_results_in_its_comments(tmp_path: Path, patc
     assert len(expected) == code.count("print(") > 5
     first = "from gevent import monkey\nmonkey.patch_all()\n" if patched else ""
     assert run_python(f"{first}{code}store.node.stop()\n", tmp_path).splitlines() == expected
+
+
+def test_readme_is_short_and_begins_with_the_toolkit() -> None:
+    lines = (ROOT / "README.md").read_text().splitlines()
+    assert len(lines) <= 130
+    first_screen = "\n".join(lines[:24])
+    assert [
+        word for word in ("gevent", "RaftApp", "signal", "make demo", "make test") if word not in first_screen
+    ] == []
 
 
 def test_readme_has_at_most_700_words_beside_its_tables() -> None:
