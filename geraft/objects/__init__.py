@@ -23,7 +23,6 @@ app             ObjectApp: runs the object as the state machine of a node
 user_code       UserCode: the user's methods, and whether a snapshot would keep what they did
 outer_state     OuterState: finds class attributes and global variables that commands change
 replay_check    ReplayCheck: compares a replay with the outcomes of the first run
-result_checksums  the checksums of results that are part of this comparison
 state_digests   the digests of the state that are part of this comparison
 exact_copy      ExactCopy: the copy in memory from which a failed call is undone
 default_hash    the state hash of a class that defines none

@@ -12,6 +12,7 @@ from pickle import PickleError
 from types import ModuleType
 from typing import Any
 from weakref import ref
+from zlib import crc32
 
 import msgpack
 
@@ -48,9 +49,8 @@ from geraft.objects.default_hash import hash_attributes
 from geraft.objects.exact_copy import ExactCopy
 from geraft.objects.methods import Method
 from geraft.objects.omitted import OmittedEntries, add_omit_hint, omit_instructions
-from geraft.objects.replay_check import NO_RESULT, REFUSAL, UNORDERED_KEY, Outcome, ReplayCheck
+from geraft.objects.replay_check import NO_RESULT, REFUSAL, Outcome, ReplayCheck, outcome_of
 from geraft.objects.replicated import RESERVED_NAMES, ReplicatedObject
-from geraft.objects.result_checksums import EXACT_BITS, EXACT_MASK, outcome_of
 from geraft.objects.snapshots import (
     CHECKED_PARTS_MAX,
     GradualSnapshot,
@@ -279,7 +279,7 @@ class ObjectApp(SimpleRaftApp):
                     raise
                 failure = self._answer_failure(error, entry_index)
                 return self._settle(entry_index, request, failure) or failure
-            return self._settle(entry_index, request, outcome, answer) or answer
+            return self._settle(entry_index, request, outcome) or answer
 
     def _run_command(self, request: bytes) -> tuple[bytes, int]:
         """Decode a command and run it. Return its answer and its outcome; raise what its method raises.
@@ -321,14 +321,14 @@ class ObjectApp(SimpleRaftApp):
         self._running, self._half_changed = (method, 0), True
         if method.version > 1:
             self._context.note_version(method.name, method.version)
-        if is_of_user := method in self._user_commands:
+        if method in self._user_commands:
             self._geraft_command_index = self._newest[0]
         result = method.run(*call)
         self._knows_any = True
         if result is None:
             return NONE_RESULT, NO_RESULT
         answer = pack_result(method, result)
-        return answer, outcome_of(answer, result, is_of_user and type(result) not in SCALAR_TYPES)
+        return answer, outcome_of(answer, result)
 
     def _geraft_way_out(self) -> str:
         return omit_instructions(*self._newest)
@@ -361,7 +361,7 @@ class ObjectApp(SimpleRaftApp):
         for place, (method, call) in enumerate(calls):
             call[0] = self._state
             self._running = method, place
-            if is_of_user := method in self._user_commands:
+            if method in self._user_commands:
                 self._geraft_command_index = self._newest[0]
             try:
                 if self._context.feature_level > 1:
@@ -376,11 +376,11 @@ class ObjectApp(SimpleRaftApp):
                     room -= len(answers[-1])
                 else:
                     answers.append(pack_failure(LOST, f"{method.attribute} was applied, {MANY_LOST}"))
-                outcome = outcome_of(answers[-1], result, is_of_user and type(result) not in SCALAR_TYPES, outcome)
+                outcome = outcome_of(answers[-1], result, outcome)
             except Refused as refused:
                 self._rejected_index = max(self._rejected_index, self._context.index)
                 answers.append(pack_failure(REFUSED, _shorten(str(refused))))
-                outcome = outcome_of(answers[-1][:1], None, False, outcome)
+                outcome = crc32(answers[-1][:1], outcome)
         self._knows_any = True
         return pack_batch_result(answers), outcome
 
@@ -578,7 +578,7 @@ class ObjectApp(SimpleRaftApp):
 
     # Outcomes; see UserClassApp and ReplayCheck
 
-    def _settle(self, step: int, done: bytes | LogTime, outcome: Outcome, answer: bytes = b"") -> bytes:
+    def _settle(self, step: int, done: bytes | LogTime, outcome: Outcome) -> bytes:
         """Complete a step: record its outcome or compare it with the recorded one, and keep the step for an undo.
 
         Returns b"", or the recorded failure that replaces the answer. Raises ClassEdited.
@@ -589,13 +589,10 @@ class ObjectApp(SimpleRaftApp):
                 check.note_undone(step, done)
                 self._rejected_index = max(self._rejected_index, step)
                 self._undo()
-            check.check_replayed(step, done, failure or outcome, answer, self._state)
+            check.check_replayed(step, done, failure or outcome, self._state)
         elif check.outcomes is not None:
             check.last_step = step
-            if type(outcome) is int and outcome > EXACT_MASK:
-                check.outcomes[step] = outcome & EXACT_MASK
-                check.outcomes[UNORDERED_KEY + step] = outcome >> EXACT_BITS
-            elif step > 0 or self._user_code.has_time_passed:
+            if step > 0 or self._user_code.has_time_passed:
                 check.outcomes[step] = outcome
         if self._half_changed:  # also after a refusal: if the method has changed something, a replay must repeat that
             self._half_changed = False
@@ -709,11 +706,10 @@ class ObjectApp(SimpleRaftApp):
             context.feature_level = done
             return
         outcome: Outcome = NO_RESULT
-        answer = b""
         try:
             if isinstance(done, bytes):
                 context.begin(index)
-                answer, outcome = self._run_command(done)
+                outcome = self._run_command(done)[1]
             else:
                 context.time = done
                 if index and self._time_passed is not None:
@@ -726,8 +722,7 @@ class ObjectApp(SimpleRaftApp):
                 raise
             outcome = pack_failure(FAILED, _shorten(repr(error)))
         if index:
-            step = index if isinstance(done, bytes) else -index
-            self._check.check_repeated(step, done, first, outcome, answer, self._state)
+            self._check.check_repeated(index if isinstance(done, bytes) else -index, done, first, outcome, self._state)
 
     def _copy_small_state(self) -> bool:
         """Renew the copy of the state ahead of its schedule, so that an undo replays nothing. Returns whether it

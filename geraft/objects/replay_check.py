@@ -6,9 +6,6 @@ commands, and the negated index for time_passed. The record of a batch of entrie
 outcomes  the CRC-32 of the step's answer; NO_RESULT; REFUSAL; or for a failure, the whole answer as bytes
 digests   for some steps, digests of the state after the step (state_digests.py)
 
-The unordered checksum of an answer (result_checksums.py) is in `outcomes` under UNORDERED_KEY + step, where release
-0.4.0 ignores it.
-
 The messages of refusals and failures are not compared, because their wording is no part of the state.
 """
 
@@ -16,6 +13,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from typing import Any
 from zlib import crc32
 
@@ -24,9 +22,10 @@ import msgpack
 from geraft.app import LogTime
 from geraft.common.logs import Logger
 from geraft.errors import ClassEdited
-from geraft.objects.calls import method_names
-from geraft.objects.result_checksums import EXACT_BITS, is_same_result
+from geraft.objects.calls import RESULT, method_names
+from geraft.objects.default_hash import pack_comparably
 from geraft.objects.state_digests import Digests, StateDigests
+from geraft.objects.values import DATACLASS
 from geraft.replicated.background_work import TimeBudget
 
 log = Logger(__name__)
@@ -35,11 +34,21 @@ VARIABLE = "GERAFT_ACCEPT_EDITS"
 NO_RESULT = 0
 """The outcome of a command that returns None, and of time_passed."""
 REFUSAL = -1
-UNORDERED_KEY = 2**63
 DIGEST_SECONDS = 1.0
 """Time that a replay may spend on digests of the state. After that, it mainly compares the newest ones."""
 
 Outcome = int | bytes
+
+
+def outcome_of(answer: bytes, result: Any, before: int = 0) -> int:
+    """Return the outcome of a call that has returned. before: the outcome of the earlier calls of its batch.
+
+    Fields of dataclasses count only if they differ from their defaults, so that a field may be added.
+    """
+    if DATACLASS in answer and answer[0] == RESULT:
+        with suppress(Exception):
+            answer = pack_comparably(result)
+    return crc32(answer, before)
 
 
 class ReplayCheck:
@@ -77,8 +86,6 @@ class ReplayCheck:
         self._recorded_digests: dict[int, Digests] = {}
         for batch in batches:
             outcomes, digests = msgpack.unpackb(batch, strict_map_key=False)
-            for key in [key for key in outcomes if key > UNORDERED_KEY]:
-                outcomes[key - UNORDERED_KEY] |= outcomes.pop(key) << EXACT_BITS
             self.recorded.update(outcomes)
             for step, of_step in digests.items():
                 self.recorded.setdefault(step, NO_RESULT)  # geraft's own time_passed has no recorded outcome
@@ -141,12 +148,12 @@ class ReplayCheck:
             )
         log.warning("a new member may get another state than this node, as no snapshot can be made: %s", reason)
 
-    def check_replayed(self, step: int, done: bytes | LogTime, outcome: Outcome, answer: bytes, state: Any) -> None:
+    def check_replayed(self, step: int, done: bytes | LogTime, outcome: Outcome, state: Any) -> None:
         """Raise ClassEdited if a step has produced something else than before the restart."""
         self.last_step = 0
         if abs(step) <= self._accepted_index:
             return
-        difference = _compare(self.recorded[step], outcome, answer)
+        difference = _compare(self.recorded[step], outcome)
         digests = None if difference else self._recorded_digests.get(step)
         if digests and (step == self._last_digested or self._budget.has_time()):
             with self._budget:
@@ -154,11 +161,9 @@ class ReplayCheck:
         if difference:
             raise self._error(f"{self._describe(step, done)} {difference}")
 
-    def check_repeated(
-        self, step: int, done: bytes | LogTime, first: Outcome, again: Outcome, answer: bytes, state: Any
-    ) -> None:
+    def check_repeated(self, step: int, done: bytes | LogTime, first: Outcome, again: Outcome, state: Any) -> None:
         """Raise ClassEdited if a step has produced something else in the undo of a later step."""
-        difference = _compare(first, again, answer)
+        difference = _compare(first, again)
         if step == self._last_digests[0]:
             difference = difference or self._digests.find_difference(self._last_digests[1], state)
         if difference and abs(step) > self._accepted_index:
@@ -179,7 +184,7 @@ class ReplayCheck:
         return f"{method_names(done) if isinstance(done, bytes) else self._name + '.time_passed'} in entry {abs(step)}"
 
 
-def _compare(first: Outcome, again: Outcome, answer: bytes) -> str:
+def _compare(first: Outcome, again: Outcome) -> str:
     """Describe how the outcome of a replayed step differs from its first outcome; "" if it does not."""
     if first == again or type(first) is type(again) is bytes:
         return ""
@@ -190,6 +195,6 @@ def _compare(first: Outcome, again: Outcome, answer: bytes) -> str:
     elif first == REFUSAL or isinstance(first, bytes):
         now = "succeeds now"
     else:
-        return "" if is_same_result(first, again, answer) else "returns another result than in the first run"
+        return "returns another result than in the first run"
     before = "failed" if isinstance(first, bytes) else "was refused" if first == REFUSAL else "succeeded"
     return f"{now}, but {before} in the first run"

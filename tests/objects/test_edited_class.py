@@ -576,15 +576,20 @@ def test_script_that_never_stops_its_node(machine: Machine, ending: str, last_li
     assert last_line in run_script(machine, source_with(FEE), "print(bank.all())")
 
 
-@pytest.mark.interpreter
-def test_command_that_lists_a_set_starts_after_a_crash(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
-    source = source_with((CLOSE, "self.tags = set(account); return list(self.tags)"))
-    answers = []
-    for seed in ("1", "2"):
-        monkeypatch.setenv("PYTHONHASHSEED", seed)
-        answers.append(run_script(machine, source, "print(*bank.close('abcdefgh'), sep=''); os.kill(os.getpid(), 9)"))
-    assert answers[0] != answers[1]
-    assert sorted(answers[0]) == sorted(answers[1]) == list("abcdefgh")
+def test_remedies_for_a_command_that_lists_a_set(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+    def run(function: str, hash_seed: int, ending: str) -> str:
+        monkeypatch.setenv("PYTHONHASHSEED", str(hash_seed))
+        source = source_with((CLOSE, f"self.tags = set(account); return {function}(self.tags)"))
+        return run_script(machine, source, f"print(*bank.close('abcdefgh'), sep=''); {ending}")
+
+    crash = "os.kill(os.getpid(), 9)"
+    run("list", 1, crash)
+    message = run("list", 2, crash)
+    assert "the order of a set" in message
+    monkeypatch.setenv(VARIABLE, message.rpartition(f"{VARIABLE}=")[2])
+    assert sorted(run("list", 2, "bank.node.stop()")) == list("abcdefgh")
+    monkeypatch.delenv(VARIABLE)
+    assert run("sorted", 1, crash) == run("sorted", 2, crash) == "abcdefgh"
 
 
 def test_remedies_for_a_command_that_reads_the_clock(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
