@@ -38,6 +38,7 @@ DOCUMENTED = (
     "geraft.client",
     "geraft.db",
     "geraft.db.dialect",
+    "geraft.db.uploads",
     "geraft.errors",
     "geraft.feeds",
     "geraft.files",
@@ -76,11 +77,13 @@ DOCUMENTED = (
     "geraft_django.middleware",
     "geraft_django.sessions",
     "geraft_django.signals",
+    "geraft_django.storage",
     "geraft_django.test",
     "geraft_django.urls",
     "geraft_flask",
     "geraft_flask.cache",
     "geraft_flask.rate_limits",
+    "geraft_flask.uploads",
     "geraft_jobs",
     "geraft_jobs.apscheduler",
     "geraft_jobs.celery",
@@ -309,6 +312,7 @@ def facts_of_databases() -> Iterator[str]:
 
     dialect = make_url("geraft://").get_dialect()
     yield f"sqlalchemy geraft://: has the name {dialect.name}"
+    yield f"sqlalchemy sqlite+geraft://: has the name {make_url('sqlite+geraft://').get_dialect().name}"
     yield from (f"sqlalchemy geraft://: takes {name}" for name in PARAMETERS)
     if "transaction_mode" in dialect.connection_characteristics:
         yield "sqlalchemy geraft://: has the execution option transaction_mode"

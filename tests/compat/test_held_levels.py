@@ -38,7 +38,7 @@ from geraft.testing.memory import MemoryCluster
 pytestmark = pytest.mark.slow
 
 HERE = Path(__file__).resolve().parent
-COMMITS = {1: "614f0cd", 2: "72b142d", 3: "f8d2845"}
+COMMITS = {1: "614f0cd", 2: "72b142d", 3: "f8d2845", 4: "2957283"}
 """The commit of the release that introduced each feature level."""
 Export = Callable[..., Path]
 
@@ -56,7 +56,7 @@ LOGS = """
 import pickle, sys
 sys.path.append(sys.argv[1])
 from differential import MACHINES, generated_log
-pickle.dump({name: generated_log(name, 1, 3, 400) for name in MACHINES}, sys.stdout.buffer)
+pickle.dump({name: generated_log(name, 1, int(sys.argv[2]), 400) for name in MACHINES}, sys.stdout.buffer)
 """
 NODE = """
 import sys
@@ -161,10 +161,11 @@ def test_rows_of_released_levels_are_unchanged(export: Export) -> None:
     assert json.loads(json.dumps(FEATURE_LEVELS[: newest + 1])) == released
 
 
-def test_logs_of_0_3_0_have_the_same_answers_hashes_and_states_at_level_3(export: Export) -> None:
+@pytest.mark.parametrize("level", [level for level in COMMITS if level >= 3])
+def test_logs_of_a_release_have_the_same_answers_hashes_and_states(level: int, export: Export) -> None:
     """The release generates a log for each of its state machines, among them SQL and the databases."""
-    source = export(COMMITS[3], "geraft", "tests/differential")
-    logs = pickle.loads(run(source, "-c", LOGS, source / "tests"))
+    source = export(COMMITS[level], "geraft", "tests/differential")
+    logs = pickle.loads(run(source, "-c", LOGS, source / "tests", str(level)))
     assert {"structures", "objects", "sql", "databases"} <= set(logs)
     for name, log in logs.items():
         with Replica(MACHINES[name], log) as replica:

@@ -14,7 +14,7 @@ import pytest
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 ROOT = Path(__file__).resolve().parent.parent.parent
-RELEASES = ("614f0cd", "72b142d", "f8d2845")
+RELEASES = ("614f0cd", "72b142d", "f8d2845", "2957283")
 PLUGINS = ("audit", "django", "flask", "jobs", "otel", "prometheus", "web")
 REWORDED = "test_a_load_balancer_is_told_why_a_node_can_not_be_opened"
 """This test of 614f0cd looks for a path in a public message, which no longer contains paths."""

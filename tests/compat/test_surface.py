@@ -110,6 +110,20 @@ def test_loss_in_databases_or_their_backends_is_noticed(lost: str) -> None:
     assert differences(facts, facts - {lost}) == [lost]
 
 
+@pytest.mark.parametrize(
+    "lost",
+    [
+        "geraft:ContinuousBackup: takes keep_days",
+        "geraft.db.uploads:Uploads.save: takes overwrite",
+        "geraft_django.storage:GeraftStorage: is there",
+        "geraft_flask.uploads:send: is there",
+    ],
+)
+def test_loss_in_uploads_or_continuous_backups_is_noticed(lost: str) -> None:
+    facts = RELEASES["2957283"]
+    assert differences(facts, facts - {lost}) == [lost]
+
+
 def test_a_lost_route_is_noticed() -> None:
     facts = RELEASES["614f0cd"]
     without = {fact for fact in facts if not fact.startswith("http PUT /v1/kv/{key}: ")}

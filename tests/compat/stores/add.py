@@ -40,7 +40,8 @@ def main() -> None:
         source.mkdir()
         files = subprocess.run(["git", "archive", commit], cwd=HERE.parents[2], check=True, capture_output=True)
         subprocess.run(["tar", "-x"], cwd=source, input=files.stdout, check=True)
-        for script in ("stored_data.py", "bank.py"):  # a node stores the path of its class, which must not be ours
+        # A node stores the path of its class, which must not be ours.
+        for script in ("stored_data.py", "bank.py", "till.py"):
             shutil.copy(HERE / script, made)
         path = os.pathsep.join(map(str, [source, *source.glob("plugins/*")]))
         held, failed = {}, []

@@ -18,7 +18,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from datetime import UTC, datetime
 from decimal import Decimal
 from hashlib import sha256
@@ -28,7 +28,7 @@ from typing import Any
 os.environ["GERAFT_PLUGINS_OFF"] = "all"  # stored data must not depend on the installed plugins
 
 from geraft import Config, FileRepository, FileStorage, RaftHost, RaftNode, RocksdbStorage, SqliteStorage, to_raft_app
-from geraft.errors import MembershipPending
+from geraft.errors import GeraftError, MembershipPending
 from geraft.kv import KeyValueApp, decode_pairs, list_pairs, put
 
 Held = dict[str, Any]
@@ -487,7 +487,147 @@ def read_models(directory: Path, held: Held) -> Held:
     return _models(_django_model(directory), *_sqlalchemy_table(directory))
 
 
-PARTS = ("cluster", "groups", "structures", "sql", "objects", "databases", "models")
+# Outcomes of calls that are in no snapshot ----------------------------------------------------------------------------
+
+
+def write_outcomes(directory: Path) -> Held:
+    from till import Till
+
+    import geraft
+
+    till = geraft.open(directory / "n1", Till, id="n1", members={"n1": address(0)})
+    for call, argument in ((till.add, 500), (till.add, -1), (till.split, 0), (till.note, "counted"), (till.add, 20)):
+        with suppress(GeraftError, ZeroDivisionError):
+            call(argument)
+        time.sleep(0.2)  # within a burst of writes, a node does not record the hash of each state
+    return till.content()
+
+
+def read_outcomes(directory: Path, held: Held) -> Held:
+    from till import Till
+
+    import geraft
+
+    with geraft.open(directory / "n1", Till, id="n1", listen=ANY_ADDRESS, timeout_seconds=TIMEOUT_SECONDS) as till:
+        return till.content()
+
+
+# Uploads --------------------------------------------------------------------------------------------------------------
+
+
+def _uploads(files: Any, folder: str = ".") -> Held:
+    """Return the ETag, size, time and digest of each file below the folder."""
+    from geraft.db.uploads import Upload
+
+    folders, names = files.listdir(folder)
+    found: Held = {name: _uploads(files, f"{folder}/{name}") for name in folders}
+    for name in names:
+        file = Upload(files, f"{folder}/{name}")
+        found[name] = [file.id, file.size, file.modified, sha256(file.read()).hexdigest()]
+    return found
+
+
+def write_uploads(directory: Path) -> Held:
+    import geraft
+    from geraft.db.uploads import CHUNK_BYTES, Uploads
+    from geraft.structures import Structures
+
+    store = geraft.open(directory / "n1", Structures, id="n1", members={"n1": address(0)})
+    files = Uploads(store)
+    files.save("pictures/2026/żółć.png", [b"\x00" * CHUNK_BYTES, b"the second chunk"])
+    for name in ("empty", "replaced.txt", "deleted.txt"):
+        files.save(name, [])
+    store.node.take_snapshot()
+    files.save("replaced.txt", [b"after the snapshot"], overwrite=True, mtime=1_700_000_000.5)
+    files.delete("deleted.txt")
+    return _uploads(files)
+
+
+def read_uploads(directory: Path, held: Held) -> Held:
+    import geraft
+    from geraft.db.uploads import Upload, Uploads
+    from geraft.structures import Structures
+
+    with geraft.open(
+        directory / "n1", Structures, id="n1", listen=ANY_ADDRESS, timeout_seconds=TIMEOUT_SECONDS
+    ) as store:
+        files = Uploads(store)
+        assert Upload(files, files.save("new", [b"content"])).read() == b"content"
+        files.delete("new")  # also removes unfinished uploads, and must spare the stored files
+        return _uploads(files)
+
+
+# A continuous backup, plain and encrypted: a full backup, and the later writes in segments ----------------------------
+
+
+def _notes(store: Any) -> Held:
+    import geraft.db
+
+    with closing(geraft.db.connect(store)) as connection:
+        rows = [note for (note,) in connection.execute("select note from notes")]
+    return {"rows": rows, "list": store.list("notes").copy()}
+
+
+def write_continuous_backup(directory: Path, key_file: str = "") -> Held:
+    import geraft.db
+    from geraft import ContinuousBackup
+    from geraft.structures import Structures
+
+    def add(store: Any, note: str) -> None:
+        with closing(geraft.db.connect(store, isolation_level=None)) as connection:
+            connection.execute("create table if not exists notes (note)")
+            connection.execute("insert into notes values (?)", (note,))
+        store.list("notes").append(note)
+
+    def wait_until_saved(node: Any) -> None:
+        index = node.status().last_applied
+        wait_until(lambda: any(feed.index >= index for feed in node.status().feeds))
+
+    with geraft.open(directory / "n1", Structures, id="n1", members={"n1": address(0)}) as store:
+        add(store, "in the full backup")
+    backup = ContinuousBackup(str(directory / "bucket"), key_file)
+    with geraft.open(directory / "n1", Structures, id="n1", backup=backup) as store:
+        wait_until_saved(store.node)
+        add(store, "in a segment")
+        wait_until_saved(store.node)
+        add(store, "before the moment")
+        held = {"moment": datetime.now(UTC).isoformat(), "earlier": _notes(store)}
+        time.sleep(0.05)  # the next entry must have a later time
+        add(store, "after the moment")
+        wait_until_saved(store.node)
+        held["newest"] = _notes(store)
+    shutil.rmtree(directory / "n1")
+    return held
+
+
+def read_continuous_backup(directory: Path, held: Held, *key_option: str) -> Held:
+    import geraft
+    from geraft.structures import Structures
+
+    found = {"moment": held["moment"]}
+    for name, time_option in (("earlier", ["--at", held["moment"]]), ("newest", [])):
+        restored = directory / f"restored {time.time_ns()}"
+        options = ["--id", "n1", "--data-dir", str(restored), "--bootstrap", f"n1={address(9)}"]
+        options += ["--app", "geraft.structures:Structures", *time_option, *key_option]
+        subprocess.run([sys.executable, "-m", "geraft", "restore", str(directory / "bucket"), *options], check=True)
+        with geraft.open(restored, Structures, id="n1", listen=ANY_ADDRESS, timeout_seconds=TIMEOUT_SECONDS) as store:
+            found[name] = _notes(store)
+    return found
+
+
+def write_encrypted_backup(directory: Path) -> Held:
+    (directory / "key").write_text(KEY + "\n")
+    return write_continuous_backup(directory, str(directory / "key"))
+
+
+def read_encrypted_backup(directory: Path, held: Held) -> Held:
+    return read_continuous_backup(directory, held, "--key-file", str(directory / "key"))
+
+
+PARTS = (
+    *("cluster", "groups", "structures", "sql", "objects", "databases", "models"),
+    *("outcomes", "uploads", "continuous_backup", "encrypted_backup"),
+)
 
 
 def main() -> None:
