@@ -8,7 +8,7 @@ import weakref
 from collections.abc import Iterable, Mapping
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Self
+from typing import TYPE_CHECKING, Any, Self
 
 from geraft.app import RaftApp
 from geraft.common.logs import Logger
@@ -17,6 +17,7 @@ from geraft.errors import ConfigError
 from geraft.names import checked_address, checked_dial, checked_member_address
 from geraft.node.plugin_pages import GroupPages
 from geraft.node.raft_node import RaftNode
+from geraft.runtime.startup.lifecycle import Phase
 from geraft.runtime.startup.shared_runtime import SharedRuntime
 from geraft.security.secret import credentials_from
 from geraft.security.tls import Tls
@@ -36,6 +37,34 @@ log = Logger(__name__)
 
 STOPPING_THREADS_MAX = 16
 """Maximum number of nodes that are stopped in parallel. Each node first transfers its leadership."""
+
+
+class _GroupNode(RaftNode):
+    """A node on which the readiness of its host depends from start() until stop(), or beyond that after a failure."""
+
+    def __init__(
+        self, app: RaftApp, storage: RaftStorage, *, shared: SharedRuntime, group: str, **options: Any
+    ) -> None:
+        super().__init__(app, storage, shared=shared, group=group, **options)
+        self._host_runtime = shared
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether an error has ended the node or its start. Stays true after stop()."""
+        return self._runtime.life.cause is not None
+
+    def start(self, timeout_seconds: float = 30.0) -> Self:
+        if self._runtime.life.phase is Phase.NEW:
+            self._host_runtime.expect_group(self._runtime.spec.group)
+        return super().start(timeout_seconds)
+
+    def stop(self, timeout_seconds: float | None = None) -> None:
+        if timeout_seconds is not None:
+            check_timeout(timeout_seconds)
+        # A node that has ended leaves the group alone: either it has failed, or another node may run the group by now.
+        if self._runtime.life.phase in (Phase.NEW, Phase.STARTING, Phase.RUNNING):
+            self._host_runtime.release_group(self._runtime.spec.group)
+        super().stop(timeout_seconds)
 
 
 class RaftHost(ProcessBound):
@@ -68,8 +97,9 @@ class RaftHost(ProcessBound):
 
     The host's timer ticks twice per heartbeat interval of the host's config. Shorter times in the config of a node are
     rounded up to one tick. In a process patched by gevent, the app threads are greenlets. The work of one group runs in
-    order, and never on two threads at a time. The gRPC health service reports on the host, and on each group under the
-    service name geraft.Raft/NAME.
+    order, and never on two threads at a time. The gRPC health service reports the readiness of the host under the
+    service name geraft.Raft, and that of each group under geraft.Raft/NAME. After a node has failed, the host is not
+    ready until a new node of that group is ready, or until forget() removes the group.
 
     A call, a message, or a change of members or settings wakes a quiescent group. Its first lease read then needs a
     round of heartbeats. If a process sends no keep-alive for three quarters of an election timeout, all groups with a
@@ -115,7 +145,7 @@ class RaftHost(ProcessBound):
             raise ConfigError("a host with a secret needs one id for all its nodes: pass it to RaftHost as id")
         self._id = id
         self._lock = native_lock()
-        self._nodes: dict[str, RaftNode] = {}
+        self._nodes: dict[str, _GroupNode] = {}
         self._shared = SharedRuntime(
             listen,
             self.config,
@@ -211,14 +241,15 @@ class RaftHost(ProcessBound):
         group: name of 1 to 100 letters, digits, dots, dashes and underscores, equal on all members. The name is part of
         the identity of the cluster, so groups with equal bootstrap lists are still different clusters.
 
-        The other arguments are those of RaftNode. Raises ConfigError, also if the host already has a node of the group.
+        The other arguments are those of RaftNode. Raises ConfigError, also if the host already has a node of the group,
+        unless that node has failed. A failed node is stopped and replaced, which blocks like forget().
         """
         check_group(group)
         if not group:
             raise ConfigError("group must not be empty")
         if self._id and id != self._id:
             raise ConfigError(f"all nodes of this host have the id {self._id!r}, not {id!r}")
-        node = RaftNode(
+        node = _GroupNode(
             app,
             storage,
             id=id,
@@ -236,7 +267,12 @@ class RaftHost(ProcessBound):
             group=group,
         )
         with self._lock:
-            if group in self._nodes:
+            earlier = self._nodes.get(group)
+        failed = earlier if earlier is not None and earlier.has_failed else None
+        if failed is not None:
+            failed.stop()  # releases its store
+        with self._lock:
+            if self._nodes.get(group) not in (None, failed):
                 raise ConfigError(f"this host already has a node of group {group!r}: call forget({group!r}) first")
             self._nodes[group] = node
         return node
@@ -244,15 +280,16 @@ class RaftHost(ProcessBound):
     def forget(self, group: str) -> None:
         """Stop the group's node, if it runs, and remove it from the host. Keeps its store. No error if there is none.
 
-        Blocks at most Config.stop_timeout_seconds.
+        The readiness of the host no longer depends on the group. Blocks at most Config.stop_timeout_seconds.
         """
         with self._lock:
             node = self._nodes.get(group)
         if node is not None:
             node.stop()
-            with self._lock:
-                if self._nodes.get(group) is node:
-                    del self._nodes[group]
+        with self._lock:
+            if self._nodes.get(group) is node:
+                self._nodes.pop(group, None)
+                self._shared.release_group(group)
 
 
 def _stop(node: RaftNode, waiter: Waiter, deadline: float) -> None:

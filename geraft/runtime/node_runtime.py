@@ -262,6 +262,7 @@ class NodeRuntime:
         )
         parts.readiness.is_meant_to_vote = not spec.learner
         transport.health.probe = lambda: parts.readiness.not_ready_reason
+        transport.health.is_removed = lambda: parts.raft.is_removed
         pulse = WatchedHub(native_ident(), parts.stalled, self._threads, config.acceptable_pause_seconds)
         ticker = self.ticker = Ticker(
             parts.inbox,

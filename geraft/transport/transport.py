@@ -113,11 +113,11 @@ class Transport:
         self._neighbours: FrameRouter | None = None
         self._server: RaftServer | HostedServer | GroupServer
         if multiplexer is not None:
-            self.health = NodeHealth(multiplexer.health, f"{SERVICE}/{services.group}", alone=False)
+            self.health = NodeHealth(multiplexer.health, f"{SERVICE}/{services.group}")
             self._server = multiplexer.group_server(services.group, self.handlers)
             return
         health = HealthService(self._mode, server_limits.health)
-        self.health = NodeHealth(health, SERVICE, alone=True)
+        self.health = NodeHealth(health, SERVICE)
 
         def served() -> list[grpc.GenericRpcHandler]:
             return [self.handlers.generic_handler(), *health.handlers()]

@@ -23,7 +23,7 @@ from geraft.transport.members.multiplexer import Multiplexer
 from geraft.transport.protocol.grpc_mode import mode_for
 from geraft.transport.serving import port
 from geraft.transport.serving.http_server import HttpServer, WsgiApplication
-from geraft.transport.serving.server import SERVICE, HostedHandler, HostedServer, RaftServer
+from geraft.transport.serving.server import HostedHandler, HostedServer, RaftServer
 
 log = Logger(__name__)
 
@@ -94,7 +94,7 @@ class SharedRuntime:
             multiplexer = self._multiplexer = Multiplexer(
                 hub, self.config, self._tls, hosted=self._hosted_handler is not None
             )
-            multiplexer.health.update({f"{SERVICE}/{group}": False for group in groups})
+            multiplexer.health.expect(groups)
             if self._hosted_handler is None:
                 self._server = RaftServer(
                     multiplexer.handlers,
@@ -168,6 +168,16 @@ class SharedRuntime:
     @property
     def address(self) -> str:
         return self._server.address if self._server is not None and self._server.address else self._listen
+
+    def expect_group(self, group: str) -> None:
+        """Make the readiness of the running host depend on the group."""
+        if self.running and self._multiplexer is not None:
+            self._multiplexer.health.expect([group])
+
+    def release_group(self, group: str) -> None:
+        """Make the readiness of the running host independent of the group."""
+        if self.running and self._multiplexer is not None:
+            self._multiplexer.health.release(group)
 
     def report_unhealthy(self) -> None:
         """Make the health service report that the host is not serving. Call this before anything stops."""

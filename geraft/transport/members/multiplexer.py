@@ -42,7 +42,7 @@ from geraft.transport.protocol.rpcs import Context, OpenStreams, accept_stream
 from geraft.transport.protocol.wire import BadMessage
 from geraft.transport.services import Services
 from geraft.transport.serving.authorization import authorizer_for, check_sender
-from geraft.transport.serving.health import HealthService
+from geraft.transport.serving.health import HostHealth
 from geraft.transport.serving.limits import WATCH_SECONDS, ConcurrencySlot, ServerLimits
 from geraft.transport.serving.server import SERVICE, RaftHandlers
 
@@ -495,7 +495,7 @@ class Multiplexer(grpc.GenericRpcHandler):
         self.address = ""
         self._mode = mode_for(hub)
         self.server_limits = ServerLimits(config)
-        self.health = HealthService(self._mode, self.server_limits.health)
+        self.health = HostHealth(self._mode, self.server_limits.health, SERVICE)
         self.groups: dict[str, RaftHandlers] = {}
         self._inner: dict[str, grpc.GenericRpcHandler] = {}
         self._lock = native_lock()

@@ -4,18 +4,18 @@ In an unpatched process each Watch stream and each reflection stream occupies a 
 most WATCHES_MAX callers may watch the health of a node over gRPC.
 
 The health status is also served over HTTP (http_server.py). In a RaftHost, /ready covers all groups and /ready/GROUP
-covers one.
+covers one, like the services geraft.Raft and geraft.Raft/GROUP.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from grpc_health.v1 import health_pb2 as pb
 from grpc_reflection.v1alpha import reflection_pb2
 
-from geraft.threads.native import native_lock
+from geraft.threads.native import native_rlock
 from geraft.transport.protocol.grpc_mode import GrpcMode
 from geraft.transport.protocol.lazy_grpc import grpc
 from geraft.transport.protocol.outboxes import Outbox
@@ -27,6 +27,7 @@ HEALTH_SERVICE = "grpc.health.v1.Health"
 REFLECTION_SERVICE = "grpc.reflection.v1alpha.ServerReflection"
 
 NOT_RUNNING = "the node is starting or stopping"
+GROUP_IS_DOWN = "the node of a group has failed or has not started yet"
 
 WATCHES_MAX = 64
 """Maximum number of concurrent Watch streams."""
@@ -46,7 +47,7 @@ class HealthService:
         """
         self._mode = mode
         self._limit = limit
-        self._lock = native_lock()
+        self._lock = native_rlock()
         self._statuses: dict[str, Any] = {OVERALL: NOT_SERVING}
         self._watches: dict[Outbox, str] = {}
         self._ended = False
@@ -81,10 +82,10 @@ class HealthService:
             return None
         return status == SERVING if probe is None or self._ended else not probe()
 
-    @property
-    def serves_all(self) -> bool:
-        """Whether all services are healthy."""
-        return all(self.serves(service) is not False for service in list(self._statuses))
+    def reason_of(self, service: str) -> str:
+        """Return why the service is not healthy; "" if it is, or if no reason is known."""
+        probe = self.probes.get(service)
+        return probe() if probe is not None else ""
 
     def end(self) -> None:
         """Set all services to NOT_SERVING, and end every Watch stream after that."""
@@ -145,6 +146,74 @@ class HealthService:
                 self._watches.pop(outbox, None)
 
 
+class HostHealth(HealthService):
+    """The HealthService of a RaftHost, with a service for each group and one for the readiness of the host.
+
+    The host is ready if it runs and all expected groups are ready. An expected group without a node is not ready.
+
+    ready_service: the name of the service for the readiness of the host.
+    """
+
+    def __init__(self, mode: GrpcMode, limit: ConcurrencyLimit, ready_service: str) -> None:
+        super().__init__(mode, limit)
+        self._ready_service = ready_service
+        self._expected: set[str] = set()
+        self._removed: set[str] = set()
+        self.probes[ready_service] = self._not_ready_reason
+        self.update({})
+
+    def expect(self, groups: Iterable[str]) -> None:
+        """Make the readiness of the host depend on these groups."""
+        services = [f"{self._ready_service}/{group}" for group in groups]
+        with self._lock:
+            self._expected.update(services)
+            self.update({service: False for service in services if service not in self.probes})
+
+    def release(self, group: str) -> None:
+        """Make the readiness of the host independent of the group. The group's service ends with its node."""
+        service = f"{self._ready_service}/{group}"
+        with self._lock:
+            self._expected.discard(service)
+            self.update({} if service in self.probes else {service: None})
+
+    def update_group(self, service: str, *, is_ready: bool, is_removed: bool) -> None:
+        """Set the health of a group's node. The host does not wait for a node that was removed from its cluster."""
+        with self._lock:
+            if is_removed:
+                self._removed.add(service)
+            else:
+                self._removed.discard(service)
+            self.update({service: is_ready})
+
+    def detach(self, service: str) -> None:
+        """Remove the probe of a node that has ended, and its service unless the group is still expected."""
+        with self._lock:
+            self._removed.discard(service)
+            self.update({service: False if service in self._expected else None})
+            self.probes.pop(service, None)
+
+    def update(self, changes: Mapping[str, bool | None]) -> None:
+        with self._lock:
+            super().update(changes)
+            is_ready = all(self._statuses.get(service) == SERVING for service in self._required_services())
+            super().update({self._ready_service: is_ready})
+
+    def reason_of(self, service: str) -> str:
+        if service in self._expected and service not in self.probes:
+            return GROUP_IS_DOWN
+        return super().reason_of(service)
+
+    def _required_services(self) -> list[str]:
+        with self._lock:
+            return [OVERALL, *(self._expected - self._removed)]
+
+    def _not_ready_reason(self) -> str:
+        for service in self._required_services():
+            if self.serves(service) is False:
+                return self.reason_of(service) or NOT_RUNNING
+        return ""
+
+
 class NodeHealth:
     """Health of one node within the HealthService of its server. Safe in any thread.
 
@@ -152,14 +221,15 @@ class NodeHealth:
     also sets the health of the whole server.
     """
 
-    def __init__(self, health: HealthService, service: str, *, alone: bool) -> None:
+    def __init__(self, health: HealthService, service: str) -> None:
         self._health = health
         self._service = service
-        self._alone = alone
         self._running = False
         self._not_ready_reason = "no leader is known"
         self.probe: Callable[[], str] = lambda: self._not_ready_reason
         """Returns the present reason why writes can't succeed, in any thread; by default the one that was set last."""
+        self.is_removed: Callable[[], bool] = lambda: False
+        """Returns whether the node was removed from its cluster, in any thread."""
         health.probes[service] = lambda: self.probe() if self._running else NOT_RUNNING
         self._update()
 
@@ -174,17 +244,18 @@ class NodeHealth:
         self._update()
 
     def end(self) -> None:
-        """Remove the node's service from the HealthService. If the node is its only user, end the whole
-        HealthService instead."""
-        if self._alone:
-            self._health.end()
+        """Detach the node from the health of its host. Without a host, end the whole HealthService."""
+        if isinstance(self._health, HostHealth):
+            self._health.detach(self._service)
         else:
-            self._health.update({self._service: None})
-            self._health.probes.pop(self._service, None)
+            self._health.end()
 
     def _update(self) -> None:
-        overall = {OVERALL: self._running} if self._alone else {}
-        self._health.update({**overall, self._service: self._running and not self._not_ready_reason})
+        is_ready = self._running and not self._not_ready_reason
+        if isinstance(self._health, HostHealth):
+            self._health.update_group(self._service, is_ready=is_ready, is_removed=self.is_removed())
+        else:
+            self._health.update({OVERALL: self._running, self._service: is_ready})
 
 
 class ReflectionService:

@@ -306,17 +306,14 @@ class HttpServer:
         """Result of a health or readiness check; None for any other path."""
         if path == "/health":
             return self._health.serves(OVERALL)
-        if path == READY:
-            return self._health.serves_all
-        if path.startswith(READY + "/"):
+        if path == READY or path.startswith(READY + "/"):
             return self._health.serves(f"geraft.Raft{path.removeprefix(READY)}")
         return None
 
     def why_not(self, path: str) -> str:
         """Return the response body for a failed check: "no", followed by the reason if a node is not ready."""
-        service = f"geraft.Raft{path.removeprefix(READY)}"
-        reasons = [probe() for name, probe in list(self._health.probes.items()) if path == READY or name == service]
-        return next((f"no: {reason}" for reason in reasons if reason), "no")
+        reason = self._health.reason_of(f"geraft.Raft{path.removeprefix(READY)}")
+        return f"no: {reason}" if reason else "no"
 
 
 class _HttpConnection:
