@@ -116,8 +116,8 @@ class OpenedNode(NodeMethods):
     store to the file *.identity beside the log at each start.
 
     Signals in an attached process have the OpenedNode as their sender, and one thread calls all receivers. The first
-    signals describe the present role, leader and members. An exception of the app arrives as a GeraftError with the
-    same text.
+    signals repeat the node's last change of role, leader and members, if there was one since its start. An exception of
+    the app arrives as a GeraftError with the same text.
     """
 
     def __init__(
