@@ -39,6 +39,7 @@ from geraft.testing.storage_values import (
 )
 
 UNLIMITED = 2**62
+COPIED_BYTES_MAX = 256 * 2**20
 IDENTITY = Identity("cluster", "n1", "store-1")
 MEMBERS = initial_configuration({"n1": "127.0.0.1:7001", "n2": "127.0.0.1:7002"})
 
@@ -221,6 +222,49 @@ class StorageSuite:
         storage, state = self.reopen(storage, tmp_path)
         assert state.ballot == Ballot(2**63 - 1, "n2", 0.1)
         storage.close()
+
+    def test_a_ballot_changes_within_its_term(self, storage: RaftStorage, tmp_path: Path) -> None:
+        for ballot in (Ballot(2), Ballot(2, "n2"), Ballot(2, "n2", 1.5)):
+            storage.write(ballot, [])
+            storage, state = self.reopen(storage, tmp_path)
+            assert state.ballot == ballot
+        storage.close()
+
+    def test_indexes_exceed_32_bits(self, storage: RaftStorage, tmp_path: Path) -> None:
+        first = 2**32 - 2
+        batches = [commands(1, index, index) for index in range(first, first + 5)]
+        storage.reset(snapshot_of(1, first - 1))
+        storage.write(Ballot(1), batches)
+        storage, state = self.reopen(storage, tmp_path)
+        assert state.last_entry == EntryId(1, first + 4)
+        assert entries_of(storage.read(first, first + 4, UNLIMITED)) == entries_of(batches)
+        storage.close()
+
+    def test_a_write_is_in_the_files_before_the_store_is_closed(self, tmp_path: Path) -> None:
+        """A copy of the files of an open store is what a killed process leaves."""
+        if not self.persistent:
+            return
+        ballot, batches = Ballot(2, "n2"), [commands(2, 1, 3)]
+
+        def has_the_write(directory: Path) -> bool:
+            with closing(self.make_storage(directory)) as copy:
+                return copy.open().ballot == ballot and entries_of(copy.read(1, 3, UNLIMITED)) == entries_of(batches)
+
+        original = tmp_path / "original"
+        original.mkdir()
+        with closing(self.make_storage(original)) as storage:
+            storage.open()
+            storage.write(ballot, batches)
+            if sum(path.stat().st_size for path in original.rglob("*")) > COPIED_BYTES_MAX:
+                pytest.skip("the store's files are too large to be copied")
+            shutil.copytree(original, tmp_path / "killed")
+        shutil.copytree(original, tmp_path / "closed")
+        if not has_the_write(tmp_path / "closed"):
+            pytest.skip("the store does not keep its data in the directory")
+        try:
+            assert has_the_write(tmp_path / "killed"), "a killed process loses a write that has returned"
+        except StorageLocked:
+            pytest.skip("the store's lock was copied with its files")
 
     def test_a_ballot_and_batches_go_together(self, storage: RaftStorage, tmp_path: Path) -> None:
         storage.write(Ballot(1), [commands(1, 1, 2), commands(2, 3, 3), commands(2, 4, 9)])

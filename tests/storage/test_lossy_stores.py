@@ -160,6 +160,48 @@ def test_suite_fails_a_store_that_loses_one_field(store: type[Lossy], kind: Any,
     assert [".".join(name for _, name in path) for path in passed] == []
 
 
+class IgnoresVote(MemoryStorage):
+    def write(self, ballot: Ballot | None, batches: Any) -> None:
+        super().write(ballot if ballot and ballot.term != self.state.ballot.term else None, batches)
+
+
+class CutsIndexes(MemoryStorage):
+    def read(self, first_index: int, last_index: int, bytes_max: int) -> list[EntryBatch]:
+        return super().read(first_index % 2**32, last_index % 2**32, bytes_max)
+
+
+@pytest.mark.parametrize(
+    ("kind", "test"),
+    [(IgnoresVote, "test_a_ballot_changes_within_its_term"), (CutsIndexes, "test_indexes_exceed_32_bits")],
+)
+def test_suite_fails_a_store_that_loses_some_values(kind: type[MemoryStorage], test: str, tmp_path: Path) -> None:
+    suite, storage = StorageSuite(), kind()
+    suite.persistent = False
+    storage.open()
+    with pytest.raises(AssertionError):
+        getattr(suite, test)(storage, tmp_path)
+
+
+def test_suite_fails_a_store_that_writes_only_when_it_is_closed(tmp_path: Path) -> None:
+    class Late(geraft.storage.FileStorage):
+        pending: Any = None
+
+        def write(self, *arguments: Any) -> None:
+            self.pending = arguments
+
+        def close(self) -> None:
+            if self.pending:
+                super().write(*self.pending)
+            super().close()
+
+    class Suite(StorageSuite):
+        def make_storage(self, directory: Path) -> Late:
+            return Late(directory / "log")
+
+    with pytest.raises(AssertionError, match="a killed process loses"):
+        Suite().test_a_write_is_in_the_files_before_the_store_is_closed(tmp_path)
+
+
 def test_failure_names_the_lost_field() -> None:
     failure = failure_of(lambda: LosesAtClose(((EntryBatch, "configuration"), (Configuration, "birth"))))
     assert "after reopening, entries[0].configuration.birth is None instead of" in str(failure)
