@@ -40,7 +40,7 @@ STOPPING_THREADS_MAX = 16
 
 
 class _GroupNode(RaftNode):
-    """A node on which the readiness of its host depends from start() until stop(), or beyond that after a failure."""
+    """A node that reports its start and an intended stop to its host, whose readiness depends on it."""
 
     def __init__(
         self, app: RaftApp, storage: RaftStorage, *, shared: SharedRuntime, group: str, **options: Any
@@ -98,8 +98,8 @@ class RaftHost(ProcessBound):
     The host's timer ticks twice per heartbeat interval of the host's config. Shorter times in the config of a node are
     rounded up to one tick. In a process patched by gevent, the app threads are greenlets. The work of one group runs in
     order, and never on two threads at a time. The gRPC health service reports the readiness of the host under the
-    service name geraft.Raft, and that of each group under geraft.Raft/NAME. After a node has failed, the host is not
-    ready until a new node of that group is ready, or until forget() removes the group.
+    service name geraft.Raft, and that of each group under geraft.Raft/NAME. After the node of a declared group has
+    failed, the host is not ready until a new node of that group is ready, or until forget() removes the group.
 
     A call, a message, or a change of members or settings wakes a quiescent group. Its first lease read then needs a
     round of heartbeats. If a process sends no keep-alive for three quarters of an election timeout, all groups with a

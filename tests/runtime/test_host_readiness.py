@@ -81,12 +81,12 @@ class Host:
         return self.get(f"/ready{suffix}")[0], checked, watched
 
 
-@pytest.fixture(params=[("ann", "bob"), ()], ids=["declared", "undeclared"])
+@pytest.fixture
 def host(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Host]:
     """A host in which the group ann is ready, and the group bob has no node yet."""
     (address,) = free_addresses(1)
     with (
-        RaftHost(address, config=PATIENT).start(groups=request.param) as running,
+        RaftHost(address, config=PATIENT).start(groups=getattr(request, "param", ("ann", "bob"))) as running,
         grpc.insecure_channel(address) as channel,
     ):
         made = Host(running, channel, tmp_path)
@@ -94,7 +94,15 @@ def host(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Host]:
         yield made
 
 
-declared = pytest.mark.parametrize("host", [("ann", "bob")], ids=["declared"], indirect=True)
+@pytest.mark.parametrize("host", [()], indirect=True)
+def test_undeclared_group_counts_only_while_its_node_runs(host: Host) -> None:
+    host.start("bob")
+    host.fail("bob")
+    assert (host.readiness(), host.readiness("bob")) == (READY, UNKNOWN)
+    (absent,) = free_addresses(1)
+    with host.node("cem", bootstrap={"n1": host.host.address, "n2": absent}):
+        assert host.readiness() == NOT_READY
+    assert host.readiness() == READY
 
 
 def test_failed_group_keeps_the_host_unready_until_its_new_node_is_ready(host: Host) -> None:
@@ -125,7 +133,6 @@ def test_failed_start_keeps_the_host_unready(step: str, host: Host, monkeypatch:
     assert host.readiness() == READY
 
 
-@declared
 def test_failed_group_counts_after_its_stop_until_it_is_forgotten(host: Host) -> None:
     with host.start("bob"):
         host.fail("bob")
@@ -134,14 +141,12 @@ def test_failed_group_counts_after_its_stop_until_it_is_forgotten(host: Host) ->
     assert (host.readiness(), host.readiness("bob")) == (READY, UNKNOWN)
 
 
-@declared
 def test_declared_group_without_a_node_can_be_forgotten(host: Host) -> None:
     assert host.readiness() == NOT_READY
     host.host.forget("bob")
     assert (host.readiness(), host.readiness("bob")) == (READY, UNKNOWN)
 
 
-@declared
 @pytest.mark.parametrize("is_started", [False, True])
 def test_stopped_group_does_not_count(is_started: bool, host: Host) -> None:
     node = host.start("bob") if is_started else host.node("bob")
@@ -172,7 +177,6 @@ def test_starting_group_counts_until_it_is_stopped(host: Host, monkeypatch: pyte
     assert (host.readiness(), host.readiness("bob")) == (READY, UNKNOWN)
 
 
-@declared
 def test_repeated_stop_of_an_earlier_node_does_not_hide_a_failure(host: Host) -> None:
     earlier = host.start("bob")
     host.host.forget("bob")
@@ -182,7 +186,6 @@ def test_repeated_stop_of_an_earlier_node_does_not_hide_a_failure(host: Host) ->
     assert host.readiness() == NOT_READY
 
 
-@declared
 def test_watch_reports_each_change_of_the_host(host: Host) -> None:
     watch = host.health.Watch(health_pb2.HealthCheckRequest(service="geraft.Raft"), timeout=60)
     assert status_name(next(watch).status) == "NOT_SERVING"
@@ -193,7 +196,6 @@ def test_watch_reports_each_change_of_the_host(host: Host) -> None:
     assert [status_name(answer.status) for answer in watch] == ["NOT_SERVING"]
 
 
-@declared
 @pytest.mark.slow
 def test_node_that_was_removed_from_its_cluster_does_not_count(host: Host) -> None:
     (address,) = free_addresses(1)

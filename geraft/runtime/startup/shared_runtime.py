@@ -94,7 +94,7 @@ class SharedRuntime:
             multiplexer = self._multiplexer = Multiplexer(
                 hub, self.config, self._tls, hosted=self._hosted_handler is not None
             )
-            multiplexer.health.expect(groups)
+            multiplexer.health.declare(groups)
             if self._hosted_handler is None:
                 self._server = RaftServer(
                     multiplexer.handlers,
@@ -170,7 +170,7 @@ class SharedRuntime:
         return self._server.address if self._server is not None and self._server.address else self._listen
 
     def expect_group(self, group: str) -> None:
-        """Make the readiness of the running host depend on the group."""
+        """Make the readiness of the running host depend on the group, if it was declared."""
         if self.running and self._multiplexer is not None:
             self._multiplexer.health.expect([group])
 

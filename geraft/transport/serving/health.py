@@ -149,7 +149,8 @@ class HealthService:
 class HostHealth(HealthService):
     """The HealthService of a RaftHost, with a service for each group and one for the readiness of the host.
 
-    The host is ready if it runs and all expected groups are ready. An expected group without a node is not ready.
+    The host is ready if it runs and all expected groups are ready. A declared group stays expected after its node
+    has failed, and is not ready then. Any other group is expected only while it has a node.
 
     ready_service: the name of the service for the readiness of the host.
     """
@@ -157,14 +158,21 @@ class HostHealth(HealthService):
     def __init__(self, mode: GrpcMode, limit: ConcurrencyLimit, ready_service: str) -> None:
         super().__init__(mode, limit)
         self._ready_service = ready_service
+        self._declared: set[str] = set()
         self._expected: set[str] = set()
         self._removed: set[str] = set()
         self.probes[ready_service] = self._not_ready_reason
         self.update({})
 
+    def declare(self, groups: Iterable[str]) -> None:
+        """Make the readiness of the host depend on these groups, also while they have no node."""
+        names = list(groups)
+        self._declared = {f"{self._ready_service}/{group}" for group in names}
+        self.expect(names)
+
     def expect(self, groups: Iterable[str]) -> None:
-        """Make the readiness of the host depend on these groups."""
-        services = [f"{self._ready_service}/{group}" for group in groups]
+        """Make the readiness of the host depend again on those of the groups that were declared."""
+        services = self._declared.intersection(f"{self._ready_service}/{group}" for group in groups)
         with self._lock:
             self._expected.update(services)
             self.update({service: False for service in services if service not in self.probes})
@@ -179,6 +187,10 @@ class HostHealth(HealthService):
     def update_group(self, service: str, *, is_ready: bool, is_removed: bool) -> None:
         """Set the health of a group's node. The host does not wait for a node that was removed from its cluster."""
         with self._lock:
+            if service not in self.probes:
+                return  # the node has ended
+            if service not in self._statuses:  # a new node of an undeclared group
+                self._expected.add(service)
             if is_removed:
                 self._removed.add(service)
             else:
@@ -189,6 +201,8 @@ class HostHealth(HealthService):
         """Remove the probe of a node that has ended, and its service unless the group is still expected."""
         with self._lock:
             self._removed.discard(service)
+            if service not in self._declared:
+                self._expected.discard(service)
             self.update({service: False if service in self._expected else None})
             self.probes.pop(service, None)
 
