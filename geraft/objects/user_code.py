@@ -50,7 +50,10 @@ class UserCode:
             f"the {'class attribute' if variable.is_of_class else 'global variable'} {variable.label}"
             for variable in self.outer.changed
         )
-        return f"commands change {names}, which no snapshot contains: keep all state in attributes that __init__ sets"
+        return (
+            f"commands change {names}, which no snapshot contains: keep all state in attributes that __init__ sets."
+            " Until then a stop makes no snapshot, so run `geraft snapshot` before you edit a command"
+        )
 
     def report_variables(self) -> None:
         self._warn_once(self.describe_variables())
