@@ -1,4 +1,4 @@
-"""Handling of forks: a child closes its parent's sockets, and loads its own copy of gRPC.
+"""Handling of forks: a child closes its parent's sockets, unlocks SQLite, and loads its own copy of gRPC.
 
 A fork copies only the calling thread. Locks that gRPC's other threads held stay locked in the child, and calls abort or
 hang. gRPC's own fork handlers (GRPC_ENABLE_FORK_SUPPORT=1) give up when the process is busy, delay its heartbeats for
@@ -17,6 +17,7 @@ import os
 import sys
 import weakref
 from collections.abc import Iterable
+from contextlib import suppress
 from importlib.machinery import ExtensionFileLoader
 from importlib.util import module_from_spec, spec_from_file_location
 from stat import S_ISSOCK
@@ -150,11 +151,33 @@ def _is_own_listener(address: str, port: int) -> bool:
     )
 
 
+SQLITE_MUTEXES = {"SQLITE_MUTEX_STATIC_MEM": 3, "SQLITE_MUTEX_STATIC_PRNG": 5, "SQLITE_MUTEX_STATIC_PMEM": 7}
+"""Global mutexes of SQLite that protect only statistics and random numbers, where a half-done change does no harm."""
+
+
+def _unlock_sqlite() -> None:
+    """In a forked child: unlock the SQLITE_MUTEXES, which a thread of the parent's node may have held at the fork.
+
+    Each allocation of SQLite takes one of them, so the child would hang when it opens or closes any connection.
+    """
+    module = sys.modules.get("_sqlite3")
+    if module is None or sys.platform != "linux":
+        return
+    with suppress(OSError, AttributeError):  # a Python that hides the functions of its SQLite
+        library = ctypes.CDLL(getattr(module, "__file__", None))
+        library.sqlite3_mutex_alloc.restype = ctypes.c_void_p
+        for number in SQLITE_MUTEXES.values():
+            mutex = ctypes.c_void_p(library.sqlite3_mutex_alloc(number))
+            library.sqlite3_mutex_try(mutex)  # only a locked mutex may be unlocked
+            library.sqlite3_mutex_leave(mutex)
+
+
 def _after_fork() -> None:
     global _lock
     _lock = _new_lock()  # the thread that held it does not exist here
     if _listeners or _private_descriptors:
         _close_connections_of_parent()
+    _unlock_sqlite()
     _keep_grpc_objects()
     if _used_by:
         _skip_exit_handlers_of_grpc()

@@ -48,6 +48,34 @@ def test_only_the_parent_deletes_the_temporary_files_of_its_apps(tmp_path: Path)
     assert list(tmp_path.iterdir()) == []
 
 
+BUSY_SQLITE = """
+import os, signal, sqlite3, threading, time
+from geraft import RaftNode
+
+def allocate():
+    sqlite3.connect(":memory:").execute(
+        "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT max(hex(randomblob(2000))) FROM n"
+    )
+
+threading.Thread(target=allocate, daemon=True).start()
+time.sleep(0.2)
+for _ in range(30):
+    if os.fork() == 0:
+        signal.alarm(20)
+        sqlite3.connect(":memory:").execute("SELECT random()")
+        os._exit(0)
+    if os.wait()[1]:
+        print("a child hangs", flush=True)
+        break
+os._exit(0)
+"""
+
+
+@pytest.mark.linux
+def test_child_can_use_sqlite_although_a_thread_was_inside_it_at_the_fork() -> None:
+    assert run("-c", BUSY_SQLITE) == ""
+
+
 FORK_DURING_START_AND_STOP = """
 import geraft.testing.patched
 import os, time, gevent, geraft
