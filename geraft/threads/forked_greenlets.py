@@ -65,16 +65,17 @@ def call_in_this_process(run: Callable[..., T], *args: Any) -> T:
         _bound.pop(current, None)
 
 
-def bound_to_process(run: Callable[P, T]) -> Callable[P, T | None]:
+def bound_to_process(run: Callable[P, T]) -> Callable[P, T]:
     """Wrap the main function of a new greenlet, so that it neither begins nor continues in a forked child.
 
     Each greenlet that geraft starts outside its own hubs needs such a function.
     """
     generation = fork_generation()
 
-    def main(*args: P.args, **options: P.kwargs) -> T | None:
+    def main(*args: P.args, **options: P.kwargs) -> T:
         if generation != fork_generation():
-            return None
+            never_free(getcurrent())
+            _suspend_for_ever(gevent.get_hub())  # a return would call the links of the greenlet
         return call_in_this_process(partial(run, *args, **options))
 
     return main
@@ -85,8 +86,14 @@ def _bind_descendant(spawned: Any) -> None:
 
     For example, `subprocess.run` reads the output in a greenlet, whose copy would take that output from the parent.
     """
-    if getcurrent() in _bound:
+    current = getcurrent()
+    if current in _bound and getattr(current, "_geraft_binds_descendants", True):
         spawned._run = bound_to_process(spawned._run)
+
+
+def leave_descendants_unbound() -> None:
+    """Let the greenlets and threads that the calling greenlet starts continue in a forked child."""
+    vars(getcurrent())["_geraft_binds_descendants"] = False
 
 
 def daemon_thread(run: Callable[..., None], *args: Any, name: str) -> threading.Thread:
@@ -143,9 +150,8 @@ def _is_idle_pool_thread(frame: FrameType) -> bool:
     return tasks is not None and bool(tasks.empty())
 
 
-def _suspend_for_ever(forking: greenlet) -> NoReturn:
-    """Return to the forking greenlet, and ignore all later switches and exceptions, such as a gevent.Timeout."""
-    following = forking
+def _suspend_for_ever(following: greenlet) -> NoReturn:
+    """Switch to the greenlet, and ignore all later switches and exceptions, such as a gevent.Timeout."""
     while True:
         with suppress(BaseException):
             greenlet.switch(following)

@@ -30,7 +30,7 @@ from gevent import monkey
 
 from geraft.common.logs import Logger, PendingRecord
 from geraft.errors import NodeStopped
-from geraft.threads.forked_greenlets import bound_to_process
+from geraft.threads.forked_greenlets import bound_to_process, leave_descendants_unbound
 from geraft.threads.native import existing_hub, monotonic, native_lock, own_thread_name, start_native_thread
 from geraft.threads.user_hub import known_user_hub, own_greenlet_name
 
@@ -100,12 +100,16 @@ class LogQueue:
             return
         self._progress_at = monotonic()
         if (callbacks := known_user_hub()) is not None:
-            callbacks.post(gevent.spawn_raw, bound_to_process(self._write_all))
+            callbacks.post(gevent.spawn_raw, bound_to_process(self._write_in_user_hub))
             return
         try:
             start_native_thread(self._write_all, name="geraft logging")
         except NodeStopped:
             self._writing.release()  # the next record or flush tries again
+
+    def _write_in_user_hub(self) -> None:
+        leave_descendants_unbound()  # a thread that a handler starts at its first record serves the whole program
+        self._write_all()
 
     def _write_all(self) -> None:
         try:

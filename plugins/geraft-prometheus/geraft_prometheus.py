@@ -7,6 +7,7 @@ share a node, the one that runs it serves them.
 from __future__ import annotations
 
 import math
+import os
 import threading
 import time
 import weakref
@@ -345,6 +346,10 @@ class MetricsPort:
     def __init__(self, port: int, address: str) -> None:
         self._port = port
         self._address = address
+        self._reset()
+        os.register_at_fork(after_in_child=self._reset)
+
+    def _reset(self) -> None:
         self._lock = threading.Lock()
         self._nodes: set[RaftNode] = set()
         self._server: Any = None

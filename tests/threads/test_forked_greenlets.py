@@ -176,6 +176,52 @@ def test_rule_32_child_runs_only_new_greenlets_and_those_of_the_user() -> None:
     ]
 
 
+LOG_HANDLER_AND_LINK = """
+import logging
+from geraft.common.logs import Logger
+
+event, begun = threading.Event(), []
+
+def ship():
+    begun.append(1)
+    event.wait()
+    report("shipper")
+
+class Shipper(logging.Handler):
+    def emit(self, record):
+        gevent.spawn(ship)
+
+def fork():
+    child = os.fork()
+    event.set()
+    wait_for(lambda: reports)
+    time.sleep(0.1)
+    if child == 0:
+        os._exit(0)
+    wait_for_child(child)
+
+def receiver():
+    Logger("geraft.test").warning("the first record")
+    wait_for(lambda: begun)
+    gevent.spawn(int).link(lambda _: report("link"))
+    fork()
+    report("receiver")
+
+logging.getLogger().addHandler(Shipper())
+backend.start(receiver, name="dispatcher")
+wait_for(lambda: "receiver" in reports)
+"""
+
+
+def test_child_runs_the_thread_of_a_log_handler_but_no_link_of_an_unstarted_greenlet() -> None:
+    assert run(LOG_HANDLER_AND_LINK) == [
+        "link in the parent",
+        "receiver in the parent",
+        "shipper in the child",
+        "shipper in the parent",
+    ]
+
+
 FORK_IN_A_RECEIVER = """
 def traced():
     pass

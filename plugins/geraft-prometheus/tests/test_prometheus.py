@@ -295,14 +295,18 @@ port.connect()
 geraft.signals.node_started.send("n1")
 wait_until("the port is open", is_open)
 ours, theirs = socket.socketpair()
-if os.fork() == 0:
+if (child := os.fork()) == 0:
     ours.close()
     theirs.send(b".")
     theirs.recv(1)
+    geraft.signals.node_started.send("n2")
+    wait_until("the child serves its own node", is_open)
     os._exit(0)
 ours.recv(1)
 geraft.signals.node_stopped.send("n1")
 print(is_open())
+ours.close()
+assert os.waitpid(child, 0)[1] == 0
 """
 
 
