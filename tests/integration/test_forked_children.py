@@ -58,7 +58,7 @@ def allocate():
     )
 
 threading.Thread(target=allocate, daemon=True).start()
-time.sleep(0.2)
+time.sleep(0.2)  # lets the thread enter its endless statement
 for _ in range(30):
     if os.fork() == 0:
         signal.alarm(20)
@@ -90,7 +90,7 @@ for transition in (node.start, node.stop):
     child = os.fork()
     if child == 0:
         caller.kill(block=False)  # would run the cleanup of the node
-        time.sleep(0.3)
+        time.sleep(0.3)  # gives the inherited greenlet the chance to run
         os._exit(caller.ready() or node._runtime.life.cause is not None)
     print(os.waitpid(child, 0)[1])
     caller.get()

@@ -29,7 +29,7 @@ def report(name):
 
 def wait_for(condition):
     while not condition():
-        time.sleep(0.001)
+        time.sleep(0.001)  # lets the other greenlets run
 
 def wait_for_child(child):
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
@@ -94,17 +94,17 @@ def end_waits():
 for name in waits:
     backend.start(lambda name=name: wait(name), name=name)
 wait_for(lambda: len(begun) == len(waits))
-time.sleep(0.1)
+time.sleep(0.1)  # lets subprocess.run start its readers
 child = os.fork()
 if child == 0:
     end_waits()
     for sender in senders:
         sender.send(b"xx")  # the sockets stay readable
-    time.sleep(0.2)
+    time.sleep(0.2)  # gives inherited greenlets the chance to run
     gc.collect()
     loop = gevent.get_hub().loop
     before = loop.iteration
-    time.sleep(0.2)
+    time.sleep(0.2)  # an idle hub needs only a few iterations for this
     assert loop.iteration - before < 20, "a watcher keeps the hub busy"
     sys.exit()
 wait_for_child(child)
@@ -155,7 +155,7 @@ if child == 0:
     backend.start(lambda: wait("new"), name="new")
     wait_for(lambda: "new" in reports)
     pool.submit(report, "shared pool").result(30)
-    time.sleep(0.1)
+    time.sleep(0.1)  # gives inherited greenlets the chance to run
     os._exit(0)  # `threading` prints a KeyError when an inherited thread ends, also without geraft
 wait_for_child(child)
 wait_for(lambda: len(reports) == 6)
@@ -195,7 +195,7 @@ def fork():
     child = os.fork()
     event.set()
     wait_for(lambda: reports)
-    time.sleep(0.1)
+    time.sleep(0.1)  # gives inherited greenlets the chance to run
     if child == 0:
         os._exit(0)
     wait_for_child(child)
@@ -234,7 +234,7 @@ def receiver():
     sys.settrace(tracer)
     child = os.fork()
     if child == 0:
-        time.sleep(0.01)
+        time.sleep(0.01)  # a parked greenlet would not return from this wait
         traced()
         os._exit(0)
     wait_for_child(child)

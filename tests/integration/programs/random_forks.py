@@ -30,7 +30,7 @@ def step(name):
         file.write(f"{name} {os.getpid()} ")  # stays in the buffer during the fork
         running[name] += 1
         try:
-            time.sleep(chance.uniform(0.001, 0.005))
+            time.sleep(chance.uniform(0.001, 0.005))  # lets the main greenlet fork within the step
             yield
         finally:
             running[name] -= 1
@@ -103,13 +103,13 @@ callers = [gevent.spawn(write), gevent.spawn(back_up)]
 for name in STEPS * int(sys.argv[3]):
     while not running[name]:
         assert not any(caller.ready() for caller in callers)
-        time.sleep(0.0005)
+        time.sleep(0.0005)  # polls more often than the shortest step lasts
     if chance.random() < 0.5:
-        time.sleep(chance.uniform(0, 0.01))
+        time.sleep(chance.uniform(0, 0.01))  # so that some forks fall between the steps
     children.append(os.fork())
     if not children[-1]:
         gevent.killall(callers, block=False)
-        time.sleep(0.3)
+        time.sleep(0.3)  # gives inherited greenlets the chance to run
         sys.exit()  # with exit handlers and finalizers, like a worker of gunicorn
 assert [os.waitpid(child, 0)[1] for child in children] == [0] * len(children)
 is_busy = False
