@@ -15,7 +15,9 @@ class WebRequest:
     """How one web request has used the databases so far. Tasks and threads that have a copy of the request's context
     share this object."""
 
-    def __init__(self, *, is_block: bool = False) -> None:
+    def __init__(self, description: str = "", *, is_block: bool = False) -> None:
+        self.description = description
+        """The method and the path without the query string, or "". The visitor chooses both: escape it for logs."""
         self.asked: set[object] = set()
         """The databases for whose newest version the request has asked."""
         self.commits: set[bytes] = set()
@@ -35,6 +37,12 @@ def present_request() -> WebRequest:
     return WebRequest() if request is None or request.has_ended else request
 
 
+def is_in_request() -> bool:
+    """Return whether the current context handles a web request."""
+    request = _request.get()
+    return request is not None and not request.has_ended
+
+
 def begin_request() -> None:
     """Begin a request in this thread, greenlet or task. The plugins for Django and Flask do that themselves.
 
@@ -50,12 +58,14 @@ def end_request() -> None:
 
 
 @contextmanager
-def request_block() -> Iterator[None]:
+def request_block(description: str = "") -> Iterator[None]:
     """Run the `with` block as one web request.
 
     If another request is already active, both share the record of committed transactions (`WebRequest.commits`).
+
+    description: the method and the path, such as "POST /orders/". The block reads it from present_request().
     """
-    outer, request = _request.get(), WebRequest(is_block=True)
+    outer, request = _request.get(), WebRequest(description, is_block=True)
     request.commits = present_request().commits
     try:
         _request.set(request)

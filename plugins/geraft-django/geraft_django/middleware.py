@@ -51,13 +51,13 @@ class GeraftMiddleware:
     def __call__(self, request: HttpRequest) -> HttpResponse | Awaitable[HttpResponse]:
         if self._asynchronous:
             return self._acall(request)
-        with request_block(), visits.visit(_mark_of(request)) as visit:
+        with request_block(f"{request.method} {request.path}"), visits.visit(_mark_of(request)) as visit:
             response = self._answered(request, self.get_response(request))
             _set_cookie(response, visit.mark())
         return response
 
     async def _acall(self, request: HttpRequest) -> HttpResponse:
-        with request_block(), visits.visit(_mark_of(request)) as visit:
+        with request_block(f"{request.method} {request.path}"), visits.visit(_mark_of(request)) as visit:
             response = self._answered(request, await self.get_response(request))
             _set_cookie(response, await sync_to_async(visit.mark)())
         return response
