@@ -2913,6 +2913,7 @@ class ClusterInfoRep(_message.Message):
     GENERATION_FIELD_NUMBER: _builtins.int
     RUN_ID_FIELD_NUMBER: _builtins.int
     COMMITTED_CONFIGURATION_INDEX_FIELD_NUMBER: _builtins.int
+    LEADERLESS_SECONDS_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     leader_id: _builtins.str
     """Empty if no leader is known."""
@@ -2933,6 +2934,8 @@ class ClusterInfoRep(_message.Message):
     run_id: _builtins.str
     committed_configuration_index: _builtins.int
     """The index of the latest configuration that is known to be committed; 0 before release 0.4.0."""
+    leaderless_seconds: _builtins.float
+    """For how long the node has been running without a leader; 0 if it has one, and before release 0.5.0."""
     @_builtins.property
     def configuration(self) -> Global___Configuration: ...
     @_builtins.property
@@ -2956,10 +2959,11 @@ class ClusterInfoRep(_message.Message):
         generation: _builtins.int = ...,
         run_id: _builtins.str = ...,
         committed_configuration_index: _builtins.int = ...,
+        leaderless_seconds: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["configuration", b"configuration"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "committed_configuration_index", b"committed_configuration_index", "configuration", b"configuration", "generation", b"generation", "identity", b"identity", "leader_address", b"leader_address", "leader_id", b"leader_id", "listed", b"listed", "node_id", b"node_id", "process_id", b"process_id", "run_id", b"run_id", "store_id", b"store_id", "term", b"term", "undecided", b"undecided"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "committed_configuration_index", b"committed_configuration_index", "configuration", b"configuration", "generation", b"generation", "identity", b"identity", "leader_address", b"leader_address", "leader_id", b"leader_id", "leaderless_seconds", b"leaderless_seconds", "listed", b"listed", "node_id", b"node_id", "process_id", b"process_id", "run_id", b"run_id", "store_id", b"store_id", "term", b"term", "undecided", b"undecided"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
