@@ -7,6 +7,7 @@ remote_route     RemoteRoute: the route to servers in other processes; retries w
 gateway          Gateway: finds the leader, and keeps the connections to the servers
 binding          decides whether a server belongs to the cluster of the client
 retry            retry policy: which errors are retried, with which pauses, and until when
+outages          fails the calls of web requests at once if the node has long been without a leader
 session          exactly-once writes: numbers them, and repeats each until its outcome is known
 write_batches    splitting and awaiting of many commands that are written together
 membership       sends changes of the membership, and leadership transfers

@@ -18,12 +18,13 @@ from geraft.calls.requests import (
     check_index,
     checked_consistency,
 )
+from geraft.client.outages import wait_out_outage
 from geraft.client.remote_route import RemoteRoute
 from geraft.client.route import RouteSlot
 from geraft.client.session import WriteSession
 from geraft.client.write_batches import check_command, split_into_batches
 from geraft.core.membership import MembershipChange
-from geraft.errors import ConfigError, GeraftError, NodeStopped
+from geraft.errors import ConfigError, GeraftError, NodeStopped, NoLeader
 from geraft.feeds.feed import Feed, drop_request
 from geraft.feeds.items import FeedPage, FeedRequest, FeedSource
 from geraft.names import check_id, checked_address
@@ -115,6 +116,8 @@ class ClusterMethods(MembershipMethods, ProcessBound):
         else:
             check_timeout(timeout_seconds)
         slot = self._slots.made() or self._slot()
+        if wait_for_leader:
+            timeout_seconds = wait_out_outage(slot, timeout_seconds)
         route = slot.route
         try:  # inlined slot.call, which saves two stack frames
             return route.write(kind, command, timeout_seconds, wait_for_leader)
@@ -131,6 +134,10 @@ class ClusterMethods(MembershipMethods, ProcessBound):
         """
         seconds, slot = self._seconds(timeout_seconds), self._slot()
         batches = split_into_batches(commands, slot.route.command_bytes_max)
+        try:
+            seconds = wait_out_outage(slot, seconds)
+        except NoLeader as error:
+            return [error for batch in batches for _ in batch]
         return slot.call(lambda route: route.write_many(batches, seconds))
 
     def session(self) -> Session:
@@ -187,6 +194,8 @@ class ClusterMethods(MembershipMethods, ProcessBound):
         level = checked_consistency(consistency, min_index)
         if not address and not read_from:
             slot = self._slots.made() or self._slot()
+            if wait_for_leader and level not in LOCAL_CONSISTENCIES:
+                seconds = wait_out_outage(slot, seconds)
             route = slot.route
             try:  # as in _write
                 return route.read(request, level, min_index, seconds, wait_for_leader)
@@ -221,6 +230,7 @@ class ClusterMethods(MembershipMethods, ProcessBound):
         linearizable read.
         """
         seconds = self._seconds(timeout_seconds)
+        seconds = wait_out_outage(self._slot(), seconds)
         return self._slot().call(lambda route: route.ask_index(Consistency.LINEARIZABLE, 0, seconds))
 
     def wait_until_applied(self, index: int, timeout_seconds: float | None = None, *, address: str = "") -> int:
@@ -451,6 +461,10 @@ class Session:
         slot = session.slot
         batches = split_into_batches(commands, slot.route.command_bytes_max)
         slot.call(lambda route: route.check())
+        try:
+            seconds = wait_out_outage(slot, seconds)
+        except NoLeader as error:
+            return [error for batch in batches for _ in batch]
         deadline = monotonic() + seconds
         return [
             answer
@@ -464,6 +478,7 @@ class Session:
         seconds = self._node._seconds(timeout_seconds)
         session = self._session
         session.slot.route.check_message(command)
+        seconds = wait_out_outage(session.slot, seconds)
         return session.write(kind, command, monotonic() + seconds)
 
     @property

@@ -116,6 +116,13 @@ class Route(ABC):
 
     # The node and its cluster
 
+    def leaderless_seconds(self) -> float:
+        """Return for how long the node of this machine has had no leader; 0 if that is unknown.
+
+        A result below outages.ELECTION_SECONDS may be outdated.
+        """
+        return 0.0
+
     @abstractmethod
     def status(self, timeout_seconds: float) -> NodeStatus: ...
 

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, cast
 
 from geraft.calls.requests import LOCAL_CONSISTENCIES, AdminRequest, Call, CallKind, Consistency, SessionWrite
 from geraft.client.client import Client
+from geraft.client.outages import ELECTION_SECONDS
 from geraft.client.remote_route import RemoteRoute
 from geraft.client.retry import RETRY_SECONDS, AttemptTime, retry_until
 from geraft.errors import GeraftError, NodeFull, NodeStopped, NothingHappened, OutcomeUnknown, ReadTimeout, Unreachable
@@ -26,6 +27,10 @@ if TYPE_CHECKING:
 
 HOME_READ_SECONDS = 1.0
 """How long a stale read waits for the process that runs the node, before it asks another member."""
+LEADER_QUESTION_SECONDS = 0.25
+"""How long a web request waits for the node to report its time without a leader."""
+LEADER_ANSWER_SECONDS = 0.01
+"""Shortest time for which that answer is reused, which limits the node's load during an outage."""
 
 
 class AttachedRoute(RemoteRoute):
@@ -41,6 +46,8 @@ class AttachedRoute(RemoteRoute):
         self.client = client
         self._home = ""
         """The address at which the home node, the node on this machine, has last answered."""
+        self._leaderless_seconds = 0.0
+        self._ask_for_leader_at = 0.0
 
     @abstractmethod
     def find_home(self) -> str:
@@ -111,6 +118,18 @@ class AttachedRoute(RemoteRoute):
             with suppress(GeraftError):  # no error proves that the first attempt had no effect
                 return self.attempt(kind, command, session, deadline)
             raise
+
+    def leaderless_seconds(self) -> float:
+        """Ask the home node, but only if its last answer is so old that an outage may have begun since."""
+        now = monotonic()
+        if now >= self._ask_for_leader_at:
+            try:
+                seconds = self.gateway.who_leads(self.find_home(), now + LEADER_QUESTION_SECONDS).leaderless_seconds
+            except GeraftError:
+                seconds = 0.0  # other members may answer the call
+            self._leaderless_seconds = seconds
+            self._ask_for_leader_at = now + max(ELECTION_SECONDS - seconds, LEADER_ANSWER_SECONDS)
+        return self._leaderless_seconds
 
     def ask_feed(self, ask: FeedRequest) -> FeedPage:
         return self.ask_feed_at(self.find_home(), ask)

@@ -195,6 +195,9 @@ class LocalRoute(Route):
 
     # The node and its cluster
 
+    def leaderless_seconds(self) -> float:
+        return self._runtime.parts.raft_signals.leaderless_seconds() if self._life.runs_here else 0.0
+
     def status(self, timeout_seconds: float) -> NodeStatus:
         self._life.check()
         return self._runtime.report.status()

@@ -143,6 +143,7 @@ class NodeServices(Services):
             leader_id=info.leader_id,
             leader_address=leader_address,
             configuration=encode_configuration(configuration),
+            leaderless_seconds=self._parts.raft_signals.leaderless_seconds(),
             undecided=is_undecided,
             listed=[pb.Member(id=id, address=address) for id, address in (self._spec.bootstrap or {}).items()],
         )

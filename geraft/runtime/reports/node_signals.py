@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable
 
 from geraft import signals
@@ -39,7 +40,8 @@ class RaftSignals:
     """Sends signals and log lines for changes of role, leader and members. For the node loop only.
 
     elections: number of elections in which this node was a candidate, by reason. leader_changes: how often the node
-    learned of another leader.
+    learned of another leader. leaderless_since: the time at which the node lost its leader, or began to run without
+    one; infinite while it has a leader.
     """
 
     def __init__(self, driver: RaftDriver, dispatcher: SignalDispatcher, label: str) -> None:
@@ -52,6 +54,7 @@ class RaftSignals:
         self._why_campaign = "no_leader"
         self.elections = dict.fromkeys(ELECTION_REASONS, 0)
         self.leader_changes = 0
+        self.leaderless_since = math.inf
         driver.add_handlers(
             {
                 RoleChanged: self._role_changed,
@@ -62,6 +65,14 @@ class RaftSignals:
                 Alarm: self._alarm,
             }
         )
+
+    def restart_leaderless_time(self) -> None:
+        """Count the time without a leader from now on."""
+        self.leaderless_since = math.inf if self._leader_id else self._driver.clock()
+
+    def leaderless_seconds(self) -> float:
+        """Return for how long the node has been running without a leader. Any thread."""
+        return max(self._driver.clock() - self.leaderless_since, 0.0)
 
     def _role_changed(self, effect: RoleChanged) -> None:
         log.info("%s: %s -> %s in term %d", self._label, effect.old.value, effect.new.value, effect.term)
@@ -82,6 +93,7 @@ class RaftSignals:
         """Report a new leader. Called by PeerHandler, which handles the effect itself."""
         log.event("%s: %s leads term %d", self._label, effect.leader or "no known node", effect.term)
         self._leader_id = effect.leader
+        self.restart_leaderless_time()
         self.leader_changes += bool(effect.leader)
         self._dispatcher.send(signals.leader_changed, leader_id=effect.leader, term=effect.term)
 

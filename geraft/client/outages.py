@@ -1,0 +1,47 @@
+"""Web requests do not wait for a leader once their node has had none for as long as the call would wait.
+
+Without a majority each request would hold a worker for its whole time limit, and leave none for pages without data.
+"""
+
+from __future__ import annotations
+
+from geraft.client.route import RouteSlot
+from geraft.errors import NoLeader
+from geraft.pages.requests import is_in_request
+from geraft.threads.waiters import sleep
+
+ELECTION_SECONDS = 3.0
+"""Time without a leader that counts as an election. No call fails early then, however short its time limit is."""
+POLL_SECONDS = 0.1
+FAILURE_PAUSE_SECONDS = 0.005
+"""Pause before a call fails, so that a view which retries in a loop does not starve other greenlets."""
+
+
+class LongWithoutLeader(NoLeader):
+    """The call was not sent, because the node has had no leader for longer than the call's `timeout_seconds`."""
+
+    def __init__(self, message: str, *, timeout_seconds: float = 0.0) -> None:
+        super().__init__(message)
+        self.timeout_seconds = timeout_seconds
+
+
+def wait_out_outage(slot: RouteSlot, timeout_seconds: float) -> float:
+    """Block a web request while its node is without a leader, and return the rest of the call's time limit.
+
+    Call it before anything is sent. Returns at once outside of a request, and during an election. Raises NoLeader when
+    the node has had no leader for timeout_seconds.
+    """
+    if not is_in_request():
+        return timeout_seconds
+    waited_seconds = 0.0
+    while (seconds := slot.route.leaderless_seconds()) >= ELECTION_SECONDS:
+        if max(seconds, waited_seconds + POLL_SECONDS) >= timeout_seconds:
+            sleep(FAILURE_PAUSE_SECONDS)
+            raise LongWithoutLeader(
+                f"the node of this machine has had no leader for {seconds:.0f} s, so web requests do not wait for one:"
+                " `geraft status` shows the reason",
+                timeout_seconds=timeout_seconds,
+            )
+        sleep(POLL_SECONDS)
+        waited_seconds += POLL_SECONDS
+    return timeout_seconds - waited_seconds
