@@ -52,6 +52,14 @@ def call_store(call: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
         raise decoded from None
 
 
+def without_stale_reads(store: Store) -> Store:
+    """Return the store with linearizable reads in place of stale ones. Any other consistency is kept."""
+    link = store._geraft_link_or_none()
+    if link is not None and link.reads_stale:
+        return store.with_options(consistency="linearizable")
+    return store
+
+
 def is_unknown_query(query: object) -> bool:
     """Return whether the node that answers reads runs a release that lacks this query. Sends a read request to find
     out."""

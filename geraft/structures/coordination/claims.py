@@ -9,9 +9,10 @@ from typing import Any, ClassVar, Self, TypeVar
 
 import gevent
 
+from geraft.client.outages import LongWithoutLeader
 from geraft.client.retry import retry_until
 from geraft.errors import DiskFull, LeaseLost, NodeStopped, NothingHappened, OutcomeUnknown
-from geraft.structures.base.handle import StructureHandle, call_store, checked_seconds
+from geraft.structures.base.handle import StructureHandle, call_store, checked_seconds, without_stale_reads
 from geraft.structures.base.state import StructureState
 from geraft.structures.coordination.block_exit import BlockExit, BlockExitCall, pending, pending_exit
 from geraft.structures.coordination.claim_state import ClaimCommands, claim_topic
@@ -46,13 +47,15 @@ class ClaimHandle(StructureHandle[ClaimCommands]):
     """Whether only the thread that acquired a claim may release it."""
     retakes_lost_place: ClassVar[bool] = True
     """Whether a waiting caller queues again if the lease of its waiting claim has expired."""
+    may_read_stale: ClassVar[bool] = False
+    """Whether queries follow a store with stale reads, on which a held lock could seem free."""
     not_held: ClassVar[str] = ""
     """The error message for a release() without a held claim, if the corresponding class in `threading` defines one."""
     limit = 0
     """The maximum number of holders, as sent to the nodes."""
 
     def __init__(self, store: ClaimCommands, name: str, *, lease_seconds: float = LEASE_SECONDS) -> None:
-        super().__init__(store, name)
+        super().__init__(store if self.may_read_stale else without_stale_reads(store), name)
         self.lease_seconds = checked_seconds(lease_seconds, "lease_seconds")
 
     @property
@@ -268,8 +271,11 @@ class ClaimHandle(StructureHandle[ClaimCommands]):
 
 def retry_idempotent(attempt: Callable[[], R], deadline: float) -> R:
     """Call `attempt` until its outcome is known, or the deadline has passed. For commands that are safe to repeat."""
+    began_at = monotonic()
 
     def may_retry(error: BaseException) -> bool:
+        if isinstance(error, LongWithoutLeader):  # only a caller that chose to wait longer than a call goes on
+            return deadline > began_at + error.timeout_seconds
         return isinstance(error, NothingHappened | OutcomeUnknown) and not isinstance(error, NodeStopped | DiskFull)
 
     return retry_until(deadline, attempt, may_retry)

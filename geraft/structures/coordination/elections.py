@@ -30,6 +30,8 @@ class Leader(NamedTuple):
 class _Named(ClaimHandle):
     """A claim whose holder has a name."""
 
+    may_read_stale = True  # programs look up names without a leader; acquiring never depends on a stale read
+
     def __init__(
         self, store: ClaimCommands, name: str, member: Any = None, *, lease_seconds: float = LEASE_SECONDS
     ) -> None:

@@ -20,7 +20,7 @@ from geraft.security.signed_pickles import KEY_CHARACTERS_MAX as KEY_CHARACTERS_
 from geraft.security.signed_pickles import SIGNATURE_BYTES as SIGNATURE_BYTES
 from geraft.security.signed_pickles import BadSignature, SignedPickles, begin_of, place_of
 from geraft.sites import read_setting
-from geraft.structures import Cache
+from geraft.structures import Cache, Structures
 from geraft.structures.base.state import SECONDS_MAX
 from geraft_django.locks import CacheLock, TimedLock
 from geraft_django.locks import ViewLock as ViewLock
@@ -117,7 +117,7 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
         items: _Items | None = site.caches.get(options)
         if items is None:
             # exactly_once repeats a write when a node fails, so that callers do not notice.
-            called = site.store.with_options(
+            called = self._store_of(site).with_options(
                 timeout_seconds=read_setting("TIMEOUT_SECONDS", self._timeout_seconds),
                 consistency=read_setting("CONSISTENCY", self._consistency),
                 exactly_once=True,
@@ -136,6 +136,10 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
         could return an outdated value."""
         cache = self._cache
         return Cache(cache.store.with_options(consistency="linearizable"), cache.name)
+
+    def _store_of(self, site: OpenedSite) -> Structures:
+        """Return the store whose call options apply unless OPTIONS has others."""
+        return site.store
 
     def _own_name(self, site: OpenedSite) -> str:
         """Return the name of the cache in the cluster."""

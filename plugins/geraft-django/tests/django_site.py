@@ -20,6 +20,10 @@ def count(request: HttpRequest) -> HttpResponse:
     return HttpResponse(f"{request.session['visits']} of {store().counter('visits').add()}")
 
 
+def total(request: HttpRequest) -> HttpResponse:
+    return HttpResponse(str(store().counter("visits").value))
+
+
 def enter(request: HttpRequest, name: str) -> HttpResponse:
     request.session["name"] = name
     return HttpResponse()
@@ -35,6 +39,7 @@ def fail(request: HttpRequest, how: str) -> HttpResponse:
 
 urlpatterns = [
     path("", count),
+    path("total", total),
     path("enter/<name>", enter),
     path("who", who),
     path("fail/<how>", fail),

@@ -82,12 +82,33 @@ def test_visitor_sees_own_writes_on_any_machine(monkeypatch: pytest.MonkeyPatch)
         index = cluster.index
         assert browser.cookies["geraft"]["httponly"]
         asked.clear()
-        browser.get("/")
+        browser.get("/total")
         assert asked[0] == index, "his first read waits for what he wrote in his last request"
         browser.cookies["geraft"] = "999999:forged"
         asked.clear()
-        browser.get("/")
+        browser.get("/total")
         assert asked[0] == 0
+
+
+@pytest.mark.parametrize(
+    ("setting", "used"), [("stale", "linearizable"), ("own_writes", "linearizable"), ("lease", "lease")]
+)
+def test_sessions_and_locks_never_read_stale(setting: str, used: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    with override_settings(GERAFT={**GOOD, "CONSISTENCY": setting}), GeraftTestMixin.cluster_in_memory() as cluster:
+        asked = []
+        read = cluster.read
+
+        def noted(request: bytes, consistency: str = "", *args: Any, **others: Any) -> bytes:
+            asked.append(consistency)
+            return read(request, consistency, *args, **others)
+
+        monkeypatch.setattr(cluster, "read", noted)
+        browser, lock = Client(), cache.lock("report")
+        browser.get("/enter/ann")
+        asked.clear()
+        assert browser.get("/who").content == b"ann"
+        assert not lock.locked()
+        assert set(asked) == {used}
 
 
 def test_health_page_names_the_reason_and_only_the_log_the_path(

@@ -33,6 +33,7 @@ from geraft.objects.registry import by_kind
 from geraft.objects.values import Unserializable, pack
 from geraft.security.signed_pickles import BadSignature, SignedPickles, begin_of, place_of
 from geraft.structures import Cache, Structures
+from geraft.structures.base.handle import without_stale_reads
 from geraft.structures.base.state import SECONDS_MAX
 from geraft.structures.collections.dict_state import NUMBERS
 from geraft.threads.native import monotonic
@@ -143,6 +144,8 @@ class GeraftCache(BaseCache):
                 pickles = SignedPickles(SALT, secret_keys)
         if pickles is None and self._signed_only:
             raise ConfigError("signed_only needs a key: set SECRET_KEY, or secret_key for a cache with its own store")
+        if self._holds_sessions():  # a stale read could miss a login or a logout
+            store = without_stale_reads(store)
         return _Items(Cache(store, name, self._maxsize), pickles)
 
     @property

@@ -11,6 +11,7 @@ from weakref import WeakValueDictionary
 
 from flask import Flask, current_app, has_app_context
 
+from geraft.common.logs import Logger
 from geraft.errors import ConfigError
 from geraft.pages.requests import begin_request, end_request
 from geraft.sites import NODE_FINDERS, SiteNode
@@ -18,6 +19,8 @@ from geraft_flask.settings import read_settings
 
 if TYPE_CHECKING:
     from _typeshed.wsgi import StartResponse, WSGIEnvironment
+
+log = Logger(__name__)
 
 SHARED = "geraft nodes"
 """Key in app.extensions for the list of the site's SharedNodes."""
@@ -29,6 +32,7 @@ class SharedNode:
     def __init__(self, app: Flask, prefix: str) -> None:
         self._app = app
         self._prefix = prefix
+        self._has_warned = False
 
     def is_named_by(self, directory: str) -> bool:
         if not directory:
@@ -40,7 +44,15 @@ class SharedNode:
         store = self._app.extensions[self._prefix.lower()].get()
         if not hasattr(store.node, "lock_path"):
             raise ConfigError("a cluster in memory has no databases: let tests use the URL sqlite:// instead")
-        return SiteNode(store, read_settings(self._app.config, self._prefix).consistency)
+        consistency = read_settings(self._app.config, self._prefix).consistency
+        if consistency == "stale" and self._app.config.get("SESSION_TYPE") == "sqlalchemy" and not self._has_warned:
+            self._has_warned = True
+            log.warning(
+                'with %s_CONSISTENCY = "stale", sessions in a database of geraft can miss a login or a logout:'
+                ' set SESSION_TYPE = "cachelib" and SESSION_CACHELIB = GeraftCache("sessions")',
+                self._prefix,
+            )
+        return SiteNode(store, consistency)
 
 
 _all: WeakValueDictionary[int, SharedNode] = WeakValueDictionary()

@@ -18,6 +18,7 @@ from limits.storage.base import TimestampedSlidingWindow
 
 from geraft.errors import GeraftError
 from geraft.structures import Cache, Structures
+from geraft.structures.base.handle import without_stale_reads
 from geraft_flask.cache import add_up
 from geraft_flask.extension import current_geraft, own_name
 
@@ -55,8 +56,8 @@ class GeraftStorage(Storage, SlidingWindowCounterSupport, TimestampedSlidingWind
     @property
     def _counts(self) -> Cache[int]:
         if self._store is None:
-            return current_geraft.cache(own_name(self._name))
-        return self._store.cache(self._name)
+            return without_stale_reads(current_geraft).cache(own_name(self._name))
+        return without_stale_reads(self._store).cache(self._name)
 
     def incr(self, key: str, expiry: float, amount: int = 1) -> int:
         return add_up(self._counts, key, amount, expiry)

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from enum import Enum, IntEnum, StrEnum
 from typing import Any, NamedTuple
+from unittest.mock import patch
 
 import pytest
 
@@ -543,6 +544,19 @@ def test_unwritten_session_was_compared_with_the_latest_one(
     assert visitor.get("/me").text == "ann"
     assert cluster.index == written
     assert "linearizable" in asked
+
+
+def test_sessions_and_rate_limits_never_read_stale(cluster: MemoryCluster[Structures], store: Structures) -> None:
+    with patch.object(cluster, "read", wraps=cluster.read) as read:
+        site = site_with_sessions(store.with_options(consistency="stale"), "of the shop")
+        cookie = login(site)
+        read.reset_mock()
+        assert user_of(site, cookie) == "ann"
+        with site.app_context():
+            assert GeraftStorage().get("ann") == 0
+            assert {call.kwargs["consistency"] for call in read.call_args_list} == {"linearizable"}
+            GeraftCache("pages").get("home")
+            assert read.call_args.kwargs["consistency"] == "stale"
 
 
 def test_timeout_of_centuries_is_accepted(cluster: MemoryCluster[Structures], store: Structures) -> None:

@@ -158,3 +158,16 @@ def test_site_without_a_database_imports_neither_apsw_nor_sqlalchemy() -> None:
         "app.test_client().get('/'); print({'apsw', 'sqlalchemy'} & sys.modules.keys())"
     )
     assert subprocess.check_output([sys.executable, "-c", code], text=True, timeout=120) == "set()\n"
+
+
+@pytest.mark.slow
+def test_sessions_in_a_stale_database_give_one_warning(
+    site: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    app, _, _ = site
+    monkeypatch.setitem(app.config, "GERAFT_CONSISTENCY", "stale")
+    monkeypatch.setitem(app.config, "SESSION_TYPE", "sqlalchemy")
+    with app.app_context():
+        for _ in range(2):
+            tables(sa.create_engine("geraft://", poolclass=sa.NullPool))
+    assert caplog.text.count("can miss a login or a logout") == 1
