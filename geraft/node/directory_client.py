@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -15,7 +14,7 @@ from geraft.node.store_binding import StoreBinding
 from geraft.security.tls import Tls
 from geraft.storage.base import Identity, RaftStorage
 from geraft.storage.disk import DiskStorage
-from geraft.storage.store_lock import holder_of
+from geraft.storage.store_lock import addresses_of_holder, holder_of
 
 NO_ADDRESS = "127.0.0.1:0"
 """Placeholder seed address for a client while the node starts and no address is known.
@@ -36,6 +35,8 @@ def directory_client(
 ) -> Client:
     """Return a client of the store's node. The client finds the node again when another process takes it over.
 
+    Every call to that node uses the socket in the directory, so it works from another network namespace too.
+
     addresses: addresses of known members.
     id: the node's id, if it is known.
     """
@@ -46,12 +47,9 @@ def directory_client(
         last = seeds_of(storage, addresses) or last  # the lock file has no address while the node starts
         return last
 
-    def beside(address: str) -> str:
-        return storage.socket_path if holder_of(storage.lock_path)[1] == address else ""
-
     options: dict[str, Any] = {"exactly_once": exactly_once, "message_bytes_max": message_bytes_max, "tls": tls}
     binding = StoreBinding(storage, id if addresses else "")  # without known addresses, the node may get another one
-    return _StoreClient(binding, beside, partial(_raise_cause, storage), seeds, timeout_seconds, secret="", **options)
+    return _StoreClient(binding, storage, seeds, timeout_seconds, secret="", **options)
 
 
 def node_client(id: str, storage: RaftStorage, identity: Identity | None, address: str, **options: Any) -> Client:
@@ -62,13 +60,21 @@ def node_client(id: str, storage: RaftStorage, identity: Identity | None, addres
     """
     if identity is None and not isinstance(storage, DiskStorage):
         return Client(address, **options)  # the node's future store is unknown
-    return _StoreClient(StoreBinding(storage, id, identity), None, None, address, **options)
+    return _StoreClient(StoreBinding(storage, id, identity), None, address, **options)
 
 
 def seeds_of(storage: DiskStorage, addresses: tuple[str, ...]) -> tuple[str, ...]:
     """Return the address of the process that runs the node, or ran it last, and then the given addresses."""
     address = holder_of(storage.lock_path)[1]
     return (address, *addresses) if address else addresses
+
+
+def _socket_for(storage: DiskStorage, address: str, *, needs_grpc: bool = False) -> str:
+    """Return the path of the store's socket if the address is one of the store's node; else ""."""
+    local_address, member_address = addresses_of_holder(storage.lock_path)
+    if needs_grpc and not member_address:
+        return ""  # a node of a release up to 0.4.0, whose socket serves only frames
+    return storage.socket_path if address in (local_address, member_address) else ""
 
 
 def _raise_cause(storage: DiskStorage, error: Unreachable) -> None:
@@ -80,21 +86,12 @@ def _raise_cause(storage: DiskStorage, error: Unreachable) -> None:
 class _StoreClient(Client):
     """A Client that accepts only the servers that the given binding accepts.
 
-    beside: a function that maps a node's address to the path of its Unix socket (see Dialer).
-    explain: a function that is called with an Unreachable error, and may raise a more specific one (see RemoteRoute).
+    storage: the store whose socket the client uses; None for a client that uses only ports.
     """
 
-    def __init__(
-        self,
-        binding: Binding,
-        beside: Callable[[str], str] | None,
-        explain: Callable[[Unreachable], None] | None,
-        *args: Any,
-        **options: Any,
-    ) -> None:
+    def __init__(self, binding: Binding, storage: DiskStorage | None, *args: Any, **options: Any) -> None:
         self._given_binding = binding
-        self._socket_path_of = beside
-        self._explain = explain
+        self._storage = storage
         super().__init__(*args, **options)
 
     def _make_binding(self) -> Binding:
@@ -102,6 +99,8 @@ class _StoreClient(Client):
 
     def _make_route(self) -> RemoteRoute:
         route = super()._make_route()
-        route.gateway.dialer.beside = self._socket_path_of
-        route.explain = self._explain
+        if self._storage is not None:
+            route.gateway.dialer.beside = partial(_socket_for, self._storage)
+            route.gateway.dialer.grpc_beside = partial(_socket_for, self._storage, needs_grpc=True)
+            route.explain = partial(_raise_cause, self._storage)
         return route

@@ -255,6 +255,8 @@ class RaftStorage(ABC):
 
     socket_path: str = ""
     """The Unix socket by which other processes of this machine reach the node; "" if the store offers none."""
+    member_address: str = ""
+    """The address at which other members reach the node. The node sets it before it calls announce()."""
 
     def announce(self, address: str) -> None:  # noqa: B027  # optional
         """Publish the node's address for processes that find the store locked. Called once the node listens."""

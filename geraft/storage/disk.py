@@ -184,7 +184,7 @@ class DiskStorage(RaftStorage):
     def announce(self, address: str) -> None:
         self._address = address
         if self._lock is not None:
-            self._lock.announce(address)
+            self._lock.announce(address, self.member_address)
 
     def initialise(self, identity: Identity, batches: Sequence[EntryBatch]) -> None:
         state = self._writable_state()
@@ -264,7 +264,7 @@ class DiskStorage(RaftStorage):
                 self._failure = error
             else:
                 log.warning("%s was deleted or replaced while the store was open: created again", self.lock_path)
-                lock.announce(self._address)
+                lock.announce(self._address, self.member_address)
                 old, self._lock = self._lock, lock
                 del self._files[self.lock_path]
                 self._is_unchanged(self.lock_path)  # records the new lock file

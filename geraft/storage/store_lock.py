@@ -15,6 +15,12 @@ from geraft.errors import StorageFailed, StorageLocked
 from geraft.files import close_now, make_directory, occupy_standard_descriptors, open_file
 from geraft.names import is_address
 
+HOLDER_BYTES = 1000
+"""Size of the first part of a lock file: a line with the holder's process id, and a line with its node's address.
+
+Releases up to 0.4.0 read this much and accept no third line. So spaces fill the part, and the member address follows.
+"""
+
 
 class FileLock:
     """A lock on a file, held until release() or the end of the process."""
@@ -37,12 +43,15 @@ class FileLock:
         """Return the descriptor, through which a child process can inherit the lock; -1 after the release."""
         return -1 if self._descriptor is None else self._descriptor
 
-    def announce(self, address: str) -> None:
-        """Write the address of this process's node into the lock file, for processes that find the store locked."""
+    def announce(self, address: str, member_address: str = "") -> None:
+        """Write the addresses of this process's node into the lock file, for processes that find the store locked."""
+        text = f"{os.getpid()}\n{address}\n"
+        if member_address:
+            text = f"{text.ljust(HOLDER_BYTES)}{member_address}\n"
         descriptor = self._descriptor
         if descriptor is not None:
             with contextlib.suppress(OSError):  # the contents are only information
-                os.pwrite(descriptor, f"{os.getpid()}\n{address}\n".encode(), 0)
+                os.pwrite(descriptor, text.encode(), 0)
 
     def release(self) -> None:
         """Release the lock. In a forked child the parent's lock stays."""
@@ -149,7 +158,7 @@ def _write_holder(descriptor: int) -> None:
 def _read_holder(descriptor: int) -> tuple[int, str]:
     """Return the process id and the node address in a lock file. The id is 0 if it is unknown, and the address is ""
     if the process runs no node."""
-    holder, _, address = os.pread(descriptor, 1000, 0).decode("ascii", "replace").strip().partition("\n")
+    holder, _, address = os.pread(descriptor, HOLDER_BYTES, 0).decode("ascii", "replace").strip().partition("\n")
     return int(holder) if holder.isdigit() else 0, address if is_address(address) else ""
 
 
@@ -161,6 +170,22 @@ def holder_of(name: str) -> tuple[int, str]:
         return 0, ""
     try:
         return _read_holder(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+def addresses_of_holder(name: str) -> tuple[str, str]:
+    """Return the addresses of the node in the lock file: the one for its machine, and the one for other members.
+
+    An unknown address is "". Nodes of releases up to 0.4.0 write only the first one.
+    """
+    try:
+        descriptor = open_file(name, os.O_RDONLY)
+    except OSError:
+        return "", ""
+    try:
+        address = _read_holder(descriptor)[1]
+        return address, os.pread(descriptor, HOLDER_BYTES, HOLDER_BYTES).decode("ascii", "replace").strip()
     finally:
         os.close(descriptor)
 

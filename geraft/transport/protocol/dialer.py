@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import errno
+import os
 import socket
 import ssl
 from _socket import socket as native_socket
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent import futures
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from typing import Any, NoReturn
+from urllib.parse import quote
 from weakref import WeakSet, WeakValueDictionary
 
 import gevent.socket
@@ -29,7 +31,7 @@ from geraft.transport.protocol.frames import shut
 from geraft.transport.protocol.grpc_mode import run_task
 from geraft.transport.protocol.lazy_grpc import grpc
 from geraft.transport.protocol.tls_socket import TlsSocket
-from geraft.transport.serving.unix_socket import connect_unix
+from geraft.transport.serving.unix_socket import connect_unix, reachable
 
 GREETING_SECONDS = 3.0
 """Time limit for a TLS handshake. It needs CPU time at both ends, which may be scarce on a busy machine."""
@@ -173,6 +175,8 @@ class Dialer:
         self.beside: Callable[[str], str] | None = None
         """Maps a node's address to the path of its Unix socket, which processes of the same user may use instead.
         Returns "" if the node has no such socket."""
+        self.grpc_beside: Callable[[str], str] | None = None
+        """Like `beside`, for a socket that also serves gRPC."""
         self._options = channel_options(int(message_bytes_max), keepalive_ms)
 
     @classmethod
@@ -225,15 +229,21 @@ class Dialer:
         return self._made(address, id, list({**dict(self._options), **dict(PATIENT_OPTIONS)}.items()))
 
     def _made(self, address: str, id: str, options: Sequence[tuple[str, Any]]) -> LazyChannel:
+        channel_to = partial(self._channel_to, id=id, options=options)
+        if self.grpc_beside is None:
+            return channel_to(self.reached_at(address))
+        return SocketOrPortChannel(self.reached_at(address), options, partial(self.grpc_beside, address), channel_to)
+
+    def _channel_to(self, target: str, id: str, options: Sequence[tuple[str, Any]]) -> LazyChannel:
         if self._tls is None:
-            return LazyChannel(self.reached_at(address), options)
+            return LazyChannel(target, options)
         ours = {
             **dict(options),
             "grpc.ssl_target_name_override": self._tls.server_name(id),
             # Also the connect timeout, as in channel_options.
             "grpc.min_reconnect_backoff_ms": int(GREETING_SECONDS * 1000),
         }
-        return SecureChannel(self.reached_at(address), list(ours.items()), self._tls)
+        return SecureChannel(target, list(ours.items()), self._tls)
 
     @contextmanager
     def turn(self, hub: HubThread, address: str, kind: str) -> Iterator[None]:
@@ -421,3 +431,55 @@ class SecureChannel(LazyChannel):
         super().close()
         if self._outdated is not None and not interpreter_is_ending():
             self._outdated.close()
+
+
+class SocketOrPortChannel(LazyChannel):
+    """A gRPC channel that uses a node's Unix socket if that accepts connections, and else the node's port.
+
+    Each call chooses again, because another process may have taken the node over.
+
+    find_socket: a function that returns the path of the socket; "" if there is none.
+    channel_to: a function that creates the channel to a target of gRPC.
+    """
+
+    def __init__(
+        self,
+        address: str,
+        options: Sequence[tuple[str, Any]],
+        find_socket: Callable[[], str],
+        channel_to: Callable[[str], LazyChannel],
+    ) -> None:
+        super().__init__(address, options)
+        self._find_socket = find_socket
+        self._channel_to = channel_to
+        self._to_port = channel_to(address)
+        self._to_socket: dict[int, LazyChannel] = {}
+        """Channels by the inode of the socket's directory. A short path does not follow a replaced directory."""
+        self._opened = keep_after_fork(ExitStack())
+
+    def _get(self) -> grpc.Channel:
+        chosen = self._to_port
+        if path := self._find_socket():
+            with suppress(OSError):  # the node has just ended, or this process may not use the socket
+                connect_unix(path).close()
+                chosen = self._channel_to_socket(path)
+        return chosen._get()
+
+    def _channel_to_socket(self, path: str) -> LazyChannel:
+        inode = os.stat(os.path.dirname(path)).st_ino
+        if inode not in self._to_socket:
+            with ExitStack() as opened:  # outside the lock, as it may switch greenlets
+                _, short_path = opened.enter_context(reachable(path))
+                made = self._channel_to(f"unix:{quote(os.fsencode(short_path))}")
+                opened.callback(made.close)
+                with self._lock:
+                    if self._closed:
+                        raise ValueError("the channel was closed")
+                    if self._to_socket.setdefault(inode, made) is made:
+                        self._opened.push(opened.pop_all())
+        return self._to_socket[inode]
+
+    def close(self) -> None:
+        super().close()
+        self._to_port.close()
+        self._opened.close()

@@ -9,7 +9,7 @@ inside are recognised in the same way.
 
 Frames carry the messages of members, the calls of Python clients and requests for the leader. gRPC serves tools,
 snapshots, other languages and members without frames. The port relays gRPC connections unchanged. Processes of the same
-machine and user may connect to a socket in the node's directory instead (unix_socket.py), which accepts only calls.
+machine and user may connect to a socket in the node's directory instead (unix_socket.py), for calls and for gRPC.
 """
 
 from __future__ import annotations
@@ -116,8 +116,8 @@ class Port:
             self._listening.spawn(self._terminator.run)
 
     def listen_unix(self, path: str, serve: ServeConnection) -> None:
-        """Also listen on a Unix socket at this path, for processes of the same user. That socket accepts only
-        frames.
+        """Also listen on a Unix socket at this path, for processes of the same user. That socket accepts frames,
+        which go to `serve`, and gRPC.
 
         Runs on the hub. Raises OSError.
         """
@@ -164,12 +164,14 @@ class Port:
 
         handed_on = False
         is_unix = sock.family == AF_UNIX
-        terminator = None if is_unix else self._terminator
+        terminator = self._terminator
         try:
             sock.setblocking(False)
             if not is_unix:
                 sock.setsockopt(IPPROTO_TCP, TCP_NODELAY, 1)
             first = wait_for_protocol(self._hub, sock)
+            if is_unix and first in (PREFACE[:1], *HTTP):
+                terminator = None  # frames need no TLS there, and HTTP is not served
             if terminator is not None:
                 if terminator.begins_tls(first):
                     sock = terminator.encrypted(sock)
@@ -196,12 +198,10 @@ class Port:
                 sock.close()
 
     def _server_for(self, first: bytes, is_unix: bool) -> ServeConnection | None:
-        if is_unix:
-            return self._serve_unix if first == PREFACE[:1] else None
         if first == PREFACE[:1]:
-            return self._frames
+            return self._serve_unix if is_unix else self._frames
         if first in HTTP:
-            return self._serve_http
+            return None if is_unix else self._serve_http
         return self._relay if first else None
 
     def _relay(self, sock: socket, identified: Callable[[], object]) -> None:
@@ -327,8 +327,11 @@ def relay(
     begun: bytes that were already received from the caller.
     """
     try:
-        close_when_silent(outer, PROBED_SECONDS, UNHEARD_SECONDS)  # gRPC's own socket can't detect a lost machine
-        caller = "{0[0]} port {0[1]} to port {1[1]}".format(outer.getpeername(), outer.getsockname())
+        if outer.family == AF_UNIX:
+            caller = "the Unix socket"
+        else:
+            close_when_silent(outer, PROBED_SECONDS, UNHEARD_SECONDS)  # gRPC's own socket can't detect a lost machine
+            caller = "{0[0]} port {0[1]} to port {1[1]}".format(outer.getpeername(), outer.getsockname())
         inner = server.connect(f"{caller} as {known_as or token_urlsafe(16)}")
     except OSError:
         close_socket(outer)

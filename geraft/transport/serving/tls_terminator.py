@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import ssl
-from _socket import MSG_PEEK, SHUT_WR, socket
+from _socket import AF_UNIX, MSG_PEEK, SHUT_WR, socket
 
 import gevent
 from gevent.lock import BoundedSemaphore
@@ -107,7 +107,7 @@ class TlsTerminator:
 
         Returns the first decrypted bytes, which stay in the socket, or b"" if the connection ended or was rejected.
         """
-        sock.remote_host = sock.getpeername()[0]
+        sock.remote_host = "the Unix socket" if sock.family == AF_UNIX else sock.getpeername()[0]
         self._handshake_limiter.wait_for_turn(sock.remote_host)
         try:
             sock.shake_hands(self._hub)

@@ -1,5 +1,7 @@
-"""The Unix socket in a node's directory, for other processes of the same user. They need no certificate, and
-connections cost less."""
+"""The Unix socket in a node's directory, for other processes of the same user. It also reaches across containers.
+
+Calls in frames need no certificate there, and cost less than over TCP. gRPC needs the same credentials as at the port.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +18,7 @@ BACKLOG = 128
 
 
 @contextmanager
-def _reachable(path: str) -> Iterator[tuple[int, str]]:
+def reachable(path: str) -> Iterator[tuple[int, str]]:
     """Open the directory that contains the socket. Yields the directory's descriptor, and a path to the socket that
     fits the length limit for Unix sockets."""
     whole = os.path.abspath(path)
@@ -36,7 +38,7 @@ def listen_unix(path: str) -> socket:
     listener = socket(AF_UNIX, SOCK_STREAM)
     try:
         listener.setblocking(False)
-        with _reachable(f"{path}-new") as (directory, temporary):
+        with reachable(f"{path}-new") as (directory, temporary):
             last = os.path.basename(path)
             with suppress(FileNotFoundError):
                 os.unlink(f"{last}-new", dir_fd=directory)
@@ -62,7 +64,7 @@ def connect_unix(path: str) -> socket:
     made = socket(AF_UNIX, SOCK_STREAM)
     try:
         made.setblocking(False)
-        with _reachable(path) as (_, name):
+        with reachable(path) as (_, name):
             made.connect(name)
     except BaseException:
         made.close()
