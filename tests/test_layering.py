@@ -148,6 +148,7 @@ MAY_IMPORT: dict[str, set[str]] = {
         *CORE_TYPES,
         *PLAIN,
     },
+    "client.outages": {"client.route", "errors", "pages.requests", "threads"},
     "recovery": {"core.entries", "core.membership", "errors", "names", "replicated.sessions", "storage.base"},
     "node": {
         "app",
@@ -251,6 +252,7 @@ MAY_IMPORT: dict[str, set[str]] = {
         "threads.per_process",
     },
     "structures": {
+        "client.outages",
         "client.retry",
         "common.lazy",
         "common.logs",

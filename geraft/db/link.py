@@ -11,6 +11,7 @@ from itertools import islice
 from typing import Any, Literal, NamedTuple
 
 from geraft.calls.requests import CallKind, SessionWrite
+from geraft.client.outages import wait_out_outage
 from geraft.client.retry import ATTEMPT_SECONDS, retry_until
 from geraft.client.session import WriteSession
 from geraft.db.errors import CommitUnknown, Full, Locked, TransactionAborted, Unavailable
@@ -338,10 +339,12 @@ class DatabaseLink:
         return reply
 
     def check_writable(self) -> None:
-        """Raise NotSupportedError unless the cluster supports database commands.
+        """Raise NotSupportedError unless the cluster supports database commands, and Unavailable in an outage.
 
         Without this check, a cluster that runs another app might mistake database commands for its own.
         """
+        with translating_errors():
+            wait_out_outage(self._slot, CALL_SECONDS)
         deadline = monotonic() + FIRST_LEVEL_SECONDS
         while self._feature_level < DATABASES_LEVEL:
             with translating_errors():
