@@ -74,12 +74,30 @@ class Answer(NamedTuple):
         accept: the Accept header of the request.
         """
         title = HTTPStatus(self.status).phrase
-        first = re.search(r"text/html|[/+]json", accept.lower())  # clients list their preferred type first
-        if first is not None and first[0] == "text/html":
+        if _prefers_html(accept):
             page = f"<!doctype html>\n<title>{title}</title>\n<h1>{title}</h1>\n<p>{escape(self.message)}</p>\n"
             return "text/html; charset=utf-8", page
         problem = {"title": title, "status": self.status, "detail": self.message}
         return "application/problem+json", json.dumps(problem) + "\n"
+
+    def site_page(self, accept: str, render: Callable[[str], str | None]) -> str | None:
+        """Return the site's page 503.html as a replacement for the text of body(); None if it does not apply or fails.
+
+        render: a function that renders the named template, or returns None if the site lacks it. It must not run
+        context processors, which may need the cluster.
+        """
+        if self.status != HTTPStatus.SERVICE_UNAVAILABLE or not _prefers_html(accept):
+            return None
+        try:
+            return render("503.html")
+        except Exception as error:
+            log.warning("the template 503.html, which is rendered without a context, has failed: %r", error)
+            return None
+
+
+def _prefers_html(accept: str) -> bool:
+    first = re.search(r"text/html|[/+]json", accept.lower())  # clients list their preferred type first
+    return first is not None and first[0] == "text/html"
 
 
 PARTLY_DONE = "Only a part of this was done. Check before you try again."

@@ -13,6 +13,7 @@ from django.conf import settings
 from django.core.signals import got_request_exception
 from django.db import OperationalError
 from django.http import HttpRequest, HttpResponse
+from django.template import TemplateDoesNotExist, loader
 
 from geraft.common.logs import Logger
 from geraft.errors import GeraftError
@@ -58,7 +59,9 @@ class GeraftMiddleware:
 
     async def _acall(self, request: HttpRequest) -> HttpResponse:
         with request_block(f"{request.method} {request.path}"), visits.visit(_mark_of(request)) as visit:
-            response = self._answered(request, await self.get_response(request))
+            response = await self.get_response(request)
+            if hasattr(request, RAISED):  # in a thread, as the site's template may block
+                response = await sync_to_async(self._answered)(request, response)
             _set_cookie(response, await sync_to_async(visit.mark)())
         return response
 
@@ -70,7 +73,9 @@ class GeraftMiddleware:
             return None
         level = logging.ERROR if answer.needs_repair else logging.WARNING
         log.log(level, "%s %s: %d, %s: %s", request.method, request.path, answer.status, type(error).__name__, error)
-        content_type, body = answer.body(request.headers.get("Accept", ""))
+        accept = request.headers.get("Accept", "")
+        content_type, body = answer.body(accept)
+        body = answer.site_page(accept, _render) or body
         return HttpResponse(body, content_type, answer.status, headers=answer.headers)
 
     def _answered(self, request: HttpRequest, response: HttpResponse) -> HttpResponse:
@@ -80,6 +85,16 @@ class GeraftMiddleware:
         if error is not None and response.status_code == 500:
             return self.process_exception(request, error) or response
         return response
+
+
+def _render(name: str) -> str | None:
+    """Render a template without a context, as Django renders 500.html. Return None if the site lacks it."""
+    try:
+        template = loader.get_template(name)
+    except TemplateDoesNotExist:
+        return None
+    page: str = template.render()
+    return page
 
 
 def _unwrapped(error: BaseException) -> BaseException:

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, cast
 
-from flask import Flask, Response, request
+from flask import Flask, Response, current_app, request
+from jinja2 import TemplateNotFound
 from werkzeug.exceptions import default_exceptions
 
 from geraft.errors import GeraftError, NothingHappened
@@ -26,11 +27,15 @@ def answer_errors(app: Flask) -> None:
             app.logger.warning("%s: %s", type(error).__name__, printable(str(error)))  # the message may quote a visitor
         if app.debug and found.message != str(error):
             found = found._replace(sentence=f"{found.message} ({type(error).__name__}: {error})")
-        content_type, body = found.body(request.headers.get("Accept", ""))
+        accept = request.headers.get("Accept", "")
+        content_type, body = found.body(accept)
         response = app.response_class(body, found.status, content_type=content_type)
         # Like abort() in the view, so that the site's own page for this status is used.
         failure = default_exceptions[found.status](found.message, response)
-        page = app.make_response(app.handle_http_exception(failure))
+        handled = app.handle_http_exception(failure)
+        if handled is failure and (text := found.site_page(accept, _render)):
+            response.set_data(text)
+        page = app.make_response(handled)
         for name, value in found.headers.items():
             page.headers.setdefault(name, value)
         return page
@@ -53,6 +58,15 @@ def answer_errors(app: Flask) -> None:
         return handle_exception(*given)
 
     app.handle_exception = cast(Any, handle)  # type: ignore[method-assign]
+
+
+def _render(name: str) -> str | None:
+    """Render a template without the context processors. Return None if the site lacks it."""
+    try:
+        template = current_app.jinja_env.get_template(name)
+    except TemplateNotFound:
+        return None
+    return template.render()
 
 
 def _unwrap_errors(app: Flask) -> None:
