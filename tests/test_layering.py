@@ -228,6 +228,7 @@ MAY_IMPORT: dict[str, set[str]] = {
         *("structures", "threads"),
     },
     "db.uploads": {"db", "errors"},
+    "db.upload_export": {"common.platform", "db.uploads", "files", "storage.node_files"},
     "db.adapter": {"db.adapter", "threads.native"},
     "watches": {"errors", "threads", "watches"},
     "words": {"kv", "names", "objects", "pages.commands", "sql"},
