@@ -21,6 +21,7 @@ files       import_file and export_file: a whole database from and to a plain SQ
 migrations  migration_lock: one process at a time migrates a database
 decimals    finds and rewrites the decimals of an imported file that an older SQLite has rounded differently
 uploads     files in a database of their own, for the Django and Flask plugins
+upload_export  writes those files into a directory
 adapter/    the interface of sqlite3 over APSW
 
 dialect         the dialects of SQLAlchemy, the only user of url_nodes and repeated_reads

@@ -32,6 +32,7 @@ ABANDONED_SECONDS = 3600.0
 _FILES = "CREATE TABLE IF NOT EXISTS files (id TEXT PRIMARY KEY, name TEXT UNIQUE, size INTEGER, time REAL)"
 _CHUNKS = "CREATE TABLE IF NOT EXISTS chunks (id TEXT, start INTEGER, data BLOB, PRIMARY KEY (id, start))"
 _UNLINK = "UPDATE files SET name = NULL, time = 0 WHERE name = ?"
+_DISPLAYED_TYPES = re.compile(r"(image|audio|video)/.+|application/pdf|text/(plain|css|vtt)")
 Rename = abc.Callable[[str], str] | None
 
 
@@ -185,12 +186,15 @@ class Upload(io.RawIOBase):
     def headers(self) -> dict[str, str]:
         """Return the HTTP headers with which a browser displays or downloads the file, and runs no script of it."""
         kind, encoding = mimetypes.guess_type(f"/{self.path}")  # without the slash, "data:..." would count as a URL
-        if encoding or not kind or not re.fullmatch(r"(image|audio|video)/.+|application/pdf|text/(plain|css)", kind):
+        if encoding or not kind or not _DISPLAYED_TYPES.fullmatch(kind):
             kind = "application/octet-stream"  # browsers download it, and refuse it as a script
+        if kind.startswith("text/"):
+            kind += "; charset=utf-8"
         headers = {"Content-Type": kind, "X-Content-Type-Options": "nosniff", "ETag": f'"{self.id}"'}
         if not re.fullmatch(r"(audio|video)/[^+]+|application/pdf", kind):  # the viewers of browsers fail in a sandbox
             headers["Content-Security-Policy"] = "sandbox"
-        return headers | {"Accept-Ranges": "bytes", "Content-Length": str(self.size)}
+        # Ranges count the stored bytes. A middleware that compresses skips a response that names its encoding.
+        return headers | {"Accept-Ranges": "bytes", "Content-Encoding": "identity", "Content-Length": str(self.size)}
 
     def parts(self, start: int, stop: int) -> abc.Iterator[bytes]:
         """Yield the bytes from `start` to before `stop`, at most one chunk at a time."""

@@ -261,7 +261,9 @@ def test_killed_upload_is_invisible_and_is_removed_later(tmp_path: Path, monkeyp
     [
         ("a.png", "image/png", "sandbox"),
         ("a.SVG", "image/svg+xml", "sandbox"),
-        ("a.txt", "text/plain", "sandbox"),
+        ("a.txt", "text/plain; charset=utf-8", "sandbox"),
+        ("a.css", "text/css; charset=utf-8", "sandbox"),
+        ("a.vtt", "text/vtt; charset=utf-8", "sandbox"),
         ("a.pdf", "application/pdf", None),
         ("a.mp4", "video/mp4", None),
         *((one, "application/octet-stream", "sandbox") for one in ("a.html", "a.xml", "a.js", "a.svgz", "a")),
@@ -277,5 +279,6 @@ def test_headers_let_no_file_run_a_script(file: str, kind: str, policy: str | No
         "X-Content-Type-Options": "nosniff",
         "ETag": f'"{upload.id}"',
         "Accept-Ranges": "bytes",
+        "Content-Encoding": "identity",
         **({"Content-Security-Policy": policy} if policy else {}),
     }

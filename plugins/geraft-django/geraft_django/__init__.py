@@ -21,7 +21,7 @@ signals     signals of geraft as Django signals
 urls        a health check for this node
 tasks       GeraftTasks, a backend for the tasks of Django 6
 test        GeraftTestMixin: a cluster in memory, rolled back after each test
-management  manage.py geraft, manage.py geraft_worker, manage.py geraft_import_media
+management  manage.py geraft, manage.py geraft_worker, manage.py geraft_import_media, manage.py geraft_export_media
 """
 
 from geraft_django.opened import store

@@ -5,10 +5,13 @@ urlpatterns = [..., path("media/<path:name>", geraft_django.storage.serve)]
 """
 
 import io
+import logging
 import re
 import sys
+import warnings
+import weakref
 from collections.abc import AsyncIterator, Iterator
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from dataclasses import dataclass
 from tempfile import NamedTemporaryFile
 from typing import Any
@@ -22,6 +25,8 @@ from django.views.decorators.http import require_safe
 
 from geraft.db.uploads import BYTES_MAX, CHUNK_BYTES, Upload, Uploads, clean_name, shared_uploads
 from geraft_django import opened
+
+logger = logging.getLogger("geraft.uploads")
 
 
 @deconstruct.deconstructible
@@ -87,8 +92,8 @@ class GeraftStorage(Storage):  # type: ignore[misc]
 class StoredFile(files.File):  # type: ignore[misc]
     """A file of a GeraftStorage. In a mode that writes, it works on a temporary copy, which `close` stores.
 
-    The copy is discarded if an exception ends the `with` block, or if the file is never closed. In the mode "x",
-    `close` raises the FileExistsError.
+    The copy is discarded if an exception ends the `with` block, and with a RuntimeWarning if the file is never closed.
+    In the mode "x", `close` raises the FileExistsError.
     """
 
     def __init__(self, storage: GeraftStorage, name: str, mode: str) -> None:
@@ -109,16 +114,45 @@ class StoredFile(files.File):  # type: ignore[misc]
         copy.writelines(parts)
         copy.flush()
         self.file, self._copy = open(copy.name, mode.replace("x", "w"), **options), copy  # noqa: SIM115
+        self._exception_at_open = sys.exception()
+        self._report_unclosed = weakref.finalize(self, _warn_of_unclosed_file, self.name)
         return self
 
     def close(self, *, discard: bool = False) -> None:
-        self.file.close()
-        with self.__dict__.pop("_copy", nullcontext()) as copy:  # a second call finds no copy
-            if copy is not None and not discard:
-                self._storage.write(self.name, files.File(copy), overwrite="x" not in self.mode)
+        """Store a written file. While an exception is handled that began after `open`, it replaces no file."""
+        if (copy := self.__dict__.pop("_copy", None)) is None:  # the file was only read, or is closed already
+            self.file.close()
+            return
+        self._report_unclosed.detach()
+        with copy:
+            self.file.close()
+            if not discard:
+                self._store(files.File(copy))
+
+    def _store(self, content: files.File) -> None:
+        # The `with` blocks of FieldFile and of other wrappers call `close` without passing their exception on.
+        error = sys.exception()
+        is_interrupted = error is not None and error is not self._exception_at_open
+        may_replace = "x" not in self.mode
+        if is_interrupted and may_replace and self._storage.exists(self.name):
+            logger.warning(
+                "the file %r keeps its old content: it was closed during %s", self.name, type(error).__name__
+            )
+        else:
+            self._storage.write(self.name, content, overwrite=may_replace)
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         self.close(discard=kind is not None)
+
+
+def _warn_of_unclosed_file(name: str) -> None:
+    """Report a lost file from its finalizer.
+
+    A finalizer may interrupt code that holds any lock, so it calls neither the cluster nor the site's log handlers. It
+    also can't know whether the content is complete. Python would hide a ResourceWarning by default.
+    """
+    message = f"the file {name!r} was not stored, because it was never closed: use `with storage.open(...) as file`"
+    warnings.warn(message, RuntimeWarning, stacklevel=3)  # the code that has dropped the file
 
 
 @require_safe  # type: ignore[untyped-decorator]

@@ -7,7 +7,9 @@ import io
 import os
 import re
 import sys
+import time
 import warnings
+import zipfile
 from collections.abc import Iterator
 from contextlib import closing
 from datetime import UTC, datetime
@@ -26,6 +28,7 @@ from django.core.files.base import ContentFile, File
 from django.core.files.storage import FileSystemStorage, default_storage, storages
 from django.core.management import CommandError, call_command
 from django.db import connections
+from django.db.models.fields.files import FieldFile, FileField
 from django.http import HttpRequest, HttpResponse
 from django.test import AsyncClient, Client, override_settings
 from django.test.utils import setup_test_environment, teardown_test_environment
@@ -162,6 +165,73 @@ def test_written_file_is_discarded_after_an_exception(storage: Any) -> None:
     assert content_of(storage, "a") == b"old"
 
 
+@pytest.mark.parametrize("wrapper", ["model", "closing", "text"])
+def test_exception_in_the_block_of_a_wrapper_keeps_the_old_content(
+    storage: Any, wrapper: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    openers = {
+        "model": lambda: FieldFile(None, FileField(storage=storage), "a").open("w"),
+        "closing": lambda: closing(storage.open("a", "w")),
+        "text": lambda: io.TextIOWrapper(storage.open("a", "wb")),
+    }
+    storage.save("a", ContentFile("old"))
+    try:
+        with openers[wrapper]() as file:
+            file.write("half")
+            raise KeyError
+    except KeyError:
+        assert content_of(storage, "a") == b"old"
+        with openers[wrapper]() as file:
+            file.write("of the handler")
+    assert content_of(storage, "a") == b"of the handler"
+    assert caplog.messages.count("the file 'a' keeps its old content: it was closed during KeyError") == 1
+
+
+def test_only_a_written_file_that_is_never_closed_is_reported(storage: Any) -> None:
+    with pytest.warns(Warning) as caught:
+        storage.open("closed", "w").close()
+        storage.open("closed").read()
+        zipfile.ZipFile(storage.open("a.zip", "wb"), "w").close()
+    reports = [str(one.message).partition(",")[0] for one in caught if one.category is RuntimeWarning]
+    assert (reports, storage.listdir("")) == (["the file 'a.zip' was not stored"], ([], ["closed"]))
+
+
+def test_download_is_resumed_behind_the_gzip_middleware(storage: Any) -> None:
+    storage.save("a.txt", ContentFile(DIGITS))
+    with override_settings(MIDDLEWARE=["django.middleware.gzip.GZipMiddleware"]):
+        client = Client(headers={"accept-encoding": "gzip"})
+        whole = client.get("/media/a.txt")
+        rest = client.get("/media/a.txt", headers={"range": "bytes=7-", "if-range": whole["ETag"]})
+    assert (whole.getvalue(), rest.status_code, rest["Content-Length"], rest.getvalue()) == (DIGITS, 206, "3", b"789")
+
+
+def test_export_reads_the_default_storage_of_a_running_site(storage: Any, tmp_path: Path) -> None:
+    target, output = tmp_path / "out", io.StringIO()
+    for arguments, message in [([], "no file was ever"), (["../a"], "relative path"), (["--at", ""], "not a time")]:
+        with pytest.raises(CommandError, match=message):
+            call_command("geraft_export_media", target, *arguments)
+    assert not target.exists()
+    storage.save("a", ContentFile(DIGITS))
+    with pytest.raises(CommandError, match="lacks 1 of the files"):
+        call_command("geraft_export_media", target, "\x1b", "a", stdout=output, stderr=output)
+    assert output.getvalue().splitlines() == [
+        "'\\x1b': there is no uploaded file of this name",
+        f"{target} has 1 of the uploaded files",
+    ]
+    assert (target / "a").read_bytes() == content_of(storage, "a")
+
+
+def test_deleted_file_is_exported_from_the_log_and_imported(storage: Any, tmp_path: Path) -> None:
+    storage.write("a/b", ContentFile(DIGITS), mtime=1e9)
+    time.sleep(0.1)  # the cluster's clock may differ a little from that of the system
+    before = datetime.now(UTC)
+    time.sleep(0.1)  # for the same reason
+    storage.delete("a/b")
+    call_command("geraft_export_media", tmp_path, "a/b", at=before)
+    call_command("geraft_import_media", tmp_path)
+    assert (content_of(storage, "a/b"), storage.get_modified_time("a/b").timestamp()) == (DIGITS, 1e9)
+
+
 def test_large_upload_gets_413_before_any_write(storage: Any) -> None:
     assert Client().post("/upload", {"file": File(io.BytesIO(bytes(2_000_001)), "a")}).status_code == 413
     assert DatabaseLink.of(store(), storage.database).seen_version == 0
@@ -198,6 +268,7 @@ def test_view_answers_ranges_and_conditions(storage: Any) -> None:
         "Content-Security-Policy": "sandbox",
         "X-Content-Type-Options": "nosniff",
         "Accept-Ranges": "bytes",
+        "Content-Encoding": "identity",
         "ETag": tag,
     }
     expected = {

@@ -31,6 +31,11 @@ def command_for(app: Flask, make: Callable[[], Any], prefix: str) -> click.Comma
             settings = read_settings(app.config, prefix)
         except ConfigError as error:  # from a setting that was changed after init_app
             raise click.ClickException(str(error)) from None
-        run_for_site(settings.of_node(make), arguments, prog_name=f"flask {name}")
+        if arguments[:1] == ("export-media",):  # only a site has uploads, so the command `geraft` lacks this verb
+            from geraft.cli.media import export_media
+
+            export_media(settings.of_node(make), arguments[1:], prog_name=f"flask {name} export-media")
+        else:
+            run_for_site(settings.of_node(make), arguments, prog_name=f"flask {name}")
 
     return run

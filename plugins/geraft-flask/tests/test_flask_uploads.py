@@ -6,7 +6,9 @@ import io
 import re
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -72,6 +74,7 @@ def test_file_is_sent_with_ranges_conditions_and_safe_headers(app: Flask) -> Non
         "Content-Security-Policy": "sandbox",
         "X-Content-Type-Options": "nosniff",
         "Accept-Ranges": "bytes",
+        "Content-Encoding": "identity",
         "Date": headers["Date"],
     }
     assert get() == get(range="bytes=2-4", if_range='"old"') == (200, None, content)
@@ -91,6 +94,34 @@ def test_cluster_in_memory_has_files_of_its_own(tmp_path: Path) -> None:
         with extension.cluster_in_memory(), app.app_context():
             assert uploads.open(uploads.save("a", io.BytesIO(content))).read() == content
     assert list(tmp_path.iterdir()) == []
+
+
+def test_files_of_a_stopped_site_and_of_its_encrypted_backup_are_exported(tmp_path: Path) -> None:
+    def export(directory: str, *arguments: str) -> dict[str, bytes]:
+        app.test_cli_runner().invoke(
+            args=["geraft", "export-media", str(tmp_path / directory), *arguments], catch_exceptions=False
+        )
+        return {file.name: file.read_bytes() for file in (tmp_path / directory).glob("*")}
+
+    pytest.importorskip("fsspec", reason="make .venv/dev installs it")
+    (tmp_path / "key").write_text("ab" * 32)
+    app, extension = new_site(tmp_path / "n1")
+    app.config.update(GERAFT_BACKUP_URL=str(tmp_path / "bucket"), GERAFT_BACKUP_KEY_FILE=str(tmp_path / "key"))
+    try:
+        with app.app_context():
+            uploads.save("deleted", io.BytesIO(b"1"))
+            deadline = time.monotonic() + 60
+            while not export("probe", "--at", before := datetime.now(UTC).isoformat()):
+                assert time.monotonic() < deadline
+                time.sleep(0.2)  # the process of the backup starts, and saves once a second
+            time.sleep(0.1)  # the cluster's clock may differ a little from that of the system
+            uploads.delete("deleted")
+            uploads.save("later", io.BytesIO(b"2"))
+    finally:
+        extension.stop()
+    assert export("present") == {"later": b"2"}
+    (tmp_path / "n1").rename(tmp_path / "lost")
+    assert export("earlier", "--at", before) == {"deleted": b"1"}
 
 
 def test_plugin_is_imported_without_apsw() -> None:

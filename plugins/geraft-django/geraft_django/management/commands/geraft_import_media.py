@@ -1,5 +1,6 @@
-"""manage.py geraft_import_media: copies the files of MEDIA_ROOT into the cluster."""
+"""manage.py geraft_import_media: copies the files of MEDIA_ROOT, or of another directory, into the cluster."""
 
+from argparse import ArgumentParser
 from pathlib import Path
 
 from django.conf import settings
@@ -8,19 +9,24 @@ from django.core.management.base import BaseCommand, CommandError
 
 
 class Command(BaseCommand):  # type: ignore[misc]
-    help = "Copy the files of MEDIA_ROOT into the default storage. It replaces no file, and may be run again."
+    help = "Copy the files of DIR into the default storage. It replaces no file, and may be run again."
 
-    def handle(self, **_: object) -> None:
-        root, problems, count = Path(settings.MEDIA_ROOT), [], 0
-        if not (settings.MEDIA_ROOT and root.is_dir() and hasattr(storage.default_storage, "uploads")):
-            raise CommandError("MEDIA_ROOT must be a directory, and the default of STORAGES must be a GeraftStorage")
+    def add_arguments(self, parser: ArgumentParser) -> None:
+        parser.add_argument("directory", metavar="DIR", nargs="?", help="By default MEDIA_ROOT.")
+
+    def handle(self, directory: str | None = None, **_: object) -> None:
+        source = settings.MEDIA_ROOT if directory is None else directory
+        label = "MEDIA_ROOT" if directory is None else repr(directory)
+        root, problems, count = Path(source), [], 0
+        if not (source and root.is_dir() and hasattr(storage.default_storage, "uploads")):
+            raise CommandError(f"{label} must be a directory, and the default of STORAGES must be a GeraftStorage")
         for path in sorted(root.rglob("*")):
             try:
                 _import(path, path.relative_to(root).as_posix())
                 count += path.is_file()
             except (OSError, ValueError) as error:
                 problems.append(f"{str(path)!r}: {error}")
-        self.stdout.write(f"the cluster has {count} files of MEDIA_ROOT")
+        self.stdout.write(f"the cluster has {count} files of {label}")
         if problems:
             raise CommandError("\n".join(["all files were imported except these:", *problems]))
 

@@ -1,0 +1,114 @@
+"""The command behind `manage.py geraft_export_media` and `flask geraft export-media` (docs/uploads.md)."""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+import tempfile
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager
+from datetime import datetime
+from pathlib import Path
+from typing import Any, Literal
+
+import click
+
+from geraft.admin.command import Failed, SiteCall, TextParam, one_line
+from geraft.cli.db import _opened, _require_apsw
+from geraft.cli.history import TimestampParam, moment_in_backup, moment_in_node
+from geraft.errors import GeraftError
+from geraft.sites import Site
+
+
+def export_media(site: Site, arguments: Sequence[str], **options: Any) -> None:
+    """Run the command for a site.
+
+    options: arguments of click.Command.main. With standalone_mode=False, a failure raises click.ClickException.
+    """
+    _command.main(list(arguments), obj=SiteCall(site, has_other_seeds=False), **options)
+
+
+@click.command()
+@click.argument("directory", metavar="DIR", type=click.Path(file_okay=False))
+@click.argument("names", metavar="[NAME]...", nargs=-1)
+@click.option("--at", type=TimestampParam(), help="Export the files of this time, such as '10 minutes ago'.")
+@click.option("--stale", is_flag=True, help="Export this node's copy without asking a leader. It may lack commits.")
+@click.option("--database", type=TextParam(), default="uploads", show_default=True, help="The database of the files.")
+@click.pass_obj
+def _command(
+    call: SiteCall, directory: str, names: Sequence[str], at: datetime | None, stale: bool, database: str
+) -> None:
+    """Write the uploaded files into DIR: all of them, or the named files and directories.
+
+    The command replaces no file, and may be run again.
+
+    \b
+    Example
+      flask geraft export-media found photos/ann.jpg --at "10 minutes ago"
+    """
+    try:
+        _require_apsw()
+        from geraft.db.uploads import clean_name
+
+        names = [clean_name(name, click.UsageError) for name in names]
+        source = _present(call.site, database, stale) if at is None else _earlier(call.site, database, at)
+        with source as connection:
+            if not connection.execute("SELECT 1 FROM sqlite_master WHERE name = 'chunks'").fetchall():
+                raise Failed(f"no file was ever uploaded to the database {database!r}")
+            _write_files(connection, directory, names)
+    except (Failed, GeraftError, OSError, sqlite3.Error) as error:
+        raise click.ClickException(one_line(error)) from error
+
+
+@contextmanager
+def _present(site: Site, database: str, stale: bool) -> Iterator[Any]:
+    """Yield a connection in one reading transaction. The site's node is started if it does not run."""
+    from geraft.db import Unavailable, connect
+
+    consistency: Literal["linearizable", "stale"] = "stale" if stale else "linearizable"
+    with (
+        _opened(None, None, site.timeout_seconds, may_create=False) as store,
+        closing(connect(store, database, consistency=consistency, idle_seconds=None)) as connection,
+    ):
+        try:
+            connection.execute("BEGIN")
+            yield connection
+        except Unavailable as error:
+            if stale:
+                raise
+            raise Failed(f"{error}. If the other machines are stopped, --stale exports this machine's copy") from error
+
+
+@contextmanager
+def _earlier(site: Site, database: str, at: datetime) -> Iterator[Any]:
+    """Yield a connection to a temporary copy of that time, from the continuous backup or else from the node's log."""
+    from geraft.cli.earlier_database import export_moment
+
+    if site.backup is None:
+        finding = moment_in_node(Path(site.directory), at)
+    else:
+        finding = moment_in_backup(site.backup.url, at, Path(site.backup.key_file) if site.backup.key_file else None)
+    with tempfile.TemporaryDirectory(prefix="geraft-export-") as scratch:
+        path = os.path.join(scratch, "uploads.sqlite3")
+        with finding as moment:
+            export_moment(moment, database, path)
+        click.echo(moment.describe(at))
+        with closing(sqlite3.connect(path)) as connection:
+            yield connection
+
+
+def _write_files(connection: Any, directory: str, names: Sequence[str]) -> None:
+    """Export the files, and print a line for each one that is left out. Raises Failed if there is such a file."""
+    from geraft.db.upload_export import export_uploads
+
+    os.makedirs(directory, exist_ok=True)
+    exported = left_out = 0
+    for name, problem in export_uploads(connection, directory, names):
+        if problem:
+            left_out += 1
+            click.echo(f"{name!r}: {one_line(problem)}", err=True)
+        else:
+            exported += 1
+    click.echo(one_line(f"{click.format_filename(directory)} has {exported} of the uploaded files"))
+    if left_out:
+        raise Failed(f"the export lacks {left_out} of the files: see the lines above")
