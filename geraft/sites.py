@@ -6,8 +6,9 @@ SiteSettings converts and checks the values that a framework provides. Site open
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Mapping, Sized
+from collections.abc import Callable, Iterable, Mapping, Sized
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
 from geraft.backups.settings import KEEP_DAYS, ContinuousBackup
@@ -222,7 +223,7 @@ class Site:
             return None
         storage = storage_in(self.directory)
         if self.is_alone and not (is_held(storage.lock_path) and self.seeds()):
-            raise NodeStopped(f"no node runs in {self.directory}: start the site, and send it a request")
+            raise NodeStopped(f"no node runs in {self.directory}: start the site")
         if not os.path.exists(storage.path):
             return None
         return directory_client(
@@ -286,6 +287,28 @@ class SiteSettings(NamedTuple):
                 f" set {join} instead to join a running cluster"
             )
         return settings
+
+    @property
+    def has_several_members(self) -> bool:
+        return len(self.members or ()) > 1 or bool(self.join)
+
+    def risk_of_deploys(self, code_directories: Iterable[str | os.PathLike[str]]) -> str:
+        """Return a warning if the node's directory lies within the site's project; else "".
+
+        code_directories: directories of the site's code. A package stands for the directory from which it is imported.
+        """
+        directory = Path(self.directory).resolve()
+        for given in code_directories:
+            project = Path(given).resolve()
+            while project.name and os.path.exists(project / "__init__.py"):
+                project = project.parent
+            if project.name and directory.is_relative_to(project):
+                return (
+                    f"{self.setting_format.format('DIRECTORY')} is {directory}, within the project {project}. A deploy"
+                    " that replaces the project loses the data: stop the site, move the directory out of the project,"
+                    " and let the setting name the new place"
+                )
+        return ""
 
     def of_node(self, app: Callable[[], Any]) -> Site:
         """Return the settings that open the node of this Flask or Django site.

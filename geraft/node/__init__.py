@@ -12,7 +12,10 @@ store_binding    decides whether a server belongs to that cluster
 takeover         how another process continues the node when its owner dies
 candidates       the processes that could run the node, and which of them is the fittest
 spawning         the role "spawn": starts a process for the node, and ends it when it has no users
-node_process     the script of that process, and of the next
+process_users    the users of that process, and how the last one leaves
+gunicorn_master  distinguishes the stop of gunicorn from a reload
+web_servers      opens the node of a site in each worker of its web server
+node_process     the script of the node's process, and of the next
 backup_process   the process of the continuous backup, which runs beside the leader
 url_marker       the file that lets a database URL run the node
 signal_listener  passes the signals of the node to attached processes

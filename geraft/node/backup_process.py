@@ -39,37 +39,51 @@ class BackupProcess:
     def __init__(self, node: RaftNode, settings: ContinuousBackup) -> None:
         self._node, self._settings = node, settings
         self._is_finishing = False
-        self._ended = Waiter()
+        self._waiters: list[Waiter] = []
+        """The callers of save(), in the order of their calls."""
         start_native_thread(self._watch, name="geraft backup")
         node._before_stop = self.finish
+        node._save_backup = self.save
+
+    def save(self, timeout_seconds: float) -> None:
+        """Block until the entries so far are saved, or their upload has failed."""
+        waiter = Waiter()
+        self._waiters.append(waiter)
+        if self._leads() and not waiter.wait(timeout_seconds):
+            log.warning("%s stops, and its last writes may not be in the continuous backup", self._node.id)
 
     def finish(self, timeout_seconds: float) -> None:
-        """Block until the entries so far are saved, because the node is about to stop."""
+        """Save the entries so far and no further ones, because the node is about to stop."""
         self._is_finishing = True
-        if self._leads() and not self._ended.wait(timeout_seconds):
-            log.warning("%s stops, and its last writes may not be in the continuous backup", self._node.id)
+        self.save(timeout_seconds)
 
     def _leads(self) -> bool:
         return self._node._runtime.life.runs_here and self._node._runtime.parts.raft.leadership is not None
 
     def _watch(self) -> None:
-        start_at, is_done = 0.0, False
-        while self._node.running and not is_done:
-            is_done = self._is_finishing
+        start_at = 0.0
+        while self._node.running:
+            served = len(self._waiters)
+            is_due = monotonic() >= start_at and not self._is_finishing
             if not self._leads():
                 start_at = 0.0
-            elif is_done or monotonic() >= start_at:
+            elif served or is_due:
                 start_at = monotonic() + RESTART_SECONDS
                 try:
-                    is_done |= self._run_process()
+                    served = self._run_process()
                 except OSError as error:
                     log.warning("%s: the process of the continuous backup has failed: %s", self._node.id, error)
-            sleep(0.0 if is_done else WATCH_SECONDS)
-        finish([self._ended], [None])
+            if served:
+                finish(self._waiters[:served], [None] * served)
+                del self._waiters[:served]
+                start_at = 0.0
+            sleep(WATCH_SECONDS)
 
-    def _run_process(self) -> bool:
-        """Run the process until it ends, or the node no longer leads. Return whether it was asked to finish."""
-        node, was_asked = self._node, False
+    def _run_process(self) -> int:
+        """Run the process until it ends, or the node no longer leads. Return the number of waiters for which it was
+        asked to finish."""
+        node = self._node
+        served = 0
         ours, theirs = _socket.socketpair()  # which gevent does not patch
         with closing(ours):
             with closing(theirs):
@@ -79,8 +93,9 @@ class BackupProcess:
                 ours.sendall(pickled([sys.path, partial(_save, node.reached_at, node._tls, self._settings)]))
                 ours.settimeout(WATCH_SECONDS)
                 while self._leads():
-                    if self._is_finishing and not was_asked:
-                        was_asked = bool(ours.send(b"."))
+                    if self._waiters and not served:
+                        served = len(self._waiters)
+                        ours.send(b".")
                     with suppress(TimeoutError):
                         if not (output := ours.recv(65536)):
                             break
@@ -89,7 +104,7 @@ class BackupProcess:
             finally:
                 with suppress(OSError):
                     ours.shutdown(_socket.SHUT_RDWR)  # a forked child may have the socket too
-        return was_asked
+        return served
 
 
 def _save(address: str, tls: Tls | None, settings: ContinuousBackup) -> NoReturn:

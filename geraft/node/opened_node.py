@@ -33,6 +33,7 @@ from geraft.node.backup_process import BackupProcess
 from geraft.node.candidates import Candidacy
 from geraft.node.directory_client import directory_client, seeds_of
 from geraft.node.node_methods import NodeMethods
+from geraft.node.process_users import leaving_at_exit, wait_until_saved
 from geraft.node.raft_node import RaftNode
 from geraft.node.signal_listener import SignalListener
 from geraft.node.spawning import Launcher, own_launch
@@ -196,7 +197,7 @@ class OpenedNode(NodeMethods):
 
     def stop(self, timeout_seconds: float | None = None) -> None:
         """Stop using the node in this process. If the node runs here, it transfers leadership and stops, and another
-        process takes it over.
+        process takes it over. With role="spawn", the last process waits for the last snapshot and backup segment.
 
         Blocks like RaftNode.stop. Calling it again is harmless. Later calls of other methods raise NodeStopped.
         """
@@ -554,6 +555,8 @@ class _NodeAccess(RouteSlot):
         self._is_candidate = True
         self.candidacy.update(is_running=False, is_command=self.candidacy.is_of_command)
         wait_to_take_over(self._opened.lock_path, self)
+        if self._opened._launcher is not None:
+            leaving_at_exit.add(self)
 
     def attach(self, client: Client, threads: ThreadBackend | None) -> Self:
         """Route calls through the client, and wait for a chance to take the node over.
@@ -603,6 +606,16 @@ class _NodeAccess(RouteSlot):
             raise
         self.candidacy.update(ran_at=time.time(), failure="")
 
+    def leave(self, timeout_seconds: float | None = None) -> None:
+        """Stop being a candidate. The last user of a node process waits until a kill of that process is harmless."""
+        cancel_takeover(self._opened.lock_path, self)
+        self.candidacy.withdraw()
+        leaving_at_exit.discard(self)
+        if self._opened._launcher is not None and self._unstarted_node is not None:
+            if timeout_seconds is None:
+                timeout_seconds = self._unstarted_node.config.stop_timeout_seconds
+            wait_until_saved(self._opened._storage, timeout_seconds)
+
     def stop(self, timeout_seconds: float | None) -> None:
         self._stopped = True
         cancel_takeover(self._opened.lock_path, self)
@@ -612,9 +625,9 @@ class _NodeAccess(RouteSlot):
             self._node.stop(timeout_seconds)
         if self._attached_route is not None:
             self._attached_route.direct_reads.close()
-        self.candidacy.withdraw()
         if self.client is not None:  # also after a takeover, as earlier calls may still wait there
             self.client.close()
+        self.leave(timeout_seconds)
 
 
 def _ask_signals(route: DirectoryRoute, after: int, wait_seconds: float) -> pb.ReadSignalsRep:

@@ -33,6 +33,7 @@ from geraft.node.node_methods import NodeMethods
 from geraft.node.plugin_pages import Pages
 from geraft.plugins import load_plugins_once
 from geraft.runtime.node_runtime import NodeRuntime
+from geraft.runtime.snapshots.last_snapshot import make_snapshot_before_kill
 from geraft.runtime.startup.lifecycle import Phase
 from geraft.runtime.startup.settings import NodeSpec
 from geraft.runtime.startup.shared_runtime import SharedRuntime
@@ -151,6 +152,8 @@ class RaftNode(NodeMethods):
         self._tls = tls
         self._before_stop: Callable[[float], None] | None = None
         """A function that stop() calls first, with half of its time limit."""
+        self._save_backup: Callable[[float], None] | None = None
+        """A function that blocks until the continuous backup has the entries so far, at most for the given time."""
         self.id = id
         self.group = group
         """The node's group in a RaftHost; "" for a node with its own server."""
@@ -363,6 +366,15 @@ class RaftNode(NodeMethods):
 
 
 _running: weakref.WeakSet[RaftNode] = weakref.WeakSet()
+
+
+def save_running_nodes() -> None:
+    """Let the nodes of this process save what their stop would save, within its time limit. They go on running."""
+    for node in list(_running):
+        deadline = monotonic() + node.config.stop_timeout_seconds
+        if node._save_backup is not None:
+            node._save_backup(node.config.stop_timeout_seconds / 2)
+        make_snapshot_before_kill(node._runtime.parts, deadline)
 
 
 def _stop_running() -> None:

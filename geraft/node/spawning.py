@@ -3,12 +3,7 @@
 Processes with this role compete for the lock of the store like any others (takeover.py). The winner does not run the
 node: it passes the lock to a new interpreter, and attaches. So at most one node process exists, or is starting.
 
-The node process lives as long as one of its users does. A user is a process that would start the same node: it has the
-same launch digest, and the source files of the node had not changed when it opened the directory. So a deploy replaces
-the node once the old workers have ended, as it does when one of them runs the node.
-
-A shell or command that finds other users becomes a user too, so that the node goes on when it outlasts them. But
-it counts only while no web server is present, so a forgotten shell keeps no old code running.
+The node process lives as long as one of its users does (process_users.py).
 """
 
 from __future__ import annotations
@@ -32,9 +27,12 @@ from geraft.common.logs import Logger
 from geraft.common.this_process import is_web_server
 from geraft.errors import ConfigError, GeraftError, NodeStopped
 from geraft.files import open_file, unpatched
-from geraft.node.candidates import Candidacy, Candidate, read_candidates
+from geraft.node.candidates import read_candidates
+from geraft.node.gunicorn_master import GunicornMaster, known_master
+from geraft.node.process_users import LINGER_SECONDS, Users, file_status
+from geraft.node.raft_node import save_running_nodes
 from geraft.storage.disk import DiskStorage
-from geraft.storage.store_lock import FileLock, holder_of, inherit_lock, is_held
+from geraft.storage.store_lock import FileLock, inherit_lock, is_held
 from geraft.threads.native import monotonic
 from geraft.threads.waiters import sleep
 
@@ -43,8 +41,6 @@ log = Logger(__name__)
 LOG_NAME = "node.log"
 LOG_BYTES_MAX = 10 * 2**20
 """Size at which the log is renamed to LOG_NAME.1, which replaces the previous file of that name."""
-LINGER_SECONDS = 5.0
-"""How long the node process waits for a new user after the last process has left."""
 WATCH_SECONDS = 0.25
 LOAD_SECONDS = 30.0
 """Time that the node process has for its imports, in addition to the time limit of the node's start."""
@@ -87,7 +83,7 @@ class Launcher:
             try:
                 with theirs:
                     # A debug page that shows local variables does not show the secret in a BytesIO.
-                    header = sys.path, partial(serve, self._storage.lock_path, self.digest)
+                    header = sys.path, partial(serve, self._storage.lock_path, self.digest, known_master())
                     message = io.BytesIO(pickled([*header, *self._preparations(), self._start, None]))
                     with _open_log(self._directory) as output:
                         start_process(self._directory, [theirs.fileno(), *[output.fileno()] * 2, lock.fileno()])
@@ -145,7 +141,7 @@ def _open_log(directory: str) -> BinaryIO:
 # The node process -----------------------------------------------------------------------------------------------------
 
 
-def serve(lock_path: str, digest: str) -> NoReturn:
+def serve(lock_path: str, digest: str, master: GunicornMaster | None = None) -> NoReturn:
     """Call the functions that arrive on standard input, report the outcome there, and run the node until it is to
     end."""
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(process)d %(levelname)s %(name)s: %(message)s")
@@ -164,12 +160,12 @@ def serve(lock_path: str, digest: str) -> NoReturn:
     node, signals = getattr(opened, "node", opened), []
     try:
         signal.signal(signal.SIGTERM, lambda number, _: signals.append(number))
-        users = _Users(node._storage, node._access().candidacy, started_at)
+        users = Users(node._storage, node._access().candidacy, started_at, master, save_running_nodes)
         log.info("the node process has started")
         _report(None)
         while not (reason := "it got SIGTERM" if signals else users.why_unneeded()):
             time.sleep(WATCH_SECONDS)
-            lock_file = _status_of(lock_path)
+            lock_file = file_status(lock_path)
             if lock_file is None or lock_file.st_ino != lock_inode:  # a clean stop would write into the new directory
                 logging.error("the node process ends, as its directory was moved or deleted")
                 os._exit(1)
@@ -180,53 +176,6 @@ def serve(lock_path: str, digest: str) -> NoReturn:
         logging.exception("the node process has failed")
     atexit._run_exitfuncs()
     os._exit(0)  # a thread that the site's modules have started must not keep the process
-
-
-class _Users:
-    """The node process's view of the other processes that have opened its directory.
-
-    started_at: the Unix time before the node process imported the site's modules.
-    """
-
-    def __init__(self, storage: DiskStorage, candidacy: Candidacy, started_at: float) -> None:
-        self._storage, self._candidacy, self._started_at = storage, candidacy, started_at
-        self._is_user: dict[str, bool] = {}
-        """Whether each process is a user, by its token. The answer is decided when the process is first seen."""
-        self._needed_at = monotonic()
-
-    def why_unneeded(self) -> str:
-        """Return why the node process should end; "" if it should go on."""
-        lock_path = self._storage.lock_path
-        if holder_of(lock_path)[0] != os.getpid() or not is_held(lock_path):
-            return "its node has stopped"
-        others = [one for one in read_candidates(self._storage) if not one.token.startswith(f"{os.getpid()}-")]
-        known, self._is_user = self._is_user, {}
-        for one in others:
-            self._is_user[one.token] = known[one.token] if one.token in known else self._would_start_the_same(one)
-        if any(self._is_user.values()):
-            self._is_user |= {one.token: True for one in others if one.is_command}
-        has_server = any(one.is_server for one in others)
-        users = sorted(one.token for one in others if self._is_user[one.token] and not (one.is_command and has_server))
-        if users != list(self._candidacy.own.users):
-            self._candidacy.update(users=users)
-        if users:
-            self._needed_at = monotonic()
-        elif others:
-            return "the remaining processes have other code or settings"
-        return "no process uses it" if monotonic() > self._needed_at + LINGER_SECONDS else ""
-
-    def _would_start_the_same(self, process: Candidate) -> bool:
-        if process.launch != self._candidacy.own.launch:
-            return False
-        paths = {getattr(module, "__dict__", {}).get("__file__") for module in list(sys.modules.values())}
-        files = [_status_of(path) for path in paths if isinstance(path, str)]
-        return not any(self._started_at < file.st_ctime <= process.opened_at for file in files if file)
-
-
-def _status_of(path: str) -> os.stat_result | None:
-    with suppress(OSError):
-        return os.stat(path)
-    return None
 
 
 def _report(error: GeraftError | None) -> None:

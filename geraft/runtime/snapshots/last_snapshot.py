@@ -14,6 +14,8 @@ from geraft.core.compaction import describe_created
 from geraft.core.effects import RecordSnapshot
 from geraft.core.events import SnapshotCreated
 from geraft.runtime.snapshots.snapshot_catalogue import measure
+from geraft.threads.native import monotonic
+from geraft.threads.waiters import Waiter, fail, finish
 
 if TYPE_CHECKING:
     from geraft.runtime.startup.node_components import NodeComponents
@@ -47,3 +49,28 @@ def make_last_snapshot(parts: NodeComponents) -> None:
         parts.log_writer.queue.put(RecordSnapshot(snapshot=snapshot))
         catalogue.recorded(snapshot)
         catalogue.collect()  # the next start deletes the files
+
+
+def make_snapshot_before_kill(parts: NodeComponents, deadline: float) -> None:
+    """Make a snapshot of a running node if its stop would make one. Blocks until then, or until the deadline."""
+    user_class = parts.user_class
+    if user_class is None or not parts.has_user_code:
+        return
+    is_wanted = Waiter()
+
+    def decide() -> None:
+        newest_index = parts.snapshot_manager.catalogue.newest_index
+        try:
+            finish([is_wanted], [user_class._geraft_wants_snapshot(newest_index, parts.applier.feed_indexes)])
+        except Exception as error:
+            fail([is_wanted], error)
+
+    def result_of(waiter: Waiter) -> object:
+        return waiter.result(max(deadline - monotonic(), 0.0), lambda: TimeoutError("the time ran out"))
+
+    try:
+        parts.applier.queue.put(decide)
+        if result_of(is_wanted):
+            result_of(parts.snapshot_manager.request())
+    except Exception as error:
+        log.warning("%s has made no snapshot, so a start after a kill applies the log again: %s", parts.label, error)

@@ -1,4 +1,4 @@
-"""The Django application. It starts no node: the first call to the cluster does."""
+"""The Django application. The node starts with the web server, and in other processes at the first call."""
 
 from __future__ import annotations
 
@@ -10,6 +10,9 @@ from django.core.checks import register
 from django.core.exceptions import ImproperlyConfigured
 from django.core.signals import setting_changed
 from django.db import connections
+from django.urls import get_resolver
+
+from geraft.node.web_servers import open_with_web_server
 
 
 class GeraftConfig(AppConfig):  # type: ignore[misc]
@@ -18,13 +21,26 @@ class GeraftConfig(AppConfig):  # type: ignore[misc]
     verbose_name = "geraft"
 
     def ready(self) -> None:
-        from geraft_django.checks import check_settings, database_entries
+        from geraft_django.checks import check_deployment, check_settings, database_entries
 
         for alias in database_entries():
             with suppress(ImproperlyConfigured):  # the checks or the first use report it
                 connections[alias]  # loads the backend, which guards NAME and `migrate`
         register(check_settings, "geraft")
+        register(check_deployment, "geraft", deploy=True)
         setting_changed.connect(_setting_changed, dispatch_uid=__name__)
+        open_with_web_server(_open_node)
+
+
+def _open_node() -> None:
+    """Import the views as a request would, since they may register types and receivers. Then open the node."""
+    from geraft import ReplicatedObject
+    from geraft_django.opened import store
+
+    with suppress(Exception):  # each request reports it, and the other machines need the node anyway
+        _ = get_resolver().url_patterns
+    connections.close_all()  # those of queries during the import
+    store(ReplicatedObject)
 
 
 def _setting_changed(setting: str, **_: Any) -> None:

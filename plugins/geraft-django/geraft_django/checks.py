@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import os
+import posixpath
 from collections.abc import Iterator
 from contextlib import suppress
 from ipaddress import ip_address
 from typing import Any
+from urllib.parse import urlsplit
 
 from django.conf import settings
 from django.core.checks import CheckMessage, Error, Warning
 from django.core.exceptions import ImproperlyConfigured
+from django.urls import Resolver404, get_script_prefix, resolve
+from django.views import static
 
+from geraft.backups.settings import ContinuousBackup
 from geraft.errors import ConfigError, GeraftError
 from geraft.sites import OWN_WRITES, PER_REQUEST, SETTING_NAMES, Site, SiteSettings, read_setting
 from geraft_django import conf
@@ -19,6 +24,7 @@ from geraft_django.db import options
 
 MIDDLEWARE = "geraft_django.middleware.GeraftMiddleware"
 BACKEND = "geraft_django.cache.GeraftCache"
+STORAGE = "geraft_django.storage.GeraftStorage"
 OPTIONS = ("MAX_ENTRIES", "CULL_FREQUENCY", "TIMEOUT_SECONDS", "CONSISTENCY")
 """Options of a cache."""
 SESSIONS_IN_A_CACHE = "django.contrib.sessions.backends.cache"
@@ -41,7 +47,18 @@ def check_settings(app_configs: Any, **_: Any) -> list[CheckMessage]:
         *_databases(),
         *_sessions(),
         *_middleware(given),
+        *_uploads(),
+        *_backup(given),
     ]
+
+
+def check_deployment(app_configs: Any, **_: Any) -> list[CheckMessage]:
+    """Check what is right on a laptop, but not in production."""
+    try:
+        risk = conf.read_settings().risk_of_deploys(conf.code_directories())
+    except ImproperlyConfigured:
+        return []  # check_settings reports it
+    return [Warning(risk, id="geraft.W009")] if risk else []
 
 
 def _node(given: SiteSettings) -> Iterator[CheckMessage]:
@@ -134,7 +151,7 @@ def _variables(given: SiteSettings) -> Iterator[CheckMessage]:
 
 def _local_state(given: SiteSettings) -> Iterator[CheckMessage]:
     """Warn about data that only one machine of several would have."""
-    if len(given.members or ()) < 2 and not given.join:
+    if not given.has_several_members:
         return
     if settings.MEDIA_ROOT and settings.STORAGES.get("default", {}).get("BACKEND", "").endswith(".FileSystemStorage"):
         hint = 'Set the BACKEND of STORAGES["default"] to "geraft_django.storage.GeraftStorage", or use a bucket.'
@@ -148,6 +165,43 @@ def _local_state(given: SiteSettings) -> Iterator[CheckMessage]:
     if place.endswith(LOCAL_BACKENDS):
         hint = 'Set SESSION_ENGINE = "geraft_django.sessions".'
         yield Warning("each machine has its own sessions, so visitors are logged out", hint=hint, id="geraft.W007")
+
+
+def _uploads() -> Iterator[CheckMessage]:
+    """Warn if the URLs of uploads lead to no view that could serve them. Other storages than the default one may be
+    private, unless they have a URL."""
+    for alias, entry in settings.STORAGES.items():
+        url = entry.get("OPTIONS", {}).get("base_url") or (settings.MEDIA_URL if alias == "default" else "")
+        is_of_this_site = url and not urlsplit(str(url)).netloc and getattr(settings, "ROOT_URLCONF", "")
+        if entry.get("BACKEND") != STORAGE or not is_of_this_site:
+            continue
+        prefix = str(url).removeprefix(get_script_prefix()).strip("/")
+        if not _has_view_for_uploads(prefix):
+            arguments = "" if alias == "default" else f', {{"storage": "{alias}"}}'
+            pattern = f'path("{prefix or "media"}/<path:name>", geraft_django.storage.serve{arguments})'
+            yield Warning(
+                f"no view serves the uploads at {url}, and a web server can't, as they are not in MEDIA_ROOT",
+                hint=f"Put {pattern} first into urlpatterns" + ("." if prefix else ', and set MEDIA_URL = "media/".'),
+                id="geraft.W010",
+            )
+
+
+def _has_view_for_uploads(prefix: str) -> bool:
+    """Return whether a URL below the prefix has a view of its own, other than Django's view for files on the disk."""
+    try:
+        match = resolve(posixpath.join("/", prefix, "folder/picture.png"))
+    except Resolver404:
+        return False
+    return match.func is not static.serve and prefix in match.route.replace("\\", "")
+
+
+def _backup(given: SiteSettings) -> Iterator[CheckMessage]:
+    """Report a missing package or key of the continuous backup. It is no error, as a build server needs neither."""
+    try:
+        if given.backup_url:
+            ContinuousBackup(given.backup_url, given.backup_key_file).check()
+    except GeraftError as error:
+        yield Warning(f"GERAFT: with BACKUP_URL, no node can start on this machine: {error}", id="geraft.W011")
 
 
 def _backends() -> list[str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Callable, Mapping
 from difflib import get_close_matches
 from typing import Any
@@ -45,6 +46,13 @@ def read_settings() -> SiteSettings:
             " script that is started elsewhere would open another directory"
         )
     return found
+
+
+def code_directories() -> list[str | os.PathLike[str]]:
+    """Return BASE_DIR and the directory of the settings module, as far as the site has them."""
+    file = getattr(sys.modules.get(settings.SETTINGS_MODULE), "__file__", None)
+    found = getattr(settings, "BASE_DIR", None), file and os.path.dirname(file)
+    return [one for one in found if isinstance(one, str | os.PathLike)]
 
 
 def variables() -> dict[str, str]:

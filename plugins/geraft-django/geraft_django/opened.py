@@ -10,12 +10,15 @@ from django.conf import ENVIRONMENT_VARIABLE, settings
 from django.core.exceptions import ImproperlyConfigured
 
 import geraft
+from geraft.common.logs import Logger
 from geraft.node.spawning import PREPARATIONS
 from geraft.sites import OWN_WRITES, SiteSettings, consistency_of_structures
 from geraft.structures import Structures
 from geraft.web import SiteNames, Visits
 from geraft_django import conf
 from geraft_django.db import options
+
+log = Logger(__name__)
 
 Object = TypeVar("Object", bound=geraft.ReplicatedObject)
 
@@ -43,6 +46,8 @@ def _open() -> Any:
     given = conf.read_settings()
     if os.environ.get(ENVIRONMENT_VARIABLE) and django.setup not in PREPARATIONS:
         PREPARATIONS.append(django.setup)  # the module of APP may import models
+    if given.has_several_members and (risk := given.risk_of_deploys(conf.code_directories())):
+        log.warning("%s", risk)
     opened = conf.site_of(given).open()
     if not isinstance(opened, geraft.ReplicatedObject):
         opened.stop()

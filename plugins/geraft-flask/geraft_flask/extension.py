@@ -4,13 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast, overload
 
 from flask import Flask, current_app, has_app_context
 from werkzeug.local import LocalProxy
 
 from geraft import PerProcess, ReplicatedObject
+from geraft.common.logs import Logger
 from geraft.errors import ConfigError
+from geraft.node.web_servers import open_with_web_server
 from geraft.sites import OWN_WRITES, consistency_of_structures
 from geraft.structures import Structures
 from geraft.web import SiteNames, Visits
@@ -23,11 +26,13 @@ from geraft_flask.settings import read_settings
 if TYPE_CHECKING:
     from geraft.testing.memory import MemoryCluster
 
+log = Logger(__name__)
+
 Object = TypeVar("Object", bound=ReplicatedObject)
 
 
 class Geraft(Generic[Object]):
-    """A replicated object inside a Flask site, opened at its first use in each process.
+    """A replicated object inside a Flask site.
 
         geraft = Geraft(app)                      # dicts, locks, queues ...: geraft.structures
         geraft = Geraft(app, Bank)                # your own ReplicatedObject
@@ -37,7 +42,7 @@ class Geraft(Generic[Object]):
     prefix: the prefix of the extension's settings, GERAFT by default. Two extensions in one site need different
     prefixes.
 
-    Importing the site does not open the node.
+    Each worker of a web server opens the object once the site is loaded. Other processes open it at its first use.
     """
 
     @overload
@@ -56,7 +61,7 @@ class Geraft(Generic[Object]):
     def init_app(self, app: Flask) -> None:
         """Register current_geraft, responses for errors, and `flask geraft` for the site. Opens nothing.
 
-        Raises ConfigError if a setting is wrong. Settings changed later are read at the first use.
+        Raises ConfigError if a setting is wrong. Settings changed later are read when the object is opened.
         """
         name = self._prefix.lower()
         if name in app.extensions:
@@ -70,6 +75,7 @@ class Geraft(Generic[Object]):
         share_node(app, self._prefix)
         answer_errors(app)
         app.cli.add_command(command_for(app, self._make, self._prefix))
+        open_with_web_server(partial(_open_in_context, app, name))
 
     @property
     def object(self) -> Object:
@@ -80,7 +86,7 @@ class Geraft(Generic[Object]):
         return cast(Object, self._here().get())
 
     def start(self) -> None:
-        """Open the object before the first request. Call this in a hook that runs in each serving process."""
+        """Open the object now. A script that imports the site and then runs a server calls this in between."""
         self._here().get()
 
     def stop(self) -> None:
@@ -131,6 +137,8 @@ class Geraft(Generic[Object]):
                 f"{self._prefix}_DIRECTORY must name the directory of this node: set it in app.config or in the"
                 " environment"
             )
+        if settings.has_several_members and (risk := settings.risk_of_deploys([app.root_path])):
+            log.warning("%s", risk)
         opened = settings.of_node(self._make).open()
         if visits is not None:
             opened = type(opened).over(visits.through(opened.node))
@@ -139,6 +147,11 @@ class Geraft(Generic[Object]):
             consistency="stale" if visits is not None else consistency_of_structures(settings.consistency),
             exactly_once=settings.exactly_once,
         )
+
+
+def _open_in_context(app: Flask, name: str) -> None:
+    with app.app_context():  # as in a request, since the function that makes the object may use current_app
+        app.extensions[name].get()
 
 
 def own_name(name: str, app: Flask | None = None) -> str:

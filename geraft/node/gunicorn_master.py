@@ -1,0 +1,47 @@
+"""Distinguishes the stop of gunicorn from a reload or a recycled worker, which all look the same within a worker."""
+
+from __future__ import annotations
+
+import os
+from typing import Any, NamedTuple
+
+
+class GunicornMaster(NamedTuple):
+    """The master of this process's server. At a stop it closes its listening sockets before it ends the workers.
+
+    path: the descriptor of one such socket, below /proc.
+    socket: the target of that link.
+    """
+
+    path: str
+    socket: str
+
+    def is_stopping(self) -> bool:
+        """Return whether the master stops or has ended, so that no further worker will start."""
+        return _target_of(self.path) != self.socket
+
+
+_master: GunicornMaster | None = None
+
+
+def remember_master(worker: Any) -> None:
+    """Record the master of this process, which is the given worker of gunicorn."""
+    global _master
+    for listener in worker.sockets:
+        path = f"/proc/{worker.ppid}/fd/{listener.fileno()}"
+        socket = _target_of(path)
+        if socket and socket == _target_of(f"/proc/self/fd/{listener.fileno()}"):
+            _master = GunicornMaster(path, socket)
+
+
+def known_master() -> GunicornMaster | None:
+    """Return the recorded master if this process can watch it. It can't without /proc, if the master has another user,
+    and with --reuse-port."""
+    return None if _master is None or _master.is_stopping() else _master
+
+
+def _target_of(path: str) -> str:
+    try:
+        return os.readlink(path)
+    except OSError:
+        return ""

@@ -1,0 +1,131 @@
+"""Opens the node of a site in each worker of its web server, because other machines need it before any request.
+
+The server is recognized by the calls through which it loads the site. Tests, commands and scripts therefore open
+nothing, even if they import a server. The node is opened only after the site is loaded, as the site may still change
+settings, register types and connect receivers. It is never opened in a master that forks its workers, which may still
+change their user or patch themselves.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable
+from functools import cache, partial
+from itertools import count
+from traceback import walk_stack
+from types import FrameType
+from typing import Any
+
+from geraft.common.logs import Logger
+from geraft.node.gunicorn_master import remember_master
+
+log = Logger(__name__)
+
+SERVER_PACKAGES = ("gunicorn", "uvicorn", "waitress", "daphne", "hypercorn", "granian")
+POLL_SECONDS = 0.02
+RETRY_SECONDS = 1.0
+RETRY_SECONDS_MAX = 30.0
+
+
+def open_with_web_server(open_node: Callable[[], object]) -> None:
+    """If a web server is loading the caller's site, call `open_node` in the background in each of its workers, until
+    it succeeds. Otherwise do nothing. Never blocks."""
+    frames = _callers()
+    packages = {_package_of(frame) for frame in frames}
+    start = partial(_start, open_node)
+    uwsgi: Any = sys.modules.get("uwsgi")
+    is_uwsgi = hasattr(uwsgi, "worker_id")
+    is_mod_wsgi = hasattr(sys.modules.get("mod_wsgi"), "process_group")
+    if "gunicorn" in packages:
+        if not _start_with_gunicorn_worker(start):  # --preload
+            os.register_at_fork(after_in_child=partial(_start_with_gunicorn_worker, start))
+    elif is_uwsgi and uwsgi.worker_id() == 0:
+        uwsgi.post_fork_hook = _in_turn(getattr(uwsgi, "post_fork_hook", lambda: None), start)
+    elif is_uwsgi or is_mod_wsgi or packages.intersection(SERVER_PACKAGES):
+        start(_loading_call(frames))
+
+
+def _start_with_gunicorn_worker(start: Callable[[], None]) -> bool:
+    """Let the worker call `start` just before it serves. Return False if this process is no worker."""
+    for frame in _callers():
+        if frame.f_code.co_qualname == "Arbiter.spawn_worker" and (worker := frame.f_locals.get("worker")):
+            remember_master(worker)
+            worker.run = _in_turn(start, worker.run)
+            return True
+    return False
+
+
+def _start(open_node: Callable[[], object], loading_call: FrameType | None = None) -> None:
+    from geraft.client.retry import exponential_pause
+    from geraft.threads.forked_greenlets import daemon_thread
+    from geraft.threads.waiters import sleep
+
+    def run() -> None:
+        while loading_call is not None and not _has_returned(loading_call):
+            sleep(POLL_SECONDS)
+        reported = ""
+        for failures in count():
+            try:
+                open_node()
+                return
+            except Exception as error:
+                if repr(error) != reported:
+                    reported = repr(error)
+                    log.error("the node of this site did not start, and is tried again: %s", reported)
+            sleep(exponential_pause(RETRY_SECONDS, failures, RETRY_SECONDS_MAX))
+
+    if "uvicorn.server" in sys.modules:
+        _leave_at_shutdown_of_uvicorn()
+    daemon_thread(run, name="geraft start").start()
+
+
+@cache
+def _leave_at_shutdown_of_uvicorn() -> None:
+    """After its shutdown, uvicorn ends the process by the signal that it has received, so no exit handler runs."""
+    from geraft.node.process_users import leave_node_processes
+
+    server = sys.modules["uvicorn.server"].Server
+    shut_down = server.shutdown
+
+    async def shut_down_and_leave(self: Any, *arguments: Any, **options: Any) -> None:
+        await shut_down(self, *arguments, **options)
+        if getattr(self, "_captured_signals", None):
+            leave_node_processes()
+
+    server.shutdown = shut_down_and_leave
+
+
+def _loading_call(frames: list[FrameType]) -> FrameType:
+    """Return the call by which the server loads the site: an import, or the call of a factory."""
+    found = frames[0]
+    for frame in frames:
+        if _package_of(frame) in (*SERVER_PACKAGES, "__main__"):
+            break
+        found = frame
+    return found
+
+
+def _has_returned(frame: FrameType) -> bool:
+    try:
+        frame.clear()
+    except RuntimeError:  # Python refuses to clear a running frame
+        return False
+    return True
+
+
+def _callers() -> list[FrameType]:
+    """Return the running calls, the innermost first."""
+    return [frame for frame, _ in walk_stack(sys._getframe(1))]
+
+
+def _package_of(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__")).partition(".")[0]
+
+
+def _in_turn(*functions: Callable[[], object]) -> Callable[[], None]:
+    def call_all() -> None:
+        for function in functions:
+            function()
+
+    return call_all

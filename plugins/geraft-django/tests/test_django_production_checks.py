@@ -1,0 +1,83 @@
+"""`manage.py check` warns about a directory in the project, uploads without a view, and a backup without a package."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+pytest.importorskip("geraft_django", reason="make .venv/dev installs it")
+
+from django.core.checks import run_checks
+from django.test import override_settings
+from django.urls import path, re_path
+from django.views import static
+from geraft_django import store
+from geraft_django.storage import serve
+
+from geraft.testing.cluster import free_addresses
+
+
+def reported(*, deploy: bool = False, **settings: Any) -> list[str]:
+    with override_settings(**settings):
+        return [one.id for one in run_checks(tags=["geraft"], include_deployment_checks=deploy)]
+
+
+@pytest.mark.parametrize(
+    ("base", "directory", "expected"),
+    [
+        ("release", "release/data/n1", ["geraft.W009"]),
+        ("release/package", "release/data/n1", ["geraft.W009"]),
+        ("release", "current/data/n1", ["geraft.W009"]),
+        ("release", "release/shared/n1", []),
+        ("release", "release-data/n1", []),
+        ("/", "n1", []),
+    ],
+)
+def test_deploy_check_finds_a_directory_in_the_project(
+    tmp_path: Path, base: str, directory: str, expected: list[str]
+) -> None:
+    (tmp_path / "release/package").mkdir(parents=True)
+    (tmp_path / "release/package/__init__.py").touch()
+    (tmp_path / "release/shared").symlink_to(tmp_path)
+    (tmp_path / "current").symlink_to("release")
+    settings = {"BASE_DIR": tmp_path / base, "GERAFT": {"DIRECTORY": tmp_path / directory}}
+    assert (reported(**settings), reported(deploy=True, **settings)) == ([], expected)
+
+
+@pytest.mark.parametrize("count", [1, 3])
+def test_start_in_the_project_warns_with_several_members(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, count: int
+) -> None:
+    members = {f"n{number}": address for number, address in enumerate(free_addresses(count), 1)}
+    with override_settings(BASE_DIR=tmp_path, GERAFT={"DIRECTORY": tmp_path / "n1", "MEMBERS": members}):
+        store()
+    assert ("within the project" in caplog.text) == (count > 1)
+
+
+SERVED = path("media/<path:name>", serve)
+
+
+@pytest.mark.parametrize(
+    ("url", "patterns", "is_served"),
+    [
+        ("/media/", [SERVED], True),
+        ("media/", [re_path(r"^media/(.*)", lambda request, name: serve(request, name))], True),
+        ("https://cdn.example/media/", [], True),
+        ("/media/", [], False),
+        ("/files/", [SERVED], False),
+        ("", [SERVED], False),
+        ("/media/", [path("media/<path:path>", static.serve), SERVED], False),
+        ("/media/", [path("<path:page>", lambda request, page: None), SERVED], False),
+    ],
+)
+def test_check_finds_uploads_without_a_view(url: str, patterns: list[Any], is_served: bool) -> None:
+    storages = {alias: {"BACKEND": "geraft_django.storage.GeraftStorage"} for alias in ("default", "private")}
+    found = reported(STORAGES=storages, MEDIA_URL=url, ROOT_URLCONF=type("Urls", (), {"urlpatterns": patterns}))
+    assert found == ([] if is_served else ["geraft.W010"])
+
+
+@pytest.mark.parametrize(("url", "expected"), [("/srv/backup", []), ("oci://bucket/site", ["geraft.W011"])])
+def test_check_finds_a_missing_package_of_the_backup(url: str, expected: list[str]) -> None:
+    assert reported(GERAFT={"DIRECTORY": "/srv/n1", "BACKUP_URL": url}) == expected
