@@ -419,6 +419,6 @@ def test_settings_of_the_readme_put_the_models_of_a_new_project_into_geraft(tmp_
 def test_sites_of_the_readme_are_parts_of_the_examples(name: str) -> None:
     """The examples are run by tests/integration/test_example_programs.py."""
     file = ROOT / "examples" / name
-    shown = readme_code(f"# {file.name}\n").partition("\n")[2]
+    shown = readme_code(f"# {file.name}\n").partition("\nimport os\n")[2]
     example, part = ("\n".join(filter(None, code.splitlines())) for code in (file.read_text(), shown))
     assert len(part) > 100 and part in example

@@ -50,7 +50,7 @@ class Machine:
         (self._address,) = free_addresses(1)
         self._lock_path = storage_in(directory / name).lock_path
         self._log = directory / f"{name}.log"
-        self._environment = {**os.environ, **variables, "SHOP_DIRECTORY": str(directory / name)}
+        self._environment = {**os.environ, **variables, "GERAFT_DIRECTORY": str(directory / name)}
         self._server: subprocess.Popen[bytes] | None = None
 
     def start(self) -> None:
@@ -168,7 +168,7 @@ def run(directory: Path, orders: int) -> bool:
     """Run the demo with its data in the directory. Return whether nothing was lost or counted twice."""
     members, secret = dict(zip(NAMES, free_addresses(3), strict=True)), new_secret()
     listed = ",".join(f"{name}={address}" for name, address in members.items())
-    variables = {"SHOP_MEMBERS": listed, "GERAFT_SECRET": secret, "GERAFT_SECRET_FILE": ""}
+    variables = {"GERAFT_MEMBERS": listed, "GERAFT_SECRET": secret, "GERAFT_SECRET_FILE": ""}
     machines = [Machine(name, directory, variables) for name in NAMES]
     with ExitStack() as stack:
         print("Starting three copies of a Django site, each with two workers and a node. There is no database server.")

@@ -21,8 +21,5 @@ STORAGES = {
     "default": {"BACKEND": "geraft_django.storage.GeraftStorage"},
     "staticfiles": {"BACKEND": "django.contrib.staticfiles.storage.StaticFilesStorage"},
 }
-GERAFT = {"DIRECTORY": BASE_DIR / "data" / "n1", "ROLE": "spawn"}
-
-# demo.py runs three copies of the site on one machine, so each copy needs a directory of its own.
-if "SHOP_MEMBERS" in os.environ:
-    GERAFT.update(DIRECTORY=os.environ["SHOP_DIRECTORY"], MEMBERS=os.environ["SHOP_MEMBERS"])
+MEDIA_URL = "/media/"
+GERAFT = {"DIRECTORY": os.environ.get("GERAFT_DIRECTORY", BASE_DIR / "data" / "n1"), "ROLE": "spawn"}

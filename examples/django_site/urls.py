@@ -3,6 +3,7 @@ import time
 from django.core.cache import cache
 from django.http import HttpResponse
 from django.urls import include, path
+from geraft_django.storage import serve
 from shop import views
 
 
@@ -22,5 +23,6 @@ urlpatterns = [
     path("", report),
     path("orders/", views.list_orders),
     path("orders/<int:number>/<slug:name>", views.place_order),
+    path("media/<path:name>", serve),
     path("health/", include("geraft_django.urls")),
 ]

@@ -1,4 +1,4 @@
-"""A Flask site that stores its notes in its own workers, without a database. Any worker may fail.
+"""A Flask site that stores its notes without a database server. Any worker may fail.
 
 Run it from the root of the clone:
 
@@ -9,11 +9,13 @@ Write and read a note:
     curl -X PUT -d green http://127.0.0.1:8000/color; curl http://127.0.0.1:8000/color
 """
 
+import os
+
 from flask import Flask, request
 from geraft_flask import Geraft, current_geraft
 
 app = Flask(__name__)
-app.config["GERAFT_DIRECTORY"] = "data/n1"
+app.config.update(GERAFT_DIRECTORY=os.environ.get("GERAFT_DIRECTORY", "data/n1"), GERAFT_ROLE="spawn")
 Geraft(app)
 
 

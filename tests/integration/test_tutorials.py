@@ -46,7 +46,7 @@ set -m                                   # each server has a process group, as i
 curl() { command curl -sSf --max-time 100 --retry 200 --retry-delay 1 --retry-all-errors --retry-max-time 200 "$@"; }
 signal() { sent=$1; shift; for pid; do kill -$sent -- -$pid || return; done; wait "$@"; return 0; }
 is_spawned() { grep -qsa node_process /proc/$1/cmdline; }
-spawned() { for name; do node=$(head -n 1 $name/log.db.lock) && is_spawned $node && echo $node; done; }
+spawned() { for name; do node=$(head -n 1 *-data/$name/log.db.lock) && is_spawned $node && echo $node; done; }
 nodes_end() { while [ "$(spawned "$@")" ]; do sleep 0.1; done; }
 kill_nodes() { for node in $(spawned "$@"); do kill -KILL $node; done; nodes_end "$@"; }
 again() { for turn in 1 2 3 4 5; do all=$(command "$@") && echo "$all" && return; sleep 2; done; return 1; }
@@ -65,13 +65,6 @@ PATIENT = {
 """On a busy machine there may be elections and slow calls, which readers do not see."""
 PATIENT_SCRIPT = "exactly_once=True, timeout_seconds=60"
 PATIENT_DJANGO = '"EXACTLY_ONCE": True, "TIMEOUT_SECONDS": 60, "CONFIG": {"acceptable_pause_seconds": 3}'
-
-FLASK_GUNICORN_CONF = """
-def post_worker_init(worker):
-    from wall import geraft
-
-    geraft.start()
-"""
 
 
 class Step(NamedTuple):
@@ -164,12 +157,12 @@ def test_flask_site_is_operated_with_the_commands_that_the_page_gives_for_flask(
         page = page.replace(django, flask)
     assert [step.command for step in steps_of(page) if re.search(r"manage\.py|wsgi", step.command)] == []
     shutil.copy(PROGRAMS / "wall.py", tmp_path)
-    (tmp_path / "gunicorn.conf.py").write_text(FLASK_GUNICORN_CONF)
     run_page(page, tmp_path)
 
 
 def run_page(page: str, tmp_path: Path) -> None:
     """Write the files of the page, run its commands on free ports, and compare their output with the page."""
+    page = re.sub(r"~(?=/\w+-data)", str(tmp_path), page)
     places = sorted(set(re.findall(r"127\.0\.0\.\d:\d+", page)))
     free = dict(zip(places, free_addresses(len(places)), strict=True))
     page = re.sub(r"127\.0\.0\.\d:\d+", lambda place: free[place[0]], page)

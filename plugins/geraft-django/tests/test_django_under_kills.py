@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import os
+import signal
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
 pytest.importorskip("geraft_django", reason="make .venv/dev installs it")
 
+from geraft.opening import storage_in
 from geraft.security.secret import new_secret
+from geraft.storage.store_lock import holder_of, is_held
 from geraft.testing.cluster import free_addresses, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]  # starts three processes and kills each of them
@@ -71,6 +75,7 @@ class Machine:
     """A process of the site that carries out requests of the test."""
 
     def __init__(self, directory: Path, id: str) -> None:
+        self._lock_path = storage_in(directory / id).lock_path
         self._process = subprocess.Popen(
             [sys.executable, "machine.py"],
             cwd=directory,
@@ -92,6 +97,9 @@ class Machine:
     def kill(self) -> None:
         self._process.kill()
         self._process.communicate()
+        if is_held(self._lock_path) and (node := holder_of(self._lock_path)[0]):
+            with suppress(ProcessLookupError):
+                os.kill(node, signal.SIGKILL)
 
 
 @pytest.fixture
@@ -99,8 +107,8 @@ def site(tmp_path: Path) -> Iterator[Path]:
     """Directory of a site with the settings in the README; only the addresses differ."""
     (settings,) = [code for code in README.read_text().split("```") if code.startswith("python\n# settings.py")]
     settings = settings.partition("# settings.py\n")[2].replace("..., ", "")
-    assert len(settings.strip().splitlines()) <= 5 and 'BASE_DIR / "data"' in settings
-    settings = settings.replace('BASE_DIR / "data"', 'BASE_DIR / os.environ["NODE"]')
+    assert len(settings.strip().splitlines()) <= 5 and '"/var/lib/shop/n1"' in settings
+    settings = settings.replace('"/var/lib/shop/n1"', 'BASE_DIR / os.environ["NODE"]')
     for number, address in enumerate(free_addresses(3), 1):
         assert f"10.0.0.{number}:7001" in settings
         settings = settings.replace(f"10.0.0.{number}:7001", address)

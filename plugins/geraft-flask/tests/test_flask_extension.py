@@ -308,6 +308,7 @@ def test_the_examples_of_the_readme_work(tmp_path: Path, monkeypatch: pytest.Mon
             return self.balances[account]
 
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("geraft.opening.by_name", {})  # a node process can't import the local types of other tests
     monkeypatch.setenv("BANK_DIRECTORY", "bank")
     for prefix in ("GERAFT", "BANK"):
         monkeypatch.setenv(f"{prefix}_LISTEN", free_addresses(1)[0])

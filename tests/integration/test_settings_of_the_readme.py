@@ -1,0 +1,145 @@
+"""A Django site with the lines of the README grows to three machines, is deployed, and loses its first machine."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+from web_sites import ROOT, ask
+
+from geraft.opening import storage_in
+from geraft.storage.store_lock import holder_of, is_held
+from geraft.testing.cluster import free_addresses, wait_until
+
+pytest.importorskip("geraft_django", reason="make .venv/dev installs it")
+
+PAGES = """
+from django.contrib.auth.models import Group
+from django.core.files.base import ContentFile
+from django.core.files.storage import default_storage
+from django.http import HttpResponse
+from django.urls import include
+
+def add(request, name):
+    Group.objects.create(name=name)
+    return HttpResponse(default_storage.url(default_storage.save(f"{name}.txt", ContentFile(name))))
+
+def names(request):
+    return HttpResponse(" ".join(Group.objects.order_by("id").values_list("name", flat=True)))
+
+urlpatterns += [path("add/<name>", add), path("names", names), path("health/", include("geraft_django.urls"))]
+"""
+PATIENT = {"GERAFT_TIMEOUT_SECONDS": "30", "GERAFT_CONFIG": "acceptable_pause_seconds=3,stop_timeout_seconds=25"}
+
+
+class Machine:
+    """A container with gunicorn, whose volume is outside the code."""
+
+    def __init__(self, root: Path, id: str) -> None:
+        self.id = id
+        self.site, self.address = free_addresses(2)
+        self.directory = root / f"volume of {id}" / "n1"
+        self.variables = {"GERAFT_DIRECTORY": str(self.directory), "GERAFT_LISTEN": self.address, **PATIENT}
+        self._server: subprocess.Popen[bytes] | None = None
+
+    def manage(self, release: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
+        command, variables = [sys.executable, "manage.py", *arguments], os.environ | self.variables
+        return subprocess.run(
+            command, cwd=release, env=variables, capture_output=True, text=True, timeout=120, check=False
+        )
+
+    def start(self, release: Path) -> None:
+        command = [sys.executable, "-m", "gunicorn", "-b", self.site, "shop.wsgi"]
+        self._server = subprocess.Popen(command, cwd=release, env=os.environ | self.variables, start_new_session=True)
+
+    def get(self, page: str) -> str:
+        """Return the page; "" unless the status is 200."""
+        with suppress(OSError):
+            status, body = ask(self.site, "GET", page)
+            return body.decode() if status == 200 else ""
+        return ""
+
+    def wait_until_ready(self) -> None:
+        wait_until(f"{self.id} is ready", lambda: self.get("/health/"), 90)
+
+    def node(self) -> int:
+        path = storage_in(self.directory).lock_path
+        return holder_of(path)[0] if is_held(path) else 0
+
+    def stop(self) -> None:
+        assert self._server is not None
+        self._server.terminate()
+        assert self._server.wait(60) == 0
+        assert not self.node(), "the end of the container would kill the node"
+
+    def kill(self) -> None:
+        if self._server is not None and self._server.poll() is None:
+            os.killpg(self._server.pid, signal.SIGKILL)
+            self._server.wait()
+        with suppress(ProcessLookupError):
+            if node := self.node():
+                os.kill(node, signal.SIGKILL)
+
+
+@pytest.fixture
+def machines(tmp_path: Path) -> Iterator[list[Machine]]:
+    made = [Machine(tmp_path, id) for id in ("n1", "n2", "n3")]
+    yield made
+    for machine in made:
+        machine.kill()
+
+
+def write_project(release: Path) -> None:
+    release.mkdir()
+    subprocess.run([sys.executable, "-m", "django", "startproject", "shop", release], check=True, timeout=60)
+    blocks = dict(re.findall(r"```python\n# (\w+\.py)\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL))
+    for name, own in {"settings.py": 'DEBUG = False\nALLOWED_HOSTS = ["*"]\n', "urls.py": PAGES}.items():
+        with (release / "shop" / name).open("a") as file:
+            file.write(own + blocks[name])
+
+
+@pytest.mark.slow
+@pytest.mark.linux
+@pytest.mark.timeout(600)
+def test_site_survives_growth_a_deploy_and_a_lost_machine(tmp_path: Path, machines: list[Machine]) -> None:
+    first, *spares = machines
+    old, new = tmp_path / "release 1", tmp_path / "release 2"
+    write_project(old)
+    shutil.copytree(old, new)
+    assert first.manage(old, "migrate").returncode == 0
+    secret = first.manage(old, "geraft", "secret").stdout.strip()
+    listed = ",".join(f"{one.id}={one.address}" for one in machines)
+    for machine in machines:
+        machine.variables |= {"GERAFT_SECRET": secret, "GERAFT_MEMBERS": listed}
+    assert first.manage(old, "check", "--deploy", "--tag", "geraft").stderr == ""
+
+    first.start(old)
+    first.wait_until_ready()
+    assert first.get("/add/alone") == "/media/alone.txt"
+    alone = first.manage(old, "geraft", "status", "--check")
+    assert alone.returncode == 1 and "n3" in alone.stdout + alone.stderr
+    for machine in spares:
+        machine.start(old)  # and gets no request
+    wait_until("the check passes", lambda: first.manage(old, "geraft", "status", "--check").returncode == 0, 120)
+
+    for machine in machines:
+        machine.stop()
+        machine.start(new)
+        machine.wait_until_ready()
+    shutil.rmtree(old)
+    assert first.get("/add/deployed") == "/media/deployed.txt"
+
+    first.kill()
+    shutil.rmtree(first.directory)
+    for machine in spares:
+        assert wait_until("a spare machine answers", lambda one=machine: one.get("/names"), 60) == "alone deployed"
+        assert [machine.get(f"/media/{name}.txt") for name in ("alone", "deployed")] == ["alone", "deployed"]
+    assert spares[0].get("/add/survived") == "/media/survived.txt"
