@@ -320,7 +320,7 @@ MAY_IMPORT: dict[str, set[str]] = {
     "admin": {
         *("admin", "client", "doctor.disk", "kv", "objects.factory", "plugins", "runtime.reports.measurements"),
         *("doctor.faults", "security", "sites", "testing.cluster", "testing.ports", "threads.forked_greenlets"),
-        *("transport.protocol.groups", *PLAIN),
+        *("doctor.survival", "transport.protocol.groups", *PLAIN),
     },
     "cli": {"*"},
     "__main__": {"cli"},

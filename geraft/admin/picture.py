@@ -11,6 +11,7 @@ from statistics import median
 from typing import Any
 
 from geraft.doctor.faults import Fault
+from geraft.doctor.survival import HEARD_SECONDS
 from geraft.runtime.reports.measurements import BOUNDS_SECONDS, Durations, Measurements
 
 LATENCIES = ("commit", "apply", "log_write", "read_confirm")
@@ -21,7 +22,6 @@ SLOW_MS = 20.0
 The latency must also be at least SLOW_FACTOR times that of the other members.
 """
 LAG_ENTRIES = 1000
-HEARD_SECONDS = 3.0
 
 Figures = dict[str, Any]
 
@@ -81,8 +81,12 @@ def picture_of(now: ClusterSample, before: ClusterSample | None) -> Figures:
 def databases_of(nodes: Sequence[dict[str, Any]]) -> list[Figures]:
     """Return the DatabaseStatus fields of each database, from the leader, which knows all writers. Without a leader,
     they come from the node that has applied the most entries."""
-    newest = leader_of(nodes) or max(nodes, key=lambda node: int(node.get("last_applied", -1)), default={})
-    return list(newest.get("databases", ()))
+    return list(newest_of(nodes).get("databases", ()))
+
+
+def newest_of(nodes: Sequence[dict[str, Any]]) -> dict[str, Any]:
+    """Return the leader, or else the node that has applied the most entries. It has no status if no node answers."""
+    return leader_of(nodes) or max(nodes, key=lambda node: int(node.get("last_applied", -1)), default={})
 
 
 def headline(cluster_id: str, leader_id: str, term: int, answering: int, asked: int) -> str:
@@ -131,6 +135,7 @@ def _member(
     shown |= {name: node[name] for name in ("last_log_index", "commit_index", "last_applied")}
     shown |= {name: node[name] for name in ("snapshot_index", "snapshot_size_bytes", "log_size_bytes", "process_id")}
     shown |= {name: node[name] for name in LEVELS if name in node}
+    shown["disk_free_bytes"] = node["disk_free_bytes"] if node.get("disk_reserve_bytes") else None
     shown["leader_refusal"] = leader_refusal_of(node)
     shown["log_entries"] = node["last_log_index"] - node["log_base_index"]
     shown["waiting"] = node["writes_waiting"] + node["reads_waiting"] + node["calls_parked"]
@@ -225,12 +230,16 @@ def events_between(now: ClusterSample, before: ClusterSample) -> Iterator[tuple[
     earlier = {node["id"]: node for node in before.nodes if node["id"]}
     present = {node["id"]: node for node in now.nodes if node["id"]}
     snapshots: dict[int, list[str]] = {}
-    for id in earlier.keys() - present.keys():
-        yield "plain", f"{id} was removed"
+    members = _members_in(now)
+    former_members = _members_in(before)
+    if members and former_members:
+        for id in sorted(former_members.keys() - members.keys()):
+            yield "plain", f"{id} was removed"
+        for id in sorted(members.keys() - former_members.keys()):
+            yield "plain", f"{id} was added at {members[id]}"
     for id, node in present.items():
         was = earlier.get(id)
         if was is None:
-            yield "plain", f"{id} was added at {node['address']}"
             continue
         if "error" in node or "error" in was:
             if "error" not in was:
@@ -248,6 +257,15 @@ def events_between(now: ClusterSample, before: ClusterSample) -> Iterator[tuple[
 
     for index, ids in snapshots.items():  # several members often create one at the same entry
         yield "plain", f"{', '.join(ids)}: a snapshot of entry {index:,}"
+
+
+def _members_in(sample: ClusterSample) -> dict[str, str]:
+    """Return the addresses of the members by id, according to the newest member that answers; {} if none answers."""
+    newest = newest_of([node for node in sample.nodes if node.get("membership") in ("voter", "learner")])
+    if not newest:
+        return {}
+    ids = {newest["id"], *(peer["id"] for peer in newest["peers"])}
+    return {node["id"]: node["address"] for node in sample.nodes if node["id"] in ids}
 
 
 REASONS = {

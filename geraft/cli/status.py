@@ -10,12 +10,21 @@ from typing import Any
 
 import click
 
-from geraft.admin.command import Failed, client_of, cluster_options, make_timeout_option, one_line, timeout_option
-from geraft.admin.picture import databases_of, error_of, leader_of
+from geraft.admin.command import (
+    Failed,
+    client_of,
+    cluster_options,
+    current_site,
+    make_timeout_option,
+    one_line,
+    timeout_option,
+)
+from geraft.admin.picture import databases_of, error_of, leader_of, newest_of
 from geraft.admin.survey import query_status, survey_members
 from geraft.common.versions import describe_cluster_level, describe_releases
 from geraft.doctor.clocks import summarize_clocks
 from geraft.doctor.faults import Fault, confirm_faults, describe_backup, faults_in
+from geraft.doctor.survival import survival_of
 from geraft.runtime.reports.status import counted
 
 COLUMNS = {
@@ -42,9 +51,11 @@ COLUMNS = {
 def status(seeds: tuple[str, ...], group: str, timeout_seconds: float, as_json: bool, check: bool) -> None:
     """Show the state of the nodes at the seeds and of all members that they list, reachable or not.
 
+    The line below the table states whether the cluster survives the loss of a machine now.
+
     Exits with 1 if no node answers. --check also fails without a leader that has a quorum, and for two clusters, two
-    leaders, a running member without its vote, different states, a nearly full disk, and a continuous backup that fails
-    or is more than a minute behind. It asks twice before it fails.
+    leaders, a running member without its vote, a listed machine that is no member, different states, a nearly full
+    disk, and a continuous backup that fails or is more than a minute behind. It asks twice before it fails.
 
     \b
     Example
@@ -59,6 +70,8 @@ def status(seeds: tuple[str, ...], group: str, timeout_seconds: float, as_json: 
         click.echo(json.dumps({"nodes": nodes}, indent=2))
     else:
         _print_table(nodes)
+        if any("error" not in node for node in nodes):
+            click.echo(one_line(survival_of(nodes, leader_of(nodes))))
         if how := describe_encryption(nodes):
             click.echo(how)
         if clocks := summarize_clocks(nodes):
@@ -69,14 +82,15 @@ def status(seeds: tuple[str, ...], group: str, timeout_seconds: float, as_json: 
             click.echo(f"the nodes run different releases of geraft: {mixed}")
         for database in databases_of(nodes):
             click.echo(describe_database(database))
-        if backup := describe_backup(leader_of(nodes) or max(nodes, key=lambda node: node.get("last_applied", -1))):
+        if backup := describe_backup(newest_of(nodes)):
             click.echo(one_line(f"continuous backup: {backup}"))
     if all("error" in node for node in nodes):
         raise Failed(explain_silence(nodes))
     if check and not any(map(_leads_a_quorum, nodes)):
         raise Failed("no leader has a quorum: the cluster accepts no writes")
     if faults:
-        raise Failed(one_line("; ".join(map(str, faults))))
+        advice = dict.fromkeys(fault.advice for fault in faults)
+        raise Failed(one_line(f"{'; '.join(map(str, faults))}. What to do: {'; '.join(advice)}"))
     if check and (difference := max(node.get("state_difference", "") for node in nodes)):
         raise Failed(difference)
 
@@ -134,7 +148,21 @@ def examine(seeds: tuple[str, ...], timeout_seconds: float, group: str) -> tuple
         survey = partial(survey_members, lambda address: query_status(client, address, timeout_seconds), seeds)
         nodes = survey()
         is_settled = any(map(_leads_a_quorum, nodes)) or all("error" in node for node in nodes)
-        return (nodes, []) if is_settled and not faults_in(nodes) else confirm_faults(nodes, survey)
+        listed_ids = _listed_by_site(seeds, group)
+        if is_settled and not faults_in(nodes, listed_ids):
+            return nodes, []
+        return confirm_faults(nodes, survey, listed_ids)
+
+
+def _listed_by_site(seeds: tuple[str, ...], group: str) -> list[str]:
+    """Return the seeds' ids in the settings of the site, if the command runs for one.
+
+    A node reports the list of its start, which may be older than these settings.
+    """
+    site = current_site()
+    if site is None or not site.members or group:
+        return []
+    return [id for id, address in site.members.items() if address in seeds]
 
 
 def _print_table(nodes: list[dict[str, Any]]) -> None:

@@ -1,5 +1,5 @@
 """Faults that a cluster hides while it accepts writes: a second cluster, a second leader, a member without its vote, a
-nearly full disk, a continuous backup that is behind.
+listed machine that is no member, a nearly full disk, a continuous backup that is behind.
 
 `geraft status --check`, `geraft doctor` and the web page report them. A member that is down is no such fault.
 """
@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -16,6 +16,8 @@ CONFIRM_SECONDS = 1.0
 """Pause before the second survey. It is longer than a leadership transfer, or the confirmation of a started node."""
 BACKUP_SECONDS_MAX = 60.0
 """The age of the newest saved write from which a continuous backup is behind. An idle cluster reaches 20 s."""
+VOTERS_MIN = 3
+"""The number of voters that a cluster needs to survive the loss of one."""
 OF_TWO = "correct the addresses. If both are yours, back up each, then stop one and move its directories away"
 
 Nodes = list[dict[str, Any]]
@@ -38,15 +40,20 @@ class Fault:
         return f"{self.about}: {self.message}"
 
 
-def confirm_faults(nodes: Nodes, survey: Callable[[], Nodes]) -> tuple[Nodes, list[Fault]]:
+def confirm_faults(
+    nodes: Nodes, survey: Callable[[], Nodes], listed_ids: Collection[str] = ()
+) -> tuple[Nodes, list[Fault]]:
     """Pause and repeat the survey that gave `nodes`. Return its new result, and the faults that both results show."""
     time.sleep(CONFIRM_SECONDS)
-    suspected, nodes = faults_in(nodes), survey()
-    return nodes, [fault for fault in faults_in(nodes) if fault in suspected]
+    suspected, nodes = faults_in(nodes, listed_ids), survey()
+    return nodes, [fault for fault in faults_in(nodes, listed_ids) if fault in suspected]
 
 
-def faults_in(nodes: Sequence[Mapping[str, Any]]) -> list[Fault]:
-    """Return the faults in one result of survey_members(). Some may be harmless states that pass within a moment."""
+def faults_in(nodes: Sequence[Mapping[str, Any]], listed_ids: Collection[str] = ()) -> list[Fault]:
+    """Return the faults in one result of survey_members(). Some may be harmless states that pass within a moment.
+
+    listed_ids: machines that should be members, besides those that the nodes list.
+    """
     members = [node for node in nodes if "error" not in node and node.get("membership") != "none"]
     leaders = [node for node in members if node["role"] == "leader"]
     faults = list(_other_clusters(members))
@@ -70,6 +77,8 @@ def faults_in(nodes: Sequence[Mapping[str, Any]]) -> list[Fault]:
             advice = "delete data, or add space (docs/storage.md)"
             faults.append(Fault(node["id"], "its disk is nearly full", f"{free_bytes / 1e6:.0f} MB are free", advice))
     for leader in leaders[:1]:
+        explained = {fault.about for fault in faults}
+        faults += [fault for fault in _absent_machines(leader, members, listed_ids) if fault.about not in explained]
         if leader.get("backup_error") or leader.get("backup_age_seconds", 0) > BACKUP_SECONDS_MAX:
             advice = "see the log of the leader. If you have ended this backup, run geraft feed drop geraft-backup"
             faults.append(Fault("cluster", "its continuous backup is behind", describe_backup(leader), advice))
@@ -81,6 +90,37 @@ def describe_backup(node: Mapping[str, Any]) -> str:
     seconds = node.get("backup_age_seconds", 0)
     age = f"the newest saved write is {seconds:.0f} s old" if seconds else ""
     return "; ".join(filter(None, [age, node.get("backup_error")]))
+
+
+def _absent_machines(
+    leader: Mapping[str, Any], nodes: Sequence[Mapping[str, Any]], listed_ids: Collection[str]
+) -> Iterator[Fault]:
+    """Yield the machines that are no voters, although `listed_ids` or the list of a member names them.
+
+    Beside VOTERS_MIN voters, a list may name learners and removed founders (docs/membership.md). One of two machines
+    may be a learner too, because two voters tolerate no more failures than one.
+    """
+    members = {leader["id"], *(peer["id"] for peer in leader["peers"])}
+    learners = {peer["id"] for peer in leader["peers"] if not peer["voter"]}
+    voters = members - learners
+    lists = {f"the list of {node['id']}": node.get("listed_ids", ()) for node in nodes if node["id"] in members}
+    lists["the site's list"] = listed_ids
+    listed = {id for ids in lists.values() for id in ids}
+    absent = listed - voters
+    if len(voters) >= VOTERS_MIN or len(listed) < VOTERS_MIN:
+        absent -= learners
+    if len(voters) >= VOTERS_MIN:
+        absent -= {id for node in nodes if node.get("lists_founders") for id in node["listed_ids"]}
+    for id in sorted(absent):
+        detail = next(f"{source} names it" for source, ids in lists.items() if id in ids)
+        if id in learners:
+            yield Fault(id, "it is only a learner", detail, f"start {id} if it is down, or run geraft promote {id}")
+        else:
+            advice = (
+                "start each listed machine with the same list and secret, and check the firewalls in between. If a"
+                " machine has left for good, delete it from the list and restart the nodes"
+            )
+            yield Fault(id, "it is no member", detail, advice)
 
 
 def _other_clusters(members: Sequence[Mapping[str, Any]]) -> Iterator[Fault]:

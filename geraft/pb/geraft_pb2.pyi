@@ -3041,6 +3041,8 @@ class StatusRep(_message.Message):
     DISK_WARNING_FIELD_NUMBER: _builtins.int
     BACKUP_AGE_SECONDS_FIELD_NUMBER: _builtins.int
     BACKUP_ERROR_FIELD_NUMBER: _builtins.int
+    LISTED_IDS_FIELD_NUMBER: _builtins.int
+    LISTS_FOUNDERS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     cluster_id: _builtins.str
     role: _builtins.str
@@ -3125,6 +3127,8 @@ class StatusRep(_message.Message):
     """The age of the newest entry that the continuous backup has saved; 0 if there is none."""
     backup_error: _builtins.str
     """Why the continuous backup fails; else empty."""
+    lists_founders: _builtins.bool
+    """Whether the cluster was founded with that list."""
     @_builtins.property
     def peers(self) -> _containers.RepeatedCompositeFieldContainer[Global___PeerStatus]:
         """On a leader: the state of the other members."""
@@ -3138,6 +3142,10 @@ class StatusRep(_message.Message):
     @_builtins.property
     def databases(self) -> _containers.RepeatedCompositeFieldContainer[Global___DatabaseStatus]:
         """The databases of geraft.db at last_applied, ordered by name."""
+
+    @_builtins.property
+    def listed_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The ids in the list of members with which the node was started. Empty without a list, and before release 0.5.0."""
 
     def __init__(
         self,
@@ -3195,10 +3203,12 @@ class StatusRep(_message.Message):
         disk_warning: _builtins.str = ...,
         backup_age_seconds: _builtins.float = ...,
         backup_error: _builtins.str = ...,
+        listed_ids: _abc.Iterable[_builtins.str] | None = ...,
+        lists_founders: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "app", b"app", "apply_error", b"apply_error", "backup_age_seconds", b"backup_age_seconds", "backup_error", b"backup_error", "calls_parked", b"calls_parked", "clock_ahead_seconds", b"clock_ahead_seconds", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "databases", b"databases", "date_ahead_seconds", b"date_ahead_seconds", "disk_free_bytes", b"disk_free_bytes", "disk_reserve_bytes", b"disk_reserve_bytes", "disk_warning", b"disk_warning", "explanation", b"explanation", "feature_level", b"feature_level", "feature_level_allowed", b"feature_level_allowed", "feature_level_supported", b"feature_level_supported", "feeds", b"feeds", "fetch_size_bytes", b"fetch_size_bytes", "fetched_bytes", b"fetched_bytes", "fetching_from", b"fetching_from", "generation", b"generation", "hub_stalled_seconds", b"hub_stalled_seconds", "hub_stalls", b"hub_stalls", "id", b"id", "identity", b"identity", "is_quiescent", b"is_quiescent", "last_applied", b"last_applied", "last_log_index", b"last_log_index", "leader_id", b"leader_id", "log_base_index", b"log_base_index", "log_size_bytes", b"log_size_bytes", "log_version", b"log_version", "membership", b"membership", "membership_change", b"membership_change", "not_ready_reason", b"not_ready_reason", "peers", b"peers", "process_id", b"process_id", "reads_waiting", b"reads_waiting", "receivers", b"receivers", "release", b"release", "role", b"role", "run_id", b"run_id", "snapshot_error", b"snapshot_error", "snapshot_index", b"snapshot_index", "snapshot_size_bytes", b"snapshot_size_bytes", "state_difference", b"state_difference", "state_error", b"state_error", "term", b"term", "vote_error", b"vote_error", "wire_version", b"wire_version", "writes_waiting", b"writes_waiting"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "app", b"app", "apply_error", b"apply_error", "backup_age_seconds", b"backup_age_seconds", "backup_error", b"backup_error", "calls_parked", b"calls_parked", "clock_ahead_seconds", b"clock_ahead_seconds", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "databases", b"databases", "date_ahead_seconds", b"date_ahead_seconds", "disk_free_bytes", b"disk_free_bytes", "disk_reserve_bytes", b"disk_reserve_bytes", "disk_warning", b"disk_warning", "explanation", b"explanation", "feature_level", b"feature_level", "feature_level_allowed", b"feature_level_allowed", "feature_level_supported", b"feature_level_supported", "feeds", b"feeds", "fetch_size_bytes", b"fetch_size_bytes", "fetched_bytes", b"fetched_bytes", "fetching_from", b"fetching_from", "generation", b"generation", "hub_stalled_seconds", b"hub_stalled_seconds", "hub_stalls", b"hub_stalls", "id", b"id", "identity", b"identity", "is_quiescent", b"is_quiescent", "last_applied", b"last_applied", "last_log_index", b"last_log_index", "leader_id", b"leader_id", "listed_ids", b"listed_ids", "lists_founders", b"lists_founders", "log_base_index", b"log_base_index", "log_size_bytes", b"log_size_bytes", "log_version", b"log_version", "membership", b"membership", "membership_change", b"membership_change", "not_ready_reason", b"not_ready_reason", "peers", b"peers", "process_id", b"process_id", "reads_waiting", b"reads_waiting", "receivers", b"receivers", "release", b"release", "role", b"role", "run_id", b"run_id", "snapshot_error", b"snapshot_error", "snapshot_index", b"snapshot_index", "snapshot_size_bytes", b"snapshot_size_bytes", "state_difference", b"state_difference", "state_error", b"state_error", "term", b"term", "vote_error", b"vote_error", "wire_version", b"wire_version", "writes_waiting", b"writes_waiting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

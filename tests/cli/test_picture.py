@@ -72,6 +72,19 @@ def test_events_between_two_samples_are_reported_once() -> None:
     assert next(events_between(ClusterSample(11.0, [node("n2")]), SOUND))[0] == "bad"  # there is no leader
 
 
+def test_members_that_an_earlier_sample_could_not_see_were_not_added() -> None:
+    silent = ClusterSample(9.0, [gone("n1") | {"id": ""}])
+    assert list(events_between(SOUND, silent)) == [("good", "n1 leads term 4")]
+    alone = ClusterSample(9.0, [node("n1", "leader", peers=[])])
+    assert [text for _, text in events_between(SOUND, alone)] == ["n2 was added at n2:7001", "n3 was added at n3:7001"]
+    assert [text for _, text in events_between(alone, SOUND)] == ["n2 was removed", "n3 was removed"]
+
+
+def test_free_disk_space_is_shown_for_members_with_a_disk() -> None:
+    nodes = [node("n1", "leader", disk_free_bytes=0, disk_reserve_bytes=9), node("n2", disk_free_bytes=0)]
+    assert [member["disk_free_bytes"] for member in picture_of(ClusterSample(9.0, nodes), None)["members"]] == [0, None]
+
+
 def test_refused_connection_to_the_leader_is_found_whatever_the_explanation() -> None:
     peers = [{"id": "n1", "refusal": "another secret"}, {"id": "n3", "refusal": "another cluster"}]
     sample = ClusterSample(11.0, [node("n1", "leader"), node("n2", peers=peers), node("n3", explanation="in vain")])

@@ -37,7 +37,8 @@ def status() -> NodeStatus:
     }
     peers = (PEER, replace(PEER, id="n3", heard_seconds_ago=None))
     parts = {"peers": peers, "receivers": (RECEIVER,), "feeds": (FEED,), "databases": (DATABASE,)}
-    return NodeStatus(**values | parts | {"is_quiescent": True})  # type: ignore[arg-type]
+    listed = {"listed_ids": ("n1", "n2"), "lists_founders": True}
+    return NodeStatus(**values | parts | listed | {"is_quiescent": True})  # type: ignore[arg-type]
 
 
 def test_status_survives_encoding_and_decoding() -> None:

@@ -14,7 +14,7 @@ from geraft.common.logs import Logger
 from geraft.common.versions import FEATURE_LEVEL, LOG_VERSION, WIRE_VERSION, __version__
 from geraft.core.effects import Role
 from geraft.core.entries import INDEX_MAX
-from geraft.core.membership import Birth, Configuration, advice_after_data_loss, initial_configuration
+from geraft.core.membership import Birth, Configuration, advice_after_data_loss, initial_configuration, is_founded_by
 from geraft.core.progress import ReplicationState
 from geraft.core.raft import Raft
 from geraft.files import DiskSpace
@@ -45,11 +45,17 @@ class StatusReporter:
     """
 
     def __init__(
-        self, parts: NodeComponents, life: Lifecycle, label: str, listed: Mapping[str, str] | None = None
+        self,
+        parts: NodeComponents,
+        life: Lifecycle,
+        label: str,
+        listed: Mapping[str, str] | None = None,
+        cluster_name: str = "",
     ) -> None:
         self._parts = parts
         self._life = life
         self._listed = listed or {}
+        self._cluster_name = cluster_name
         self._label = label
         self.run_id = uuid.uuid4().hex
         self._heard_at: dict[str, float] = {}
@@ -247,6 +253,8 @@ class StatusReporter:
             disk_warning=disk_warning,
             backup_age_seconds=max(time.time() - backup.wall_us / 1e6, 0.001) if backup.wall_us else 0.0,
             backup_error=printable(backup.error),
+            listed_ids=tuple(sorted(self._listed)),
+            lists_founders=is_founded_by(parts.identity.cluster_id, self._listed, self._cluster_name),
             feature_level=parts.applier.cluster_state.feature_level,
             feature_level_supported=FEATURE_LEVEL,
             feature_level_allowed=parts.calls.levels.allowed,

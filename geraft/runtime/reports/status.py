@@ -217,6 +217,10 @@ class NodeStatus:
     """Age of the newest entry that the continuous backup has saved; 0 if there is none."""
     backup_error: str = ""
     """Why the continuous backup fails; empty if it works, or the cluster has none."""
+    listed_ids: tuple[str, ...] = ()
+    """The ids in the list of members with which the node was started. Empty without a list, and before 0.5.0."""
+    lists_founders: bool = False
+    """Whether the cluster was founded with that list."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -261,7 +265,7 @@ def decode_status(record: pb.StatusRep) -> NodeStatus:
         if peer["heard_seconds_ago"] < 0:
             peer["heard_seconds_ago"] = None
     feeds = tuple(FeedStatus(**_read(FeedStatus, feed)) for feed in record.feeds)
-    values = _read(NodeStatus, record)
+    values = _read(NodeStatus, record) | {"listed_ids": tuple(record.listed_ids)}
     parts = {"peers": tuple(PeerStatus(**peer) for peer in peers), "receivers": receivers, "feeds": feeds}
     databases = tuple(DatabaseStatus(**_read(DatabaseStatus, database)) for database in record.databases)
     return NodeStatus(**values | parts | {"databases": databases})
