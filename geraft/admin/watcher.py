@@ -115,12 +115,14 @@ class Watcher:
         interval_seconds: float = INTERVAL_SECONDS,
         answer_seconds: float = ANSWER_SECONDS,
         earlier: Callable[[], Iterable[tuple[float, str, str]]] = tuple,
+        summarize: Callable[[ClusterSample, ClusterSample | None], Figures] = picture_of,
     ) -> None:
         """Create the watcher.
 
         client: a function that returns the Client with which to poll the members.
         earlier: a function that returns (time, kind, message) of the events that this process has logged, the oldest
         first. These events fill the periods in which nothing was polled, because there was no viewer.
+        summarize: picture_of, or a function that adds to its result.
         """
         self._client = client
         self._interval_seconds = interval_seconds
@@ -137,6 +139,7 @@ class Watcher:
         self.addresses: frozenset[str] = frozenset()
         self._ids: dict[str, str] = {}
         self._earlier = earlier
+        self._summarize = summarize
         self._polled_until = 0.0  # in Unix time
 
     def next(self, after: int = 0, timeout_seconds: float = 10.0) -> NumberedPicture:
@@ -262,7 +265,7 @@ class Watcher:
 
     def _record(self, sample: ClusterSample) -> None:
         before, self._sample = self._sample, sample
-        picture = picture_of(sample, before)
+        picture = self._summarize(sample, before)
         if before is not None:
             for kind, message in events_between(sample, before):
                 self.add_event(kind, message)

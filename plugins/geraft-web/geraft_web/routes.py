@@ -8,8 +8,11 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from geraft import Client
+from geraft.admin.picture import ClusterSample, Figures, leader_of, newest_of, picture_of
 from geraft.admin.tuning import tune_all
 from geraft.admin.watcher import Watcher
+from geraft.doctor.faults import describe_backup
+from geraft.doctor.survival import survival_of
 from geraft.errors import ConfigError, MembershipRefused
 from geraft.kv import commands
 from geraft_web import changes, data
@@ -105,6 +108,15 @@ PAGED = {"limit": f"At most so many, up to {LIMIT_MAX}; {data.PAGE} by default."
 MEMBERS = ("cluster_id", "term", "leader_id", "members")
 
 
+def summarize(now: ClusterSample, before: ClusterSample | None) -> Figures:
+    """Return the response to GET /v1/status."""
+    return {
+        **picture_of(now, before),
+        "survival": survival_of(now.nodes, leader_of(now.nodes))._asdict(),
+        "backup": describe_backup(newest_of(now.nodes)),
+    }
+
+
 def _status(request: ApiRequest) -> Any:
     """Return the status, which is at most as old as one refresh of the page."""
     return request.watcher.next(request.watcher.newest_if_fresh).picture
@@ -192,7 +204,19 @@ ROUTES = (
         "read",
         "How the cluster and each member is: roles, terms, lag, rates, latencies, databases, and what is wrong.",
         _status,
-        ("cluster_id", "app", "state", "explanation", "leader_id", "term", "answering", "slow", "members"),
+        (
+            "cluster_id",
+            "app",
+            "state",
+            "explanation",
+            "leader_id",
+            "term",
+            "answering",
+            "slow",
+            "members",
+            "survival",
+            "backup",
+        ),
         may_answer=("databases",),
     ),
     ApiRoute(

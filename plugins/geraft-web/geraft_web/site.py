@@ -23,7 +23,7 @@ from geraft.web import RETRY_SECONDS, answer_to
 from geraft_web.data import Missing, Unexpected, finite
 from geraft_web.guard import host_name, names_in, refusal_of
 from geraft_web.openapi import openapi
-from geraft_web.routes import BACKUP, EVENTS, ROLES, ApiRequest, ApiRoute, find_route
+from geraft_web.routes import BACKUP, EVENTS, ROLES, ApiRequest, ApiRoute, find_route, summarize
 
 log = Logger(__name__)
 audit_name = "geraft.audit"
@@ -81,7 +81,7 @@ class Site:
         self._lock = threading.Lock()
         self._client: Client | None = None
         self._is_own_client = False
-        self._watcher = Watcher(lambda: self.client, earlier=earlier)
+        self._watcher = Watcher(lambda: self.client, earlier=earlier, summarize=summarize)
 
     @property
     def client(self) -> Client:

@@ -170,16 +170,18 @@ def test_leadership_is_transferred_by_keyboard(page: Browser, nodes: list[RaftNo
     page.wait_until(f"document.getElementById('dialog').innerText.includes('hands over to {other}')")
     page.press("Enter")
     page.wait_until(f"document.getElementById('toast').innerText.includes('{other} leads now')")
-    page.wait_until(f"document.getElementById('state').innerText.startsWith('{other} leads')")
+    page.wait_until(f"document.getElementById('voters').innerText.includes('{other} leads')")
     page.wait_until(f"document.getElementById('events').innerText.includes('{other} leads term')")
     page.run("document.querySelector('#toast button').focus()")
     page.press("Enter")
     page.wait_until(f"document.getElementById('dialog').innerText.includes('hands over to {leader}')")
     page.press("Enter")
-    page.wait_until(f"document.getElementById('state').innerText.startsWith('{leader} leads')")
+    page.wait_until(f"document.getElementById('voters').innerText.includes('{leader} leads')")
 
 
 def test_page_of_a_stopped_node_names_the_others(page: Browser, nodes: list[RaftNode]) -> None:
+    page.wait_until("document.getElementById('state').innerText === 'The cluster survives the loss of a machine'")
+    assert "Continuous backup: none." in page.text()
     nodes[0].stop()
     page.wait_until("document.getElementById('state').innerText === 'This node does not answer'")
     links = page.run("[...document.querySelectorAll('#why a')].map((link) => link.innerText)")
@@ -187,3 +189,4 @@ def test_page_of_a_stopped_node_names_the_others(page: Browser, nodes: list[Raft
     page.complaints.clear()  # the browser logs the lost connection
     page.go(f"http://{nodes[1].address}/")
     page.wait_until("document.querySelector('.role.unreachable') !== null")
+    page.wait_until("document.getElementById('state').innerText.startsWith('The cluster does not survive the loss')")

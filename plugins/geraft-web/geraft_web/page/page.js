@@ -138,6 +138,8 @@ function lost(error) {
   const isNode = others.length < (cluster?.members ?? []).length; // else the page is served by something else
   $("summary").dataset.state = "silent";
   setText($("state"), isNode ? "This node does not answer" : "The page has lost its connection");
+  setText($("voters"), "");
+  setText($("backup"), "");
   $("why").replaceChildren(
     `It is tried again all the time. What is shown below is old. ${isNode && others.length ? "The other members have this page, too: " : ""}`,
     ...(isNode ? others : []).flatMap((member) => [make("a", { href: `${location.protocol}//${member.address}/` }, member.id), " "]),
@@ -159,13 +161,18 @@ function showStatus(status) {
   const voters = status.members.filter((member) => member.voter).length;
   $("summary").dataset.state = status.state;
   document.title = `${status.leader_id || "no leader"} · geraft`;
-  const heads = { silent: "No member answers", "no leader": "No leader: nothing can be written", faulty: "The cluster has a fault" };
-  setText($("state"), heads[status.state] ?? `${status.leader_id} leads term ${status.term}`);
+  const heads = { silent: "No member answers", "no leader": "No leader: nothing can be written" };
+  const { survives, reason } = status.survival;
+  const fault = status.state === "faulty" ? `, ${survives ? "but" : "and"} has a fault` : "";
+  $("summary").dataset.survives = survives;
+  setText($("state"), heads[status.state] ?? `The cluster ${survives ? "survives" : "does not survive"} the loss of a machine${fault}`);
+  setText($("voters"), status.leader_id ? `${reason}. ${status.leader_id} leads term ${status.term}.` : "");
+  setText($("backup"), status.answering ? `Continuous backup: ${status.backup || "none"}.` : "");
   const explanation = status.leader_id ? `${status.leader_id} ${status.explanation}` : status.explanation;
   // The leader's explanation already names the members that lag.
   const slow = status.slow.filter((one) => one.cause !== "lag").map((one) => `${one.id}: ${one.sentence}`);
   const amiss = [explanation, ...slow].join("; ");
-  setText($("why"), status.state === "well" ? (total === 1 ? "It is alone, and answers." : `All ${total} members answer.`) : amiss);
+  setText($("why"), status.state === "well" ? "" : amiss);
   setText($("about"), `${plural(voters, "voter", "voters")}${total > voters ? `, ${plural(total - voters, "learner", "learners")}` : ""} · ${status.app} · cluster ${status.cluster_id}`);
 
   const most = [0, 1, 2].map((which) => Math.max(...Object.values(points).flat().map((point) => point[which] ?? 0), which ? 1 : 10));
@@ -221,14 +228,14 @@ function newRow(id) {
   };
   const row = {
     name: make("strong", {}, id), address: make("small", { class: "address" }), note: make("small", { class: "note" }), role: make("span"),
-    term: make("small"), lag: make("span"), plots: [plot(), plot(), plot()], log: make("span"), snapshot: make("small"),
+    term: make("small"), lag: make("span"), plots: [plot(), plot(), plot()], log: make("span"), snapshot: make("small"), free: make("small"),
     change: make("button", { type: "button", "data-needs": "admin", onclick: () => changeMember(id) }, "Change"),
   };
   row.change.setAttribute("aria-label", `Change ${id}`);
   const lag = cell("Lag", row.lag);
   lag.className = "number";
   row.element = make("tr", { role: "row" }, cell("", row.name, row.address, row.note), cell("", row.role, row.term), lag,
-    cell("Writes", row.plots[0].element), cell("Disk", row.plots[1].element), cell("Commit", row.plots[2].element),
+    cell("Writes", row.plots[0].element), cell("Disk", row.plots[1].element, row.free), cell("Commit", row.plots[2].element),
     cell("Log and snapshot", row.log, row.snapshot), cell("", row.change));
   $("rows").append(row.element);
   allow(row.element);
@@ -256,6 +263,7 @@ function showMember(row, member, status, most) {
     setText(plot.figure, figures[which]);
     draw(plot, (points[member.id] ?? []).map((point) => point[which]), most[which]);
   });
+  setText(row.free, gone || member.disk_free_bytes === null ? "" : `${size(member.disk_free_bytes)} free`);
   setText(row.log, gone ? "–" : `${size(member.log_size_bytes)}, ${plural(member.log_entries, "entry", "entries")}`);
   setText(row.snapshot, gone ? "" : member.snapshot_index ? `${size(member.snapshot_size_bytes)} up to ${count.format(member.snapshot_index)}` : "no snapshot yet");
 }
