@@ -19,6 +19,7 @@ node_process     the script of the node's process, and of the next
 backup_process   the process of the continuous backup, which runs beside the leader
 url_marker       the file that lets a database URL run the node
 signal_listener  passes the signals of the node to attached processes
+receiver_check   warns about receivers that a node process never calls
 plugin_pages     routes for the web pages of plugins
 """
 

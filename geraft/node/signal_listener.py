@@ -14,6 +14,7 @@ from blinker import Signal
 from geraft import signals
 from geraft.common.logs import Logger
 from geraft.errors import GeraftError, NodeStopped, NothingHappened
+from geraft.node.receiver_check import ReceiverCheck
 from geraft.pb import geraft_pb2 as pb
 from geraft.runtime.reports.signal_dispatcher import SHARED_SIGNALS, STATE_SIGNALS
 from geraft.threads.backends import ThreadBackend
@@ -49,7 +50,7 @@ class SignalListener:
 
     def __init__(
         self,
-        node: object,
+        node: Any,
         ask: Callable[[int, float], pb.ReadSignalsRep],
         attached: Callable[[], bool],
         threads: ThreadBackend,
@@ -67,6 +68,8 @@ class SignalListener:
         self._last_error = ""
         for signal in SHARED_SIGNALS.values():
             signal.receiver_connected.connect(self._receiver_connected)
+        if getattr(node, "_role", "") == "spawn":
+            self._receiver_check = ReceiverCheck(node._storage, ask, attached, threads)
         self._start_if_wanted()
 
     def _receiver_connected(self, signal: Signal, receiver: Callable[..., object], **_: object) -> None:

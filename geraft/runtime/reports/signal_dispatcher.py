@@ -22,6 +22,7 @@ from geraft import signals
 from geraft.common.logs import Logger
 from geraft.errors import NodeStopped
 from geraft.pb import geraft_pb2 as pb
+from geraft.runtime.reports.receiver_names import receiver_names
 from geraft.runtime.reports.status import ReceiverStatus
 from geraft.threads.backends import NATIVE_THREADS, ThreadBackend
 from geraft.threads.native import monotonic, native_lock
@@ -382,6 +383,10 @@ PROCESS_SIGNALS = frozenset(
 
 They concern only the process that runs the node, or start work that only one process may do.
 """
+NODE_PROCESS_SIGNALS = PROCESS_SIGNALS - {signals.lease_lost}
+"""Signals that no process gets unless it runs the node."""
+LIST_RECEIVERS = 2**64 - 1
+"""A number that no signal has. A read after it returns the names of the receivers of each of NODE_PROCESS_SIGNALS."""
 SHARED_SIGNALS: dict[str, Signal] = {
     name: signal
     for name, signal in vars(signals).items()
@@ -431,6 +436,13 @@ class SignalBuffer:
 
     def read(self, after: int, wait_seconds: float) -> pb.ReadSignalsRep:
         """Return the signals with a number above `after`. Blocks until there is one, for at most wait_seconds."""
+        if after == LIST_RECEIVERS:
+            return pb.ReadSignalsRep(
+                signals=[
+                    pb.Signal(name=signal.name, fields=json.dumps(sorted(receiver_names(signal))))
+                    for signal in NODE_PROCESS_SIGNALS
+                ]
+            )
         deadline = monotonic() + wait_seconds
         while True:
             waiter = Waiter()

@@ -19,6 +19,7 @@ from django.db import close_old_connections
 from django.dispatch import Signal
 
 from geraft import signals
+from geraft.runtime.reports.receiver_names import Relay
 
 __all__ = [
     "applied",
@@ -50,7 +51,7 @@ __all__ = [
 ]
 
 
-class BridgedSignal(Signal):  # type: ignore[misc]
+class BridgedSignal(Signal, Relay):  # type: ignore[misc]
     """A Django signal that forwards a signal of geraft. To avoid needless work, it connects to geraft's signal only
     while it has a receiver.
     """
@@ -68,6 +69,9 @@ class BridgedSignal(Signal):  # type: ignore[misc]
         if not self.has_listeners():
             self._source.disconnect(self._pass_on)
         return was_connected
+
+    def final_receivers(self) -> list[object]:
+        return [receiver for _, receiver, *_ in self.receivers.copy()]
 
     def _pass_on(self, sender: Any, **details: Any) -> None:
         close_old_connections()
