@@ -13,6 +13,7 @@ link        the calls to the cluster: the newest version, the write lease, the c
 write_lease the state of one transaction's lease
 keeper      the thread that renews leases and ends idle transactions
 kept_lease  the spare lease of a process that commits in a loop
+slow_writers the warning about a transaction that keeps others waiting
 vfs         the file on which the caller's SQLite works
 overlay     the commits that come with a lease, laid over the page store
 spill       the pages and the journal of a transaction, in memory or on disk

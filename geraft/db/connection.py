@@ -39,6 +39,7 @@ from geraft.db.adapter import LEGACY_TRANSACTION_CONTROL, SqliteConnection, call
 from geraft.db.errors import ClusterError, CommitUnknown, Locked, TransactionAborted, Unavailable
 from geraft.db.link import DatabaseLink, Progress, ReadConsistency
 from geraft.db.restarts import start_again
+from geraft.db.slow_writers import note_origin
 from geraft.db.spill import WrittenPages
 from geraft.db.state import ABANDONED, ABORTED, COMMITTED, COMMITTING, FAILED, READY, WRITING
 from geraft.db.vfs import VFS_NAME, DatabaseFile
@@ -479,10 +480,12 @@ class Connection(SqliteConnection):
             file.release_version()  # the wait may be long
         link.check_writable()
         lease = WriteLease(link.name, overlaps=self._overlaps, idle_seconds=self._idle_seconds, mark=self._token_mark)
+        note_origin(lease)
         self._state, self._lease = WRITING, lease
         try:
             link.keeper.keep(lease, self)
             granted = link.acquire(lease, self._timeout_seconds, read_version)
+            lease.suspect_since = monotonic()
             if read_version is None:
                 self._begin_reading(granted.commits)
                 if file.overlay is not None:

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import Protocol
 
 from geraft.db.kept_lease import KeptLease
+from geraft.db.slow_writers import warn_if_slow
 from geraft.db.write_lease import WriteLease
 from geraft.errors import GeraftError
 from geraft.pages.commands import LEASE_SECONDS, Kind, encode_request
@@ -130,6 +131,8 @@ class Keeper:
                         self._commit(renewal, RENEW_SECONDS)
                 else:
                     commands.append(renewal)
+        for lease in self._leases.copy():
+            warn_if_slow(lease, self._kept.send)
         if commands:
             with contextlib.suppress(GeraftError):  # a lease that is not released expires
                 self._send(commands, RENEW_SECONDS)

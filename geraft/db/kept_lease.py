@@ -100,12 +100,16 @@ class KeptLease:
             message = self._encode(lease, pb.LEASE_ACTION_RENEW)
         else:
             return
-        deadline, sink = monotonic() + 2 * USABLE_SECONDS, spare.take_answer
+        self.send(message, 2 * USABLE_SECONDS, spare.take_answer)  # after an error, the next transaction asks as usual
+
+    def send(self, message: bytes, timeout_seconds: float, sink: Callable[[Sequence[Call]], None]) -> None:
+        """Send a LEASE call without waiting. The sink gets it with its answer or error, in any thread."""
+        deadline = monotonic() + timeout_seconds
         call = RemoteCall(CallKind.LEASE, message, deadline=deadline, number=0, sink=sink, wait_for_leader=False)
         call.is_call = False
         try:
             self._submit(call)
-        except GeraftError as error:  # the next transaction asks as usual
+        except GeraftError as error:
             fail([call], error)
 
     def end(self, *, is_committed: bool) -> None:

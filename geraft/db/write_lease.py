@@ -35,3 +35,9 @@ class WriteLease:
         """Whether it was granted as a spare, before the transaction began (kept_lease.py)."""
         self.has_undurable_base = False
         """Whether the transaction reads a version that may still be lost."""
+        self.request = ""
+        """The method and path of the transaction's web request, if it has one."""
+        self.lines: list[str] = []
+        """The lines of code that have asked for the lease, the innermost first."""
+        self.suspect_since = math.inf
+        """The earliest time since which it may have kept a writer waiting; infinite while that is not to be checked."""

@@ -43,13 +43,15 @@ def is_in_request() -> bool:
     return request is not None and not request.has_ended
 
 
-def begin_request() -> None:
+def begin_request(description: str = "") -> None:
     """Begin a request in this thread, greenlet or task. The plugins for Django and Flask do that themselves.
 
     Until end_request(), connections with the consistency "request" ask the cluster for the newest version only once.
     Other connections are not affected.
+
+    description: the method and the path, such as "POST /orders/", for the warning about a slow transaction.
     """
-    _request.set(WebRequest())
+    _request.set(WebRequest(description))
 
 
 def end_request() -> None:

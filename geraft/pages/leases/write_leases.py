@@ -17,6 +17,7 @@ from geraft.pages.commands import (
     DESCRIPTION_BYTES_MAX,
     MARK,
     NAME,
+    NO_TOKEN,
     QUEUE_LEVEL,
     TOKEN_BYTES,
     WRITERS_MAX,
@@ -118,6 +119,9 @@ class WriteLeases:
             queue.answer_if_due(place, now)
         elif request.action == pb.LEASE_ACTION_RENEW:
             finish([call], [HOLDER if queue.renew(request, call, now) else ABSENT])
+        elif request.token == NO_TOKEN:  # the question of a slow holder, which earlier releases answer with 0
+            reply = pb.LeaseRep(place=pb.LEASE_PLACE_ABSENT, held_seconds=queue.longest_wait_seconds(now))
+            finish([call], [reply.SerializeToString()])
         else:
             queue.end(request.token, now)
             self.grant()

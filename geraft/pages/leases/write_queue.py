@@ -158,6 +158,12 @@ class WriteQueue:
     def has_lease(self, token: bytes) -> bool:
         return self._holds(token) or token in self._state().writers
 
+    def longest_wait_seconds(self, now: float) -> float:
+        """Return how long the first writer behind the holder has waited; 0 if there is none."""
+        places = [place for place in self.places.values() if not place.request.is_spare]
+        waiting = places if self._state().writers else places[1:]
+        return max((now - place.since for place in waiting), default=0.0)
+
     # The log
 
     def hold(self, token: bytes, commit: Call, now: float, bytes_max: int) -> bool:

@@ -51,7 +51,7 @@ from geraft_django.db import options
 
 import geraft.db
 from geraft.db.link import DatabaseLink
-from geraft.testing.cluster import free_addresses
+from geraft.testing.cluster import free_addresses, wait_until
 
 pytestmark = pytest.mark.slow  # the first test starts a node
 
@@ -470,7 +470,15 @@ def committing_middleware(get_response: Callable[[HttpRequest], HttpResponse]) -
     return lambda request: write(request) and get_response(request)
 
 
+def keep_a_writer_waiting(request: HttpRequest) -> HttpResponse:
+    run("UPDATE counter SET n = 1")
+    with closing(geraft.db.connect(store(), timeout=1)) as other, suppress(geraft.db.Locked):
+        other.execute("BEGIN IMMEDIATE")
+    return HttpResponse("done")
+
+
 urlpatterns = [
+    path("slow", keep_a_writer_waiting),
     path("partly", fail_after_commit),
     path("task", fail_after_commit_of_a_task),
     path("thread", fail_after_commit_of_a_thread),
@@ -499,6 +507,16 @@ def get_by_asgi(url: str) -> bytes:
         return body
 
     return asyncio.run(get())
+
+
+@pytest.mark.parametrize("get", [get_by_wsgi, get_by_asgi])
+def test_slow_writer_names_its_request_and_line_without_the_middleware(
+    counter: None, get: Callable[[str], bytes], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("geraft.db.slow_writers.SLOW_SECONDS", 0.2)
+    with database(ATOMIC_REQUESTS=True), override_settings(MIDDLEWARE=[]):
+        wait_until("the warning is logged", lambda: get("/slow") and "GET /slow in process" in caplog.text)
+    assert f"took the write lease at {__file__}:" in caplog.text
 
 
 @pytest.fixture

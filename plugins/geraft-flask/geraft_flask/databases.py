@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
 
 from flask import Flask, current_app, has_app_context
+from werkzeug.wsgi import get_path_info
 
 from geraft.common.logs import Logger
 from geraft.errors import ConfigError
@@ -79,7 +80,8 @@ def _mark_requests(app: Flask) -> None:
     serve: Callable[[WSGIEnvironment, StartResponse], Iterable[bytes]] = app.wsgi_app
 
     def marked(environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
-        begin_request()
+        path = environ.get("SCRIPT_NAME", "") + get_path_info(environ)
+        begin_request(f"{environ.get('REQUEST_METHOD')} {path}")
         try:
             return serve(environ, start_response)
         finally:

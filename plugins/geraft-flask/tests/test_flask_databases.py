@@ -5,6 +5,7 @@ from __future__ import annotations
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +22,7 @@ from geraft_flask import Geraft
 import geraft.db
 from geraft.errors import ConfigError
 from geraft.structures import Structures
-from geraft.testing.cluster import free_addresses
+from geraft.testing.cluster import free_addresses, wait_until
 
 
 class Shop(Structures):
@@ -171,3 +172,23 @@ def test_sessions_in_a_stale_database_give_one_warning(
         for _ in range(2):
             tables(sa.create_engine("geraft://", poolclass=sa.NullPool))
     assert caplog.text.count("can miss a login or a logout") == 1
+
+
+@pytest.mark.slow
+def test_slow_writer_names_its_request_and_line(
+    site: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    app, db, extension = site
+
+    def slow_view() -> str:
+        db.session.execute(sa.text("DELETE FROM note"))
+        with closing(geraft.db.connect(extension.object, timeout=1)) as other, pytest.raises(geraft.db.Locked):
+            other.execute("BEGIN IMMEDIATE")
+        return ""
+
+    monkeypatch.setattr("geraft.db.slow_writers.SLOW_SECONDS", 0.2)
+    monkeypatch.setitem(app.view_functions, "read_three_times", slow_view)
+    wait_until(
+        "the warning is logged", lambda: app.test_client().get("/?token=1") and "GET / in process" in caplog.text
+    )
+    assert f"at {__file__}:{slow_view.__code__.co_firstlineno + 1} in slow_view" in caplog.text

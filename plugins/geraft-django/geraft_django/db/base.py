@@ -90,8 +90,8 @@ class DatabaseWrapper(base.DatabaseWrapper):  # type: ignore[misc]
     features_class = DatabaseFeatures
     ops_class = DatabaseOperations
 
-    _is_request_pending = False
-    """Whether a request has started in this thread, and has not used the database yet."""
+    _pending_request = ""
+    """The method and path of a request that has started in this thread, and has not used the database yet."""
 
     def __init__(self, settings_dict: dict[str, Any], alias: str = DEFAULT_DB_ALIAS) -> None:
         options.prepare(settings_dict)
@@ -167,11 +167,11 @@ class DatabaseWrapper(base.DatabaseWrapper):  # type: ignore[misc]
         return connection
 
     def ensure_connection(self) -> None:
-        if self._is_request_pending:
+        if description := self._pending_request:
             # Under ASGI the receivers of request_started run in a copy of the context, which the view does not get.
             _clear_pending_request()  # another database must not begin it again, and so forget its commits
             if not present_request().is_block:  # the request of GeraftMiddleware
-                geraft.db.begin_request()
+                geraft.db.begin_request(description)
         super().ensure_connection()
 
     def create_cursor(self, name: str | None = None) -> Any:
@@ -194,16 +194,22 @@ class DatabaseWrapper(base.DatabaseWrapper):  # type: ignore[misc]
         return self.connection is None or not self.is_replicated or bool(self.connection.is_usable())
 
 
-def _on_request_started(**_: Any) -> None:
+def _on_request_started(environ: Any = None, scope: Any = None, **_: Any) -> None:
+    description = "a request"
+    if environ:
+        path = environ.get("SCRIPT_NAME", "") + environ.get("PATH_INFO", "")
+        description = f"{environ.get('REQUEST_METHOD')} {path}"
+    elif scope:
+        description = f"{scope.get('method')} {scope.get('path')}"
     for alias, entry in connections.settings.items():
         if entry["ENGINE"] == options.ENGINE:
-            connections[alias]._is_request_pending = True
+            connections[alias]._pending_request = description
 
 
 def _clear_pending_request() -> None:
     for wrapper in connections.all(initialized_only=True):
         if isinstance(wrapper, DatabaseWrapper):
-            wrapper._is_request_pending = False
+            wrapper._pending_request = ""
 
 
 def _on_request_finished(**_: Any) -> None:
