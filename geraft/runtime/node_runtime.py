@@ -107,7 +107,7 @@ class NodeRuntime:
             put=life.put,
             check=life.check,
         )
-        self.report = StatusReporter(parts, life, spec.label, spec.bootstrap)
+        self.report = StatusReporter(parts, life, spec.label, spec.bootstrap, spec.cluster_name)
         self.tuner = SettingsTuner(config, parts.tune, spec.label)
         self._admission = ClusterJoin(spec, parts, life, self._seeds)
         self._standing = StandingWatch(spec, parts, self.report.run_id, self._seeds)
@@ -237,6 +237,7 @@ class NodeRuntime:
         listen = spec.listen or spec.advertise or own_address
         if not listen:
             raise ConfigError("listen must be host:port")
+        parts.storage.member_address = spec.advertise or own_address or listen
         self.services = NodeServices(
             spec, parts, life, report, self.tuner, self._threads, self.feeds, self._pages, self.local_reads
         )
@@ -324,6 +325,7 @@ class NodeRuntime:
         """Start the greenlets, including one for each of the workers. On the hub."""
         parts, life, transport = self.parts, self.life, self.transport
         transport.set_peers(parts.raft.addresses)
+        parts.raft_signals.restart_leaderless_time()  # not earlier, as a slow start is no outage
         workers = [parts.loop.run, parts.compactor.run, *workers]
         if self._shared is None:
             workers += [self.ticker.run, transport.watch]
