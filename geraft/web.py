@@ -19,6 +19,7 @@ from html import escape
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
+from geraft.calls.web_requests import may_have_committed
 from geraft.common.logs import Logger
 from geraft.errors import (
     CommandTooLarge,
@@ -35,7 +36,6 @@ from geraft.errors import (
     WrongCluster,
     WrongKind,
 )
-from geraft.pages.requests import may_have_committed
 from geraft.plugins import complaints
 
 if TYPE_CHECKING:

@@ -148,7 +148,6 @@ MAY_IMPORT: dict[str, set[str]] = {
         *CORE_TYPES,
         *PLAIN,
     },
-    "client.outages": {"client.route", "errors", "pages.requests", "threads"},
     "recovery": {"core.entries", "core.membership", "errors", "names", "replicated.sessions", "storage.base"},
     "node": {
         "app",
@@ -198,6 +197,7 @@ MAY_IMPORT: dict[str, set[str]] = {
         "threads.native",
     },
     "pages": {
+        "common.moved_modules",
         *(
             "app",
             "common.forks",
@@ -218,6 +218,7 @@ MAY_IMPORT: dict[str, set[str]] = {
     },
     "pages.leases": {"calls.requests", "core", "errors", "names", "pages", "pb", "runtime", "threads"},
     "db": {
+        "calls.web_requests",
         *("db", "errors", "files", "node", "objects", "pages", "storage.node_files", "structures", "threads"),
         *("calls.requests", "client", "common.forks", "common.logs", "names", "pb", "watches.notifications"),
     },
@@ -228,7 +229,7 @@ MAY_IMPORT: dict[str, set[str]] = {
         *("common.logs", "db", "errors", "names", "node", "opening", "simple", "sites", "storage"),
         *("structures", "threads"),
     },
-    "db.uploads": {"db", "errors"},
+    "db.uploads": {"calls.web_requests", "db", "errors"},
     "db.upload_export": {"common.platform", "db.uploads", "files", "storage.node_files"},
     "db.adapter": {"db.adapter", "threads.native"},
     "watches": {"errors", "threads", "watches"},
@@ -298,7 +299,7 @@ MAY_IMPORT: dict[str, set[str]] = {
         "threads.forked_greenlets",
         "words",
     },
-    "web": {"calls.requests", "common.logs", "errors", "pages.requests", "plugins", "runtime.reports.status"},
+    "web": {"calls.requests", "common.logs", "errors", "calls.web_requests", "plugins", "runtime.reports.status"},
     "service": {"app", "common.forks", "node", "security", "storage.base", "threads", "transport", *PLAIN},
     "kv": {
         "app",

@@ -12,6 +12,7 @@ history, earlier_database       the state of an earlier moment, for restore and 
 log, replay, recover            the log store of a stopped node
 data, kv, feed  data of a cluster
 db              import, export and deletion of databases
+media           the export of a site's uploads, for the Django and Flask plugins
 demo, bench, check_app, simulate, chaos     trials and tests
 plugins         packages that add something to geraft
 

@@ -5,9 +5,9 @@ Without a majority each request would hold a worker for its whole time limit, an
 
 from __future__ import annotations
 
+from geraft.calls.web_requests import is_in_request
 from geraft.client.route import RouteSlot
 from geraft.errors import NoLeader
-from geraft.pages.requests import is_in_request
 from geraft.threads.waiters import sleep
 
 ELECTION_SECONDS = 3.0

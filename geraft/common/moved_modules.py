@@ -51,6 +51,7 @@ PRESENT_PATHS = {
     "geraft.cli.command": "geraft.admin.command",
     "geraft.cli.monitoring.picture": "geraft.admin.picture",
     "geraft.cli.monitoring.watcher": "geraft.admin.watcher",
+    "geraft.pages.requests": "geraft.calls.web_requests",
 }
 """The present path of each moved module, by its earlier path."""
 

@@ -40,12 +40,12 @@ try:
 except ModuleNotFoundError as error:
     raise ModuleNotFoundError("geraft.db needs APSW: install geraft with the extra `db`", name="apsw") from error
 
+from geraft.calls.web_requests import begin_request, end_request
 from geraft.db.adapter import LEGACY_TRANSACTION_CONTROL, Cursor, Row
 from geraft.db.connection import Connection
 from geraft.db.errors import ClusterError, CommitUnknown, Full, Locked, TransactionAborted, Unavailable
 from geraft.db.files import drop, export_file, import_file
 from geraft.db.migrations import migration_lock
-from geraft.pages.requests import begin_request, end_request
 
 __all__ = [
     "LEGACY_TRANSACTION_CONTROL",

@@ -11,6 +11,7 @@ from itertools import islice
 from typing import Any, Literal, NamedTuple
 
 from geraft.calls.requests import CallKind, SessionWrite
+from geraft.calls.web_requests import present_request
 from geraft.client.outages import wait_out_outage
 from geraft.client.retry import ATTEMPT_SECONDS, retry_until
 from geraft.client.session import WriteSession
@@ -53,7 +54,6 @@ from geraft.pages.commands import (
 )
 from geraft.pages.deltas import PAGE_BYTES, encode_whole
 from geraft.pages.file import databases_path
-from geraft.pages.requests import present_request
 from geraft.pages.state import Head
 from geraft.pb import geraft_pb2 as pb
 from geraft.structures.store import Structures

@@ -14,11 +14,11 @@ from functools import lru_cache, partial
 from types import FrameType
 
 from geraft.calls.requests import Call
+from geraft.calls.web_requests import present_request
 from geraft.common.logs import Logger
 from geraft.common.this_process import describe_this_process
 from geraft.db.write_lease import WriteLease
 from geraft.pages.commands import NO_TOKEN
-from geraft.pages.requests import present_request
 from geraft.pb import geraft_pb2 as pb
 from geraft.threads.native import monotonic
 

@@ -17,11 +17,11 @@ import re
 import time
 from collections import abc, deque
 from contextlib import contextmanager, suppress
-from contextvars import Context
 from functools import lru_cache, partial
 from typing import Any
 
 from geraft import db, errors
+from geraft.calls.web_requests import run_uncounted
 
 BYTES_MAX = 100 * 2**20
 """Default size limit of a file."""
@@ -95,16 +95,16 @@ class Uploads:
         try:
             for chunk in (part[at : at + CHUNK_BYTES] for part in parts for at in range(0, len(part), CHUNK_BYTES)):
                 self.check_size(size + len(chunk))
-                # Loose chunks are invisible. In an empty context their commits do not count as changes of the web
-                # request, which can therefore still be answered with a 503 and be repeated.
-                Context().run(self._add_chunk, file_id, size, chunk)
+                # Loose chunks are invisible. Their commits do not count as changes of the web request, which
+                # can therefore still be answered with a 503 and be repeated.
+                run_uncounted(self._add_chunk, file_id, size, chunk)
                 size += len(chunk)
             while not self._publish(file_id, name, size, mtime or time.time(), overwrite):
                 if rename is None:
                     raise FileExistsError(f"there is already an uploaded file {name!r}")
                 name = clean_name(rename(name))
         finally:
-            Context().run(self._remove_loose_rows, file_id)
+            run_uncounted(self._remove_loose_rows, file_id)
         return name
 
     def delete(self, name: str) -> None:

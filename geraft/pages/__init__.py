@@ -12,5 +12,8 @@ reader       PageReader: reads one version from that file, in any process of the
 file         names, format and connections of these files, and their handling in forked children
 snapshots    the format of a snapshot with databases
 space_use    which commands add data, for a leader whose cluster has little disk space
-requests     the scope of a web request: its commits, and its question for the newest version
 """
+
+from geraft.common.moved_modules import keep_earlier_paths
+
+keep_earlier_paths()

@@ -16,6 +16,7 @@ from test_db_statements import ENDLESS, commit_while_it_waits
 from test_db_transactions import lose_lease, rows, status
 
 import geraft.db
+from geraft.calls.web_requests import request_block
 from geraft.db import CommitUnknown, Connection, Locked, TransactionAborted, Unavailable, spill
 from geraft.db.keeper import Keeper
 from geraft.db.repeated_reads import RepeatingConnection
@@ -25,7 +26,6 @@ from geraft.db.write_lease import WriteLease
 from geraft.errors import NoLeader, OutcomeUnknown
 from geraft.pages.commands import NO_TOKEN, Kind, Reply, decode_request, encode_request
 from geraft.pages.deltas import EMPTY_PAGE
-from geraft.pages.requests import request_block
 from geraft.pb import geraft_pb2 as pb
 from geraft.watches.notifications import wait_for
 

@@ -18,10 +18,10 @@ import sqlalchemy as sa
 
 import geraft
 import geraft.db
+from geraft.calls.web_requests import request_block
 from geraft.db import Connection
 from geraft.db.adapter.cursor import BATCH_ROWS
 from geraft.pages.commands import DATABASES_LEVEL
-from geraft.pages.requests import request_block
 from geraft.pages.store import PageStore
 from geraft.structures import Structures
 from geraft.testing.cluster import free_addresses, wait_until

@@ -20,6 +20,7 @@ import json, sys
 from concurrent.futures import ThreadPoolExecutor
 
 import geraft, geraft.db
+from geraft.db.uploads import Uploads
 from geraft.structures import Structures
 
 store = geraft.open(sys.argv[1], Structures, id=sys.argv[1], members=json.loads(sys.argv[2]))
@@ -65,6 +66,7 @@ CALLS = (
     "notes(exactly_once=True).incr('a')",
     "store.lock('page').acquire(blocking=False)",
     "store.node.read_index()",
+    "Uploads(store).save('a', [b'a'], overwrite=True)",
 )
 BATCHES = ("raise_first(store.node.apply_many([b'a']))", "raise_first(store.node.session().apply_many([b'a']))")
 

@@ -20,12 +20,12 @@ import pytest
 import geraft
 import geraft.db
 from geraft import Config, MemoryStorage, RaftNode, to_raft_app
+from geraft.calls.web_requests import may_have_committed, request_block
 from geraft.db import Connection, Locked, TransactionAborted, Unavailable, keeper
 from geraft.errors import ConfigError, NoLeader, StorageFailed
 from geraft.kv import KeyValueApp
 from geraft.objects.app import ObjectApp
 from geraft.pages.commands import Kind
-from geraft.pages.requests import may_have_committed, request_block
 from geraft.pages.store import PageStore
 from geraft.structures import Structures
 from geraft.testing.cluster import wait_until

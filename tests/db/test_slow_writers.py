@@ -9,8 +9,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from geraft.calls.web_requests import request_block
 from geraft.db import Connection, slow_writers
-from geraft.pages.requests import request_block
 from geraft.testing.cluster import wait_until
 
 SLOW_SECONDS = 0.15

@@ -20,12 +20,12 @@ import pytest
 
 import geraft
 import geraft.db
+from geraft.calls.web_requests import may_have_committed, request_block
 from geraft.db import uploads as module
 from geraft.db.link import DatabaseLink
 from geraft.db.uploads import ABANDONED_SECONDS, CHUNK_BYTES, Upload, Uploads
 from geraft.errors import CommandTooLarge
 from geraft.pages.commands import Kind
-from geraft.pages.requests import may_have_committed, request_block
 from geraft.structures import Structures
 from geraft.testing.ports import free_addresses
 

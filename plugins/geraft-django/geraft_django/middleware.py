@@ -15,9 +15,9 @@ from django.db import OperationalError
 from django.http import HttpRequest, HttpResponse
 from django.template import TemplateDoesNotExist, loader
 
+from geraft.calls.web_requests import request_block
 from geraft.common.logs import Logger
 from geraft.errors import GeraftError
-from geraft.pages.requests import request_block
 from geraft.web import answer_to
 from geraft_django.opened import visits
 

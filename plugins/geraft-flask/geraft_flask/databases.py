@@ -12,9 +12,9 @@ from weakref import WeakValueDictionary
 from flask import Flask, current_app, has_app_context
 from werkzeug.wsgi import get_path_info
 
+from geraft.calls.web_requests import begin_request, end_request
 from geraft.common.logs import Logger
 from geraft.errors import ConfigError
-from geraft.pages.requests import begin_request, end_request
 from geraft.sites import NODE_FINDERS, SiteNode
 from geraft_flask.settings import read_settings
 

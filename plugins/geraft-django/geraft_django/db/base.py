@@ -17,8 +17,8 @@ from django.db.backends.utils import debug_transaction
 from django.utils.asyncio import async_unsafe
 
 from geraft import ReplicatedObject
+from geraft.calls.web_requests import present_request
 from geraft.errors import GeraftError
-from geraft.pages.requests import present_request
 from geraft.sites import consistency_of_databases
 from geraft.structures import Structures
 from geraft_django import conf, opened

@@ -6,9 +6,9 @@ answered before it began, and those of its own process.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from contextvars import ContextVar
+from contextvars import Context, ContextVar
 
 
 class WebRequest:
@@ -75,6 +75,14 @@ def request_block(description: str = "") -> Iterator[None]:
     finally:
         request.has_ended = True
         _request.set(outer)
+
+
+def run_uncounted(function: Callable[..., object], *arguments: object) -> None:
+    """Call the function as a part of the present request, if there is one, but hide its commits from that request."""
+    context = Context()
+    if is_in_request():
+        context.run(_request.set, WebRequest(present_request().description))
+    context.run(function, *arguments)
 
 
 def may_have_committed() -> bool:
