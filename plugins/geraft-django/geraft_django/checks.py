@@ -46,6 +46,7 @@ def check_settings(app_configs: Any, **_: Any) -> list[CheckMessage]:
         *_caches(),
         *_databases(),
         *_sessions(),
+        *_stale_sessions(given),
         *_middleware(given),
         *_uploads(),
         *_backup(given),
@@ -253,6 +254,20 @@ def _sessions() -> Iterator[CheckMessage]:
             hint='Say SESSION_ENGINE = "geraft_django.sessions".',
             id="geraft.W001",
         )
+
+
+def _stale_sessions(given: SiteSettings) -> Iterator[CheckMessage]:
+    """Warn if a session engine of Django reads stale from a cache or database of geraft."""
+    cache = settings.CACHES.get(settings.SESSION_CACHE_ALIAS, {})
+    of_cache = cache.get("OPTIONS", {}).get("CONSISTENCY") or given.consistency
+    stale_engines = set()
+    if cache.get("BACKEND") == BACKEND and of_cache in ("stale", OWN_WRITES):
+        stale_engines |= {"cache", "cached_db"}
+    if "default" in database_entries() and given.consistency == "stale":
+        stale_engines |= {"db", "cached_db"}
+    if settings.SESSION_ENGINE.rpartition(".")[2] in stale_engines:
+        hint = 'Set SESSION_ENGINE = "geraft_django.sessions".'
+        yield Warning("stale reads of sessions can miss a login or a logout", hint=hint, id="geraft.W012")
 
 
 def _middleware(given: SiteSettings) -> Iterator[CheckMessage]:

@@ -1,4 +1,4 @@
-"""`manage.py check` warns about a directory in the project, uploads without a view, and a backup without a package."""
+"""`manage.py check` warns about settings that work on a laptop, and fail in production."""
 
 from __future__ import annotations
 
@@ -81,3 +81,15 @@ def test_check_finds_uploads_without_a_view(url: str, patterns: list[Any], is_se
 @pytest.mark.parametrize(("url", "expected"), [("/srv/backup", []), ("oci://bucket/site", ["geraft.W011"])])
 def test_check_finds_a_missing_package_of_the_backup(url: str, expected: list[str]) -> None:
     assert reported(GERAFT={"DIRECTORY": "/srv/n1", "BACKUP_URL": url}) == expected
+
+
+@pytest.mark.filterwarnings("ignore:Overriding setting DATABASES")  # only the checks read it
+@pytest.mark.parametrize("engine", ["db", "cache", "cached_db", "signed_cookies"])
+@pytest.mark.parametrize("consistency", ["stale", "lease"])
+def test_check_finds_a_session_engine_of_django_that_reads_stale(engine: str, consistency: str) -> None:
+    found = reported(
+        GERAFT={"DIRECTORY": "/srv/n1", "CONSISTENCY": consistency},
+        DATABASES={"default": {"ENGINE": "geraft_django.db"}},
+        SESSION_ENGINE=f"django.contrib.sessions.backends.{engine}",
+    )
+    assert ("geraft.W012" in found) == (consistency == "stale" and engine != "signed_cookies")
