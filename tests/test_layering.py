@@ -222,7 +222,16 @@ MAY_IMPORT: dict[str, set[str]] = {
         *("db", "errors", "files", "node", "objects", "pages", "storage.node_files", "structures", "threads"),
         *("calls.requests", "client", "common.forks", "common.logs", "names", "pb", "watches.notifications"),
     },
-    "db.slow_writers": {"calls.requests", "common.logs", "common.this_process", "db", "pages", "pb", "threads"},
+    "db.slow_writers": {
+        "calls.web_requests",
+        "calls.requests",
+        "common.logs",
+        "common.this_process",
+        "db",
+        "pages",
+        "pb",
+        "threads",
+    },
     "db.decimals": {"names"},
     "db.dialect": {"db", "errors", "sites"},
     "db.url_nodes": {

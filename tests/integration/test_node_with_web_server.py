@@ -82,7 +82,7 @@ urlpatterns = [
 GUNICORN = "-m gunicorn -b {address}"
 DJANGO = "django.core.wsgi:get_wsgi_application()"
 SERVERS = {
-    "gunicorn-preload": f"{GUNICORN} -w 2 --preload notes:app",
+    "gunicorn-preload": f"{GUNICORN} --workers 2 --preload notes:app",
     "uvicorn": "-m uvicorn --host {host} --port {port} --factory django.core.asgi:get_asgi_application",
     "more-gevent-preload": f"{GUNICORN} -k gevent --preload notes:app",
     "more-gevent": f"{GUNICORN} -k gevent {DJANGO}",
@@ -146,8 +146,9 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
 
 @pytest.mark.parametrize("server", SERVERS)
 def test_node_starts_without_a_request_and_has_a_snapshot_when_the_server_has_ended(site: Site, server: str) -> None:
+    workers = 2 if "--workers 2" in SERVERS[server] else 1
     with site.served_by(SERVERS[server]):
-        wait_until("a worker uses the node", site.users, 60)
+        wait_until("each worker uses the node", lambda: len(site.users()) == workers, 60)
         site.get("/order")
     if SERVERS[server].startswith(GUNICORN):
         assert not site.node()

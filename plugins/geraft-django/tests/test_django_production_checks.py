@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 pytest.importorskip("geraft_django", reason="make .venv/dev installs it")
+pytest.importorskip("apsw", reason="make .venv/dev installs it")
 
 from django.core.checks import run_checks
 from django.test import override_settings
