@@ -79,6 +79,20 @@ urlpatterns = [
     path("master", lambda request: HttpResponse(os.getppid())),
 ]
 """
+RARE_SEGMENTS = """
+import sys
+if sys.orig_argv[-1].startswith("backup of"):
+    from geraft.backups import saver
+    saver.SEGMENT_SECONDS = 1000
+"""
+ORDERS_AND_KILL = """
+import os, signal, geraft, till
+for name in "tea", "milk":  # the backup continues after the first user has left
+    options = {"role": "spawn", "backup": os.path.abspath("bucket"), "config": geraft.Config(stop_timeout_seconds=50)}
+    with geraft.open("n1", till.Till, members={"n1": os.environ["GERAFT_LISTEN"]}, **options) as opened:
+        opened.order(name)
+os.kill(int(open("n1/log.db.lock").readline()), signal.SIGKILL)
+"""
 GUNICORN = "-m gunicorn -b {address}"
 DJANGO = "django.core.wsgi:get_wsgi_application()"
 SERVERS = {
@@ -196,12 +210,10 @@ def test_script_that_imports_a_server_opens_nothing(site: Site) -> None:
 
 
 def test_last_process_waits_for_the_last_segment_of_the_backup(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("GERAFT_BACKUP_URL", bucket := str(site.directory / "bucket"))
-    for name in "tea", "milk":  # the backup continues for the second script
-        site.python("-c", f"import notes; notes.geraft.object.order({name!r})")
-    site.kill_node()
+    (site.directory / "sitecustomize.py").write_text(RARE_SEGMENTS)
+    monkeypatch.setenv("PYTHONPATH", str(site.directory), prepend=os.pathsep)
+    site.python("-c", ORDERS_AND_KILL)
     (site.directory / "n1").rename(site.directory / "lost")
-    site.python("-m", "flask", "--app", "notes", "geraft", "restore", bucket)
-    monkeypatch.delenv("GERAFT_BACKUP_URL")
+    site.python("-m", "flask", "--app", "notes", "geraft", "restore", str(site.directory / "bucket"))
     monkeypatch.delenv("GERAFT_ROLE")
     assert site.python("-c", "import notes; print(notes.geraft.object.ordered())").startswith("['tea', 'milk']\n")
