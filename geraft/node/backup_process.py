@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import _socket
 import os
+import signal
 import sys
 import traceback
 from contextlib import closing, suppress
@@ -21,7 +22,7 @@ from geraft.common.logs import Logger
 from geraft.errors import GeraftError
 from geraft.names import printable
 from geraft.node.raft_node import RaftNode
-from geraft.node.spawning import pickled, start_process
+from geraft.node.spawning import own_launch, pickled, start_process
 from geraft.security.tls import Tls
 from geraft.threads.native import monotonic, start_native_thread
 from geraft.threads.waiters import Waiter, finish, sleep
@@ -31,6 +32,8 @@ log = Logger(__name__)
 WATCH_SECONDS = 0.2
 RESTART_SECONDS = 5.0
 """Shortest time between two starts of the process by a node that keeps leading."""
+LEADERLESS_SECONDS = 1.0
+"""Time without a leader after which a stopping node expects no further segment."""
 
 
 class BackupProcess:
@@ -46,16 +49,37 @@ class BackupProcess:
         node._save_backup = self.save
 
     def save(self, timeout_seconds: float) -> None:
-        """Block until the entries so far are saved, or their upload has failed."""
-        waiter = Waiter()
-        self._waiters.append(waiter)
-        if self._leads() and not waiter.wait(timeout_seconds):
+        """Block until the entries so far are saved, or their upload has failed.
+
+        A follower with a process of its own waits too. When all machines stop, the next leader needs it for a majority.
+        """
+        deadline = monotonic() + timeout_seconds
+        is_done = not own_launch or self._wait_as_follower(deadline)
+        if self._leads():
+            waiter = Waiter()
+            self._waiters.append(waiter)
+            is_done = waiter.wait(max(deadline - monotonic(), 0.0)) and self._leads()
+        if not is_done:
             log.warning("%s stops, and its last writes may not be in the continuous backup", self._node.id)
 
     def finish(self, timeout_seconds: float) -> None:
         """Save the entries so far and no further ones, because the node is about to stop."""
         self._is_finishing = True
         self.save(timeout_seconds)
+
+    def _wait_as_follower(self, deadline: float) -> bool:
+        """Block while a leader may still save the entries that this node has applied. Return whether they are saved."""
+        parts = self._node._runtime.parts
+        wanted_index = parts.applier.applied_index
+        while self._node.running and not self._leads():
+            mark = parts.applier.cluster_state.feeds.of_backup
+            is_only_mark_unsaved = parts.applier.applied_index <= mark.index + 1
+            if mark.index >= wanted_index or is_only_mark_unsaved:
+                return True
+            if mark.error or parts.raft_signals.leaderless_seconds() > LEADERLESS_SECONDS or monotonic() > deadline:
+                break
+            sleep(WATCH_SECONDS)
+        return False
 
     def _leads(self) -> bool:
         return self._node._runtime.life.runs_here and self._node._runtime.parts.raft.leadership is not None
@@ -109,6 +133,7 @@ class BackupProcess:
 
 def _save(address: str, tls: Tls | None, settings: ContinuousBackup) -> NoReturn:
     """The main function of the process."""
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # systemd signals all processes, and the stopping node needs this one
     from geraft.backups.saver import Saver
 
     def end_with_socket() -> None:

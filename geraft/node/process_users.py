@@ -74,9 +74,11 @@ class Users:
         others = [one for one in read_candidates(self._storage) if one.process != own.process]
         users = self._users_among(others)
         if not users:
-            if others:
+            is_reloading = self._master is not None and not self._master.is_stopping()
+            successors = [one for one in others if one.is_server] if is_reloading else others
+            if successors:
                 return "the remaining processes have other code or settings"
-            if self._master is not None and self._master.is_stopping():
+            if self._master is not None and not is_reloading:
                 return "its web server stops"
             if self._master is None and own.users:
                 self._save()

@@ -9,12 +9,14 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
 import pytest
 from web_sites import ROOT, ask
 
+from geraft import Client
 from geraft.opening import storage_in
 from geraft.storage.store_lock import holder_of, is_held
 from geraft.testing.cluster import free_addresses, wait_until
@@ -36,6 +38,11 @@ def names(request):
     return HttpResponse(" ".join(Group.objects.order_by("id").values_list("name", flat=True)))
 
 urlpatterns += [path("add/<name>", add), path("names", names), path("health/", include("geraft_django.urls"))]
+"""
+SLOW_START_OF_BACKUP = """
+import sys, time
+if sys.orig_argv[-1].startswith("backup of"):
+    time.sleep(3)  # as the libraries of a bucket load on a busy machine
 """
 PATIENT = {"GERAFT_TIMEOUT_SECONDS": "30", "GERAFT_CONFIG": "acceptable_pause_seconds=3,stop_timeout_seconds=25"}
 
@@ -143,3 +150,30 @@ def test_site_survives_growth_a_deploy_and_a_lost_machine(tmp_path: Path, machin
         assert wait_until("a spare machine answers", lambda one=machine: one.get("/names"), 60) == "alone deployed"
         assert [machine.get(f"/media/{name}.txt") for name in ("alone", "deployed")] == ["alone", "deployed"]
     assert spares[0].get("/add/survived") == "/media/survived.txt"
+
+
+@pytest.mark.slow
+@pytest.mark.linux
+@pytest.mark.timeout(600)
+def test_backup_is_complete_when_the_followers_stop_just_after_the_leader(
+    tmp_path: Path, machines: list[Machine]
+) -> None:
+    write_project(release := tmp_path / "release")
+    listed = ",".join(f"{one.id}={one.address}" for one in machines)
+    for machine in machines:
+        machine.variables |= {"GERAFT_MEMBERS": listed, "GERAFT_BACKUP_URL": str(tmp_path / "bucket")}
+        machine.variables["PYTHONPATH"] = f"{ROOT}:{release}"
+        machine.start(release)
+    assert machines[0].manage(release, "migrate", "auth").returncode == 0
+    with Client(machines[0].address) as client:
+        wait_until("the backup runs", lambda: client.status().backup_age_seconds, 90)
+        leader, *followers = sorted(machines, key=lambda one: one.id != client.status().leader_id)
+    (release / "sitecustomize.py").write_text(SLOW_START_OF_BACKUP)
+    leader.stop()
+    assert followers[0].get("/add/last")
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(Machine.stop, followers))
+    restored = Machine(tmp_path, "a new machine")
+    assert restored.manage(release, "geraft", "restore", str(tmp_path / "bucket")).returncode == 0
+    assert restored.manage(release, "dbshell", "SELECT name FROM auth_group").stdout == "last\n"
+    restored.kill()
