@@ -132,7 +132,7 @@ class StoredFile(files.File):  # type: ignore[misc]
     def _store(self, content: files.File) -> None:
         # The `with` blocks of FieldFile and of other wrappers call `close` without passing their exception on.
         error = sys.exception()
-        is_interrupted = error is not None and error is not self._exception_at_open
+        is_interrupted = error is not None and error is not self._exception_at_open and not _is_normal_end(error)
         may_replace = "x" not in self.mode
         if is_interrupted and may_replace and self._storage.exists(self.name):
             logger.warning(
@@ -143,6 +143,13 @@ class StoredFile(files.File):  # type: ignore[misc]
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         self.close(discard=kind is not None)
+
+
+def _is_normal_end(error: BaseException) -> bool:
+    """Return whether the exception only marks the end of an iterator, a generator or a successful program."""
+    if isinstance(error, SystemExit):
+        return not error.code
+    return isinstance(error, StopIteration | StopAsyncIteration | GeneratorExit)
 
 
 def _warn_of_unclosed_file(name: str) -> None:

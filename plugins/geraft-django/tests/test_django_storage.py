@@ -187,6 +187,18 @@ def test_exception_in_the_block_of_a_wrapper_keeps_the_old_content(
     assert caplog.messages.count("the file 'a' keeps its old content: it was closed during KeyError") == 1
 
 
+@pytest.mark.parametrize(
+    ("end", "content"),
+    [(StopIteration(), b"new"), (GeneratorExit(), b"new"), (SystemExit(0), b"new"), (SystemExit(1), b"old")],
+)
+def test_file_that_is_closed_at_a_normal_end_is_stored(storage: Any, end: BaseException, content: bytes) -> None:
+    storage.save("a", ContentFile("old"))
+    with pytest.raises(type(end)), closing(storage.open("a", "w")) as file:
+        file.write("new")
+        raise end
+    assert content_of(storage, "a") == content
+
+
 def test_only_a_written_file_that_is_never_closed_is_reported(storage: Any) -> None:
     with pytest.warns(Warning) as caught:
         storage.open("closed", "w").close()
