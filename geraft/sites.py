@@ -300,7 +300,7 @@ class SiteSettings(NamedTuple):
         directory = Path(self.directory).resolve()
         for given in code_directories:
             project = Path(given).resolve()
-            while project.name and os.path.exists(project / "__init__.py"):
+            while project.name and _is_package(project):
                 project = project.parent
             if project.name and directory.is_relative_to(project):
                 return (
@@ -320,6 +320,12 @@ class SiteSettings(NamedTuple):
             ContinuousBackup(self.backup_url, self.backup_key_file, self.backup_keep_days) if self.backup_url else None
         )
         return Site(**shared | {"app": app, "timeout_seconds": self.open_timeout_seconds, "backup": backup})
+
+
+def _is_package(directory: Path) -> bool:
+    """Return whether the directory is a package within a project. Some projects have an __init__.py at their root."""
+    is_root = any(os.path.exists(directory / name) for name in ("manage.py", "pyproject.toml", ".git"))
+    return os.path.exists(directory / "__init__.py") and not is_root
 
 
 def read_setting(name: str, value: Any) -> Any:

@@ -313,7 +313,7 @@ class OpenedNode(NodeMethods):
             sleep(POLL_SECONDS)
 
     def _attach(self, node: RaftNode | None, locked: Exception) -> _NodeAccess:
-        if getattr(locked, "holder", 0) == os.getppid() and self._generation == fork_generation():
+        if getattr(locked, "holder", 0) == os.getppid() != 0 and self._generation == fork_generation():
             log.warning(
                 "%s already runs in the parent process %d, which now serves both, with the app that it has loaded."
                 " After changing the app, restart the parent process too",

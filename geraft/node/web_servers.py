@@ -27,13 +27,20 @@ POLL_SECONDS = 0.02
 RETRY_SECONDS = 1.0
 RETRY_SECONDS_MAX = 30.0
 
+_unfinished_loads: list[Callable[[], object]] = []
 
-def open_with_web_server(open_node: Callable[[], object]) -> None:
+
+def open_with_web_server(open_node: Callable[[], object], load_rest: Callable[[], object] = lambda: None) -> None:
     """If a web server is loading the caller's site, call `open_node` in the background in each of its workers, until
-    it succeeds. Otherwise do nothing. Never blocks."""
+    it succeeds. Otherwise do nothing. Never blocks.
+
+    load_rest: a function that imports what the first request would import. It runs before `open_node`, in the thread
+    that has loaded the site, as modules may bind things to their thread. Without a hook in the server, it runs only if
+    the site calls finish_loading().
+    """
     frames = _callers()
     packages = {_package_of(frame) for frame in frames}
-    start = partial(_start, open_node)
+    start = _in_turn(load_rest, partial(_start, open_node))
     uwsgi: Any = sys.modules.get("uwsgi")
     is_uwsgi = hasattr(uwsgi, "worker_id")
     is_mod_wsgi = hasattr(sys.modules.get("mod_wsgi"), "process_group")
@@ -43,7 +50,14 @@ def open_with_web_server(open_node: Callable[[], object]) -> None:
     elif is_uwsgi and uwsgi.worker_id() == 0:
         uwsgi.post_fork_hook = _in_turn(getattr(uwsgi, "post_fork_hook", lambda: None), start)
     elif is_uwsgi or is_mod_wsgi or packages.intersection(SERVER_PACKAGES):
-        start(_loading_call(frames))
+        _unfinished_loads.append(load_rest)
+        _start(open_node, _loading_call(frames))
+
+
+def finish_loading() -> None:
+    """Call the functions `load_rest` for which the server has no hook."""
+    while _unfinished_loads:
+        _unfinished_loads.pop()()
 
 
 def _start_with_gunicorn_worker(start: Callable[[], None]) -> bool:
@@ -75,23 +89,30 @@ def _start(open_node: Callable[[], object], loading_call: FrameType | None = Non
                     log.error("the node of this site did not start, and is tried again: %s", reported)
             sleep(exponential_pause(RETRY_SECONDS, failures, RETRY_SECONDS_MAX))
 
-    if "uvicorn.server" in sys.modules:
-        _leave_at_shutdown_of_uvicorn()
+    _leave_without_exit_handlers()
     daemon_thread(run, name="geraft start").start()
 
 
 @cache
-def _leave_at_shutdown_of_uvicorn() -> None:
-    """After its shutdown, uvicorn ends the process by the signal that it has received, so no exit handler runs."""
+def _leave_without_exit_handlers() -> None:
+    """Leave the node's process also in servers whose workers end without Python's exit handlers."""
     from geraft.node.process_users import leave_node_processes
 
+    if "uvicorn.server" in sys.modules:
+        _call_at_shutdown_of_uvicorn(leave_node_processes)
+    if "multiprocessing.util" in sys.modules and sys.modules["multiprocessing"].parent_process():  # as in granian
+        sys.modules["multiprocessing.util"].Finalize(None, leave_node_processes, exitpriority=-1)
+
+
+def _call_at_shutdown_of_uvicorn(leave: Callable[[], None]) -> None:
+    """After its shutdown, uvicorn ends the process by the signal that it has received."""
     server = sys.modules["uvicorn.server"].Server
     shut_down = server.shutdown
 
     async def shut_down_and_leave(self: Any, *arguments: Any, **options: Any) -> None:
         await shut_down(self, *arguments, **options)
         if getattr(self, "_captured_signals", None):
-            leave_node_processes()
+            leave()
 
     server.shutdown = shut_down_and_leave
 

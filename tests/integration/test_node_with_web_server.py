@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from web_sites import ask, running
 
-from geraft.node.candidates import read_candidates
+from geraft.node.candidates import Candidacy, read_candidates
 from geraft.opening import storage_in
 from geraft.storage.store_lock import holder_of, is_held
 from geraft.testing.cluster import free_addresses, wait_until
@@ -60,15 +60,18 @@ SECRET_KEY = "for this test"
 ALLOWED_HOSTS = ["*"]
 INSTALLED_APPS = ["geraft_django"]
 ROOT_URLCONF = "views"
+MIDDLEWARE = ["geraft_django.middleware.GeraftMiddleware"]
 GERAFT = {"DIRECTORY": os.path.abspath("n1"), "APP": "till.Till"}
 """
 DJANGO_VIEWS = """
-import os, pathlib
+import os, pathlib, signal
 from django.http import HttpResponse
 from django.urls import path
 from geraft import signals
 from geraft_django import store
 from till import Till
+
+signal.signal(signal.SIGURG, signal.SIG_IGN)  # raises outside the main thread
 
 @signals.node_started.connect
 def started(node, **_):
@@ -174,6 +177,8 @@ def test_node_starts_without_a_request_and_has_a_snapshot_when_the_server_has_en
 def test_reload_and_recycled_worker_keep_the_node(site: Site) -> None:
     with site.served_by(f"{GUNICORN} --preload --max-requests 2 notes:app"):
         first, node = wait_until("a worker uses the node", site.users, 60), site.node()
+        task_worker = Candidacy(site.storage, tuple, launch="with other settings")
+        task_worker.update(is_server=False, is_command=False)
         site.get("/order")
         master = int(site.get("/master"))
         second = wait_until("the recycled worker uses the node", lambda: site.users() - first, 60)
@@ -183,11 +188,12 @@ def test_reload_and_recycled_worker_keep_the_node(site: Site) -> None:
         assert not list(site.directory.glob("n1/snapshots/snapshot-*")), "no worker has waited for a snapshot"
 
 
+@pytest.mark.parametrize("server", [f"{GUNICORN} --preload {DJANGO}", SERVERS["uvicorn"]], ids=["gunicorn", "uvicorn"])
 def test_default_role_runs_the_node_in_a_worker_that_has_imported_the_views(
-    site: Site, monkeypatch: pytest.MonkeyPatch
+    site: Site, monkeypatch: pytest.MonkeyPatch, server: str
 ) -> None:
     monkeypatch.delenv("GERAFT_ROLE")
-    with site.served_by(f"{GUNICORN} --preload {DJANGO}"):
+    with site.served_by(server):
         wait_until("the receiver in the views is called", (site.directory / "started").exists, 60)
         assert site.node() not in (0, int(site.get("/master")))
 

@@ -12,7 +12,10 @@ from django.core.signals import setting_changed
 from django.db import connections
 from django.urls import get_resolver
 
+from geraft.common.logs import Logger
 from geraft.node.web_servers import open_with_web_server
+
+log = Logger(__name__)
 
 
 class GeraftConfig(AppConfig):  # type: ignore[misc]
@@ -29,17 +32,21 @@ class GeraftConfig(AppConfig):  # type: ignore[misc]
         register(check_settings, "geraft")
         register(check_deployment, "geraft", deploy=True)
         setting_changed.connect(_setting_changed, dispatch_uid=__name__)
-        open_with_web_server(_open_node)
+        open_with_web_server(_open_node, _import_views)
+
+
+def _import_views() -> None:
+    """Import the views as the first request would, since they may register types and receivers."""
+    try:
+        _ = get_resolver().url_patterns
+    except Exception:  # the other machines need the node anyway
+        log.exception("the URLs of the site can't be imported")
 
 
 def _open_node() -> None:
-    """Import the views as a request would, since they may register types and receivers. Then open the node."""
     from geraft import ReplicatedObject
     from geraft_django.opened import store
 
-    with suppress(Exception):  # each request reports it, and the other machines need the node anyway
-        _ = get_resolver().url_patterns
-    connections.close_all()  # those of queries during the import
     store(ReplicatedObject)
 
 

@@ -18,6 +18,7 @@ from django.template import TemplateDoesNotExist, loader
 from geraft.calls.web_requests import request_block
 from geraft.common.logs import Logger
 from geraft.errors import GeraftError
+from geraft.node.web_servers import finish_loading
 from geraft.web import answer_to
 from geraft_django.opened import visits
 
@@ -48,6 +49,7 @@ class GeraftMiddleware:
         self._asynchronous = iscoroutinefunction(get_response)
         if self._asynchronous:
             markcoroutinefunction(self)
+        finish_loading()
 
     def __call__(self, request: HttpRequest) -> HttpResponse | Awaitable[HttpResponse]:
         if self._asynchronous:

@@ -40,7 +40,8 @@ def test_deploy_check_finds_a_directory_in_the_project(
     tmp_path: Path, base: str, directory: str, expected: list[str]
 ) -> None:
     (tmp_path / "release/package").mkdir(parents=True)
-    (tmp_path / "release/package/__init__.py").touch()
+    for name in "package/__init__.py", "__init__.py", "manage.py":
+        (tmp_path / "release" / name).touch()
     (tmp_path / "release/shared").symlink_to(tmp_path)
     (tmp_path / "current").symlink_to("release")
     settings = {"BASE_DIR": tmp_path / base, "GERAFT": {"DIRECTORY": tmp_path / directory}}
