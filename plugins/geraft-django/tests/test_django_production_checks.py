@@ -82,6 +82,7 @@ def test_check_finds_uploads_without_a_view(url: str, patterns: list[Any], is_se
 
 @pytest.mark.parametrize(("url", "expected"), [("/srv/backup", []), ("oci://bucket/site", ["geraft.W011"])])
 def test_check_finds_a_missing_package_of_the_backup(url: str, expected: list[str]) -> None:
+    pytest.importorskip("fsspec", reason="without it, every URL lacks a package; make .venv/dev installs it")
     assert reported(GERAFT={"DIRECTORY": "/srv/n1", "BACKUP_URL": url}) == expected
 
 
