@@ -2251,6 +2251,7 @@ class LeaseRep(_message.Message):
     holder: _builtins.bytes
     """For a writer that waits: the description of the holder, and how long that has held the lease."""
     held_seconds: _builtins.float
+    """For a release of the token of zeros, it is the longest wait of a writer instead."""
     after: _builtins.bytes
     is_alone: _builtins.bool
     """For the holder: no other writer waits."""
@@ -2383,7 +2384,7 @@ class ReadSignalsReq(_message.Message):
     AFTER_FIELD_NUMBER: _builtins.int
     TIMEOUT_MS_FIELD_NUMBER: _builtins.int
     after: _builtins.int
-    """`last` of the previous answer; 0 at first."""
+    """`last` of the previous answer; 0 at first. 2^64 - 1 asks for the names of the node's receivers instead."""
     timeout_ms: _builtins.int
     """Longest time to wait for signals."""
     def __init__(
