@@ -201,6 +201,7 @@ IN_TESTS = {
     "https://example.org/hook": "http://127.0.0.1:9/hook",
     ', tls="certs/n4"': "",
     ", ...]": "]",
+    "threading.Thread(target=lead, daemon=True).start()": "with raises(InterruptedError): lead()",
 }
 """Text in a page, and its replacement in the test."""
 
@@ -222,6 +223,9 @@ def things(node: RaftNode, code: str) -> dict[str, Any]:
     if "db.node" in code:
         made["db"] = geraft.open("db", geraft.sql.Database, id="n1", members={"n1": free_addresses(1)[0]})
         made["db"].execute("create table dogs (name text)")
+    if "do_one_step" in code:
+        made["store"] = geraft.open("store", Structures, members={"n1": free_addresses(1)[0]})
+        made |= {"do_one_step": Mock(side_effect=InterruptedError), "raises": pytest.raises}
     return {
         **made,
         **{name: getattr(geraft, name) for name in geraft.__all__},

@@ -36,12 +36,12 @@ def start(tmp_path: Path) -> Iterator[Start]:
         code = file.read_text()
         for address in sorted(set(re.findall(r"127\.0\.0\.\d:700\d", code))):
             code = code.replace(address, free_addresses(1)[0])
-        file.write_text(code.replace("GERAFT = {", f'GERAFT = {{"MEMBERS": {{"n1": "{free_addresses(1)[0]}"}}, '))
+        file.write_text(code)
     environment = {
         **os.environ,
         "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
         "PYTHONPATH": os.pathsep.join([str(ROOT), os.environ.get("PYTHONPATH", "")]),
-        "GERAFT_MEMBERS": f"n1={free_addresses(1)[0]}",  # address of the Flask site
+        "GERAFT_MEMBERS": f"n1={free_addresses(1)[0]}",  # address of the sites
     }
     started: list[subprocess.Popen[str]] = []
 
@@ -105,11 +105,15 @@ def test_three_nodes_share_the_balance_and_keep_it(start: Start) -> None:
 
 
 def test_node_on_lmdb_restarts_from_its_snapshot_and_log(start: Start, tmp_path: Path) -> None:
+    folder = tmp_path / "examples" / "lmdb_store"
     for count in (1, 3):
+        if count == 3:  # the second snapshot allows a compaction, which begins only at the next tick
+            with (folder / "counter.py").open("a") as example:
+                example.write("    from geraft.testing.cluster import wait_until\n")
+                example.write("    wait_until('the log is compacted', lambda: node.status().log_base_index)\n")
         process = start(COMMANDS["lmdb_store"])
         assert process.wait(timeout=120) == 0
         assert process.stdout.read() == f"before the snapshot: {count}\nafter the snapshot: {count + 1}\n"
-    folder = tmp_path / "examples" / "lmdb_store"
     make_storage = runpy.run_path(str(folder / "lmdb_storage.py"))["LmdbStorage"]
     with closing(make_storage(folder / "data" / "log.lmdb")) as storage:
         state = storage.open()
