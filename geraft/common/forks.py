@@ -12,6 +12,7 @@ monkey-patched process. docs/gevent.md documents this.
 
 from __future__ import annotations
 
+import atexit
 import ctypes
 import os
 import sys
@@ -189,6 +190,9 @@ def _skip_exit_handlers_of_grpc() -> None:
     Those handlers wait for threads that do not exist in a forked child. Exit handlers that C code registered after the
     fork run as usual, and the C library's files are flushed.
     """
+    # In its gevent mode gRPC also has a handler in Python. It takes a mutex that a thread of the parent may have held.
+    if handler := getattr(sys.modules.get(LIBRARY), "shutdown_await_next_greenlet", None):
+        atexit.unregister(handler)
     libc: Any = ctypes.CDLL(None)
     try:
         end, write_out = libc._exit, libc.fcloseall

@@ -27,6 +27,25 @@ def test_rule_32_forks_at_random_moments_repeat_no_work(tmp_path: Path, seed: in
     assert set((tmp_path / "steps").read_text().splitlines()) == {f"{step} {parent} {parent}" for step in steps}
 
 
+EXIT_HANDLER_OF_GRPC = """
+import geraft.testing.patched
+import os, sys, geraft
+from geraft.structures import Structures
+from grpc._cython import cygrpc
+
+parent, shut_down = os.getpid(), cygrpc.shutdown_await_next_greenlet
+cygrpc.shutdown_await_next_greenlet = lambda: (print("parent" if os.getpid() == parent else "child"), shut_down())
+store = geraft.open(sys.argv[1], Structures, members={"n1": sys.argv[2]})
+if os.fork() == 0:
+    sys.exit()
+os.wait()
+"""
+
+
+def test_child_skips_the_exit_handler_of_grpc_whose_mutex_may_be_locked(tmp_path: Path) -> None:
+    assert run("-c", EXIT_HANDLER_OF_GRPC, tmp_path, *free_addresses(1)) == "parent"
+
+
 TEMPORARY_FILES = """
 import os, sys, tempfile
 from geraft.pages.directory import PageStores
