@@ -9,6 +9,7 @@ secret          prints a new secret
 access, certs   rules for clients, certificates and tokens
 backup, restore, backup_files   backups of a running cluster, and new clusters from them
 history, earlier_database       the state of an earlier moment, for restore and db export --at
+times           the times that --at reads, and that commands print
 log, replay, recover            the log store of a stopped node
 data, kv, feed  data of a cluster
 db              import, export and deletion of databases

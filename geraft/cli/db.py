@@ -31,8 +31,9 @@ from geraft.admin.command import (
     tls_option,
 )
 from geraft.cli.backup_files import key_option
-from geraft.cli.history import TimestampParam, moment_in_backup, moment_in_node
+from geraft.cli.history import moment_in_backup, moment_in_node
 from geraft.cli.log import open_log_store, read_batches
+from geraft.cli.times import TimestampParam
 
 if TYPE_CHECKING:
     from geraft.db.files import OnProgress

@@ -12,8 +12,9 @@ from contextlib import ExitStack, closing
 
 from geraft.admin.command import Failed
 from geraft.app import MakeSnapshot
-from geraft.cli.history import Moment, local_time
+from geraft.cli.history import Moment
 from geraft.cli.replay import apply_log
+from geraft.cli.times import local_time
 from geraft.files import new_file, write_all
 from geraft.objects.app import ObjectApp
 from geraft.pages.app import DatabasesApp

@@ -6,26 +6,24 @@ of a node. The log is that of a node, or a temporary one that is filled with the
 
 from __future__ import annotations
 
-import re
 import sqlite3
 import tempfile
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
-from datetime import UTC, datetime, time, timedelta
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-import click
-
-from geraft.admin.command import Failed, ParamType, one_line
+from geraft.admin.command import Failed, one_line
 from geraft.backups.claim import Claim
 from geraft.backups.location import NAME, BackupDirectory, Segment, history_of, index_in, time_in
 from geraft.backups.segments import decode_segment
 from geraft.cli.backup_files import decrypted_backup, fetched_backup, read_app_state, read_verified_head
 from geraft.cli.log import find_store, open_log_store, read_batches
+from geraft.cli.times import local_time
 from geraft.core.entries import EntryBatch, EntryId
 from geraft.core.snapshots import Snapshot
 from geraft.errors import StorageCorrupt, StorageError
@@ -33,44 +31,9 @@ from geraft.pb import geraft_pb2 as pb
 from geraft.replicated.encoding import decode_snapshot, time_in_session_table
 from geraft.storage.base import Identity, RaftStorage, StoredState
 
-UNITS = {"second": 1, "minute": 60, "hour": 3600, "day": 86400, "week": 604800}
-DURATION = re.compile(r"\s*(\d+(?:\.\d+)?)\s*([a-z]+),?")
 EPOCH = datetime.fromtimestamp(0, UTC)
 FETCHES = 16
 """Number of segments that are fetched at the same time."""
-
-
-class TimestampParam(ParamType[datetime]):
-    """A point in time: a date and time, a time of today, or "10 minutes ago". Without a zone it is local time."""
-
-    name = "time"
-
-    def convert(self, value: Any, parameter: click.Parameter | None, context: click.Context | None) -> datetime:
-        text = str(value).strip()
-        try:
-            if (durations := text.lower().removesuffix(" ago")) != text.lower():
-                return datetime.now(UTC) - timedelta(seconds=_seconds_in(durations))
-            if re.match(r"\d\d:", text):
-                return datetime.combine(datetime.now(), time.fromisoformat(text)).astimezone(UTC)
-            return datetime.fromisoformat(text).astimezone(UTC)
-        except (ValueError, OverflowError):
-            self.fail(f'{value!r} is not a time such as 2026-12-24T18:00:00Z or "10 minutes ago"', parameter, context)
-
-
-def _seconds_in(text: str) -> float:
-    """Add up durations such as "1 hour 30 min". Raises ValueError."""
-    if DURATION.sub("", text):
-        raise ValueError(text)
-    seconds = 0.0
-    for number, word in DURATION.findall(text):
-        (unit,) = (unit for unit in UNITS if unit.startswith(word.removesuffix("s") if len(word) > 2 else word))
-        seconds += float(number) * UNITS[unit]
-    return seconds
-
-
-def local_time(moment: datetime) -> str:
-    """Format a time so that --at reads it back exactly."""
-    return moment.astimezone().isoformat(timespec="microseconds")
 
 
 def _time_of(wall_us: int) -> datetime:

@@ -15,7 +15,8 @@ import click
 
 from geraft.admin.command import Failed, SiteCall, TextParam, one_line
 from geraft.cli.db import _opened, _require_apsw
-from geraft.cli.history import TimestampParam, moment_in_backup, moment_in_node
+from geraft.cli.history import moment_in_backup, moment_in_node
+from geraft.cli.times import TimestampParam
 from geraft.errors import GeraftError
 from geraft.sites import Site
 

@@ -25,9 +25,10 @@ from geraft.admin.command import (
     tls_option,
 )
 from geraft.cli.backup_files import key_option
-from geraft.cli.history import Moment, TimestampParam, local_time, moment_in_backup
+from geraft.cli.history import Moment, moment_in_backup
 from geraft.cli.replay import apply_log
 from geraft.cli.serve import STORAGES, make_app_and_storage
+from geraft.cli.times import TimestampParam, local_time
 from geraft.client.gateway import Gateway
 from geraft.config import Config
 from geraft.errors import AccessDenied, GeraftError, NodeFull, Unreachable

@@ -11,7 +11,7 @@ import pytest
 
 from geraft import ContinuousBackup
 from geraft.backups.location import BackupDirectory
-from geraft.cli.history import TimestampParam, local_time
+from geraft.cli.times import TimestampParam, local_time
 from geraft.doctor.faults import faults_in
 from geraft.errors import ConfigError
 from geraft.feeds.marks import BACKUP_FEED, BACKUP_LEVEL, FeedMarks

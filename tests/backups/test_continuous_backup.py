@@ -28,7 +28,7 @@ from geraft.admin.command import Failed
 from geraft.backups import claim, saver
 from geraft.backups.location import NAMED_TIME, BackupDirectory, time_in
 from geraft.cli import main
-from geraft.cli.history import local_time
+from geraft.cli.times import local_time
 from geraft.errors import FeedTaken, GeraftError
 from geraft.feeds.items import FeedRequest
 from geraft.feeds.marks import BACKUP_FEED
