@@ -13,6 +13,7 @@ from geraft.common.environment import QUOTES as QUOTES
 from geraft.common.environment import from_environment as from_environment
 from geraft.common.environment import typed as typed
 from geraft.common.environment import typed_path as typed_path
+from geraft.common.environment import typed_size
 from geraft.common.environment import whole_number as whole_number
 from geraft.errors import ConfigError
 
@@ -374,12 +375,17 @@ def _as_declared(setting: Field[Any], value: float) -> float:
 
 
 def typed_number(name: str, text: str) -> float:
-    """Parse the value of a setting of Config.
+    """Parse the value of a setting of Config. A setting in bytes may have a unit.
 
     Raises ValueError if the text is not a number, or is ambiguous: for an integer setting, 10.000 may mean 10 or 10000.
     """
     declared = {setting.name: setting.type for setting in fields(Config)}
-    number = float(typed(text))
+    try:
+        number = float(typed(text))
+    except ValueError:
+        if "bytes" in name:
+            return typed_size(name, text)
+        raise ValueError(f"{name} must be a number, not {text!r}") from None
     if declared.get(name) == "int" and re.fullmatch(r"[+-]?[1-9]\d{0,2}(\.\d{3})+", typed(text)):
         raise ValueError(f"{name} must be a whole number, not {text!r}: write {number:.0f} or {text.replace('.', '')}")
     return number

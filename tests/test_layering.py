@@ -238,7 +238,7 @@ MAY_IMPORT: dict[str, set[str]] = {
         *("common.logs", "db", "errors", "names", "node", "opening", "simple", "sites", "storage"),
         *("structures", "threads"),
     },
-    "db.uploads": {"calls.web_requests", "db", "errors"},
+    "db.uploads": {"calls.web_requests", "common.environment", "db", "errors"},
     "db.upload_export": {"common.platform", "db.uploads", "files", "storage.node_files"},
     "db.adapter": {"db.adapter", "threads.native"},
     "watches": {"errors", "threads", "watches"},

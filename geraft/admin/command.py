@@ -285,20 +285,16 @@ class SettingParam(ParamType[tuple[str, float]]):
     ) -> tuple[str, float]:
         if isinstance(value, tuple):
             return value
-        from geraft.config import typed, typed_number
+        from geraft.config import typed_number
 
         name, equals, number = str(value).partition("=")
-        malformed = f"{value!r} is not of the form NAME=VALUE, with a number for VALUE"
+        malformed = f"{value!r} is not of the form NAME=VALUE"
         if not name or not equals:
-            self.fail(malformed, parameter, context)
-        try:
-            float(typed(number))
-        except ValueError:
-            self.fail(malformed, parameter, context)
+            self.fail(f"{malformed}, with a number for VALUE", parameter, context)
         try:
             return name, typed_number(name, number)
-        except ValueError as ambiguous:
-            self.fail(str(ambiguous), parameter, context)
+        except ValueError as error:
+            self.fail(f"{malformed}: {error}", parameter, context)
 
 
 class DialParam(ParamType[dict[str, str]]):

@@ -20,6 +20,7 @@ import click
 from geraft.admin.command import Failed, Verb, VerbGroup
 from geraft.admin.local_cluster import ADMIN, LocalCluster, directory_on_disk
 from geraft.cli.serve import StorageParam, make_app_and_storage
+from geraft.common.environment import typed_size
 from geraft.common.platform import cpu_seconds_of
 from geraft.doctor.disk import filesystem_of
 
@@ -77,7 +78,12 @@ def bench_options(verb: Verb) -> Verb:
             help="Number of operations.  [default: enough for some seconds]",
         ),
         click.option(
-            "--value-bytes", type=click.IntRange(min=0), default=100, show_default=True, help="Size of each value."
+            "--value-bytes",
+            type=lambda value: typed_size("it", str(value)),
+            metavar="SIZE",
+            default=100,
+            show_default=True,
+            help="Size of each value, such as 100 or 4KiB.",
         ),
         click.option("--storage", type=StorageParam(), default="sqlite", show_default=True, help="The log store."),
         click.option(

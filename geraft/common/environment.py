@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 import os
+import re
 from collections.abc import Callable
 from typing import TypeVar
 
@@ -11,6 +13,8 @@ from geraft.errors import ConfigError
 Value = TypeVar("Value")
 
 QUOTES = ('""', "''", "\u201c\u201d")
+SIZE_UNITS = {"b": 1, "kb": 10**3, "mb": 10**6, "gb": 10**9, "tb": 10**12}
+SIZE_UNITS |= {"kib": 2**10, "mib": 2**20, "gib": 2**30, "tib": 2**40}
 
 
 def typed(text: str) -> str:
@@ -32,6 +36,20 @@ def typed_path(text: str) -> str:
     if path[:1] in ("~", "$") or "${" in path or {path[:1], path[-1:]} & set("".join(QUOTES)):
         raise ValueError(f"{text!r} has an unexpanded variable, or a quote at one end only: write the whole path")
     return path
+
+
+def typed_size(name: str, text: str) -> int:
+    """Parse a number of bytes, such as 4096, 256MiB or "1.5 GB". Raises ConfigError, which names the setting.
+
+    Rejects 256M and 1.000 MB, which have two meanings each.
+    """
+    from fractions import Fraction
+
+    found = re.fullmatch(r"(\d[\d_]{0,24}(?:\.\d\d?)?|0\.\d{1,20})\s*([a-z]*)", typed(text).lower())
+    unit = found and SIZE_UNITS.get(found[2] or "b")
+    if not found or not unit or (unit == 1 and "." in found[1]):
+        raise ConfigError(f"{name} must be a number of bytes such as 4096, 256MiB or 1.5GB, not {text!r}")
+    return math.ceil(Fraction(found[1].replace("_", "")) * unit)
 
 
 def from_environment(name: str, read: Callable[[str], Value], default: Value, what: str) -> Value:

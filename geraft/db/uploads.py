@@ -22,6 +22,7 @@ from typing import Any
 
 from geraft import db, errors
 from geraft.calls.web_requests import run_uncounted
+from geraft.common.environment import typed_size
 
 BYTES_MAX = 100 * 2**20
 """Default size limit of a file."""
@@ -52,15 +53,15 @@ class Uploads:
 
     node: the result of geraft.open(directory, Structures), or its node. With None or a MemoryCluster, the files are in
     the memory of this process, for tests.
-    bytes_max: the size limit of a file.
+    bytes_max: the size limit of a file, as a number or as text such as "100 MiB".
 
     Methods raise ValueError for an invalid name, and the errors of geraft.db. Use `Upload` to read a file.
     """
 
-    def __init__(self, node: Any, database: str = "uploads", bytes_max: int = BYTES_MAX) -> None:
+    def __init__(self, node: Any, database: str = "uploads", bytes_max: int | str = BYTES_MAX) -> None:
         in_memory = partial(db.adapter.SqliteConnection, f"/{id(node)}-{database}", vfs="memdb")
         self._connect = in_memory if node is None or hasattr(node, "pass_time") else partial(db.connect, node, database)
-        self._bytes_max = bytes_max
+        self._bytes_max = typed_size("bytes_max", bytes_max) if isinstance(bytes_max, str) else bytes_max
         self._idle: deque[db.adapter.SqliteConnection] = deque(maxlen=8)  # a connection closes when it is dropped
 
     def exists(self, name: str) -> bool:

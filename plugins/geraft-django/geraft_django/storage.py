@@ -42,7 +42,7 @@ class GeraftStorage(Storage):  # type: ignore[misc]
 
     database: str = "uploads"
     base_url: str | None = None
-    bytes_max: int = BYTES_MAX
+    bytes_max: int | str = BYTES_MAX
     allow_overwrite: bool = False
 
     @property

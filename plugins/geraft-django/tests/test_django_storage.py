@@ -64,7 +64,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
 @pytest.fixture
 def storage(node: None) -> Iterator[Any]:
     """The default storage, on a new database."""
-    options = {"database": os.urandom(4).hex(), "bytes_max": 2_000_000}
+    options = {"database": os.urandom(4).hex(), "bytes_max": "2 MB"}
     with override_settings(
         STORAGES={"default": {"BACKEND": "geraft_django.storage.GeraftStorage", "OPTIONS": options}}
     ):

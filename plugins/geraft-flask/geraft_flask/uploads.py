@@ -13,12 +13,12 @@ from geraft.db.uploads import BYTES_MAX, CHUNK_BYTES, Upload, Uploads, shared_up
 from geraft_flask.extension import current_geraft
 
 
-def files(bytes_max: int = BYTES_MAX) -> Uploads:
+def files(bytes_max: int | str = BYTES_MAX) -> Uploads:
     """Return the files of the current site. Within Geraft.cluster_in_memory() they are in memory too."""
     return shared_uploads(current_geraft.node, "uploads", bytes_max)
 
 
-def save(name: str, source: IO[bytes], *, overwrite: bool = False, bytes_max: int = BYTES_MAX) -> str:
+def save(name: str, source: IO[bytes], *, overwrite: bool = False, bytes_max: int | str = BYTES_MAX) -> str:
     """Store the rest of the source, and return the normal form of the name. Raises FileExistsError, CommandTooLarge."""
     return files(bytes_max).save(name, iter(lambda: source.read(CHUNK_BYTES), b""), overwrite=overwrite)
 
