@@ -10,6 +10,7 @@ from ipaddress import ip_address
 from typing import Any
 from urllib.parse import urlsplit
 
+from django.apps import apps
 from django.conf import settings
 from django.core.checks import CheckMessage, Error, Warning
 from django.core.exceptions import ImproperlyConfigured
@@ -50,6 +51,7 @@ def check_settings(app_configs: Any, **_: Any) -> list[CheckMessage]:
         *_middleware(given),
         *_uploads(),
         *_backup(given),
+        *_dbbackup(),
     ]
 
 
@@ -203,6 +205,20 @@ def _backup(given: SiteSettings) -> Iterator[CheckMessage]:
             ContinuousBackup(given.backup_url, given.backup_key_file).check()
     except GeraftError as error:
         yield Warning(f"GERAFT: with BACKUP_URL, no node can start on this machine: {error}", id="geraft.W011")
+
+
+def _dbbackup() -> Iterator[CheckMessage]:
+    """Warn that django-dbbackup restores an unknown ENGINE with `loaddata`. Its commands run the checks first."""
+    if not apps.is_installed("dbbackup"):
+        return
+    for alias in database_entries():
+        yield Warning(
+            f"`dbrestore` of django-dbbackup does not restore the whole database {alias!r}: it reports success, and"
+            " keeps the rows that were added after the backup",
+            hint="Back up with `manage.py geraft db export FILE`, and restore with `manage.py geraft db import FILE"
+            " --replace`.",
+            id="geraft.W013",
+        )
 
 
 def _backends() -> list[str]:

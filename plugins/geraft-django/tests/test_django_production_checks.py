@@ -96,3 +96,15 @@ def test_check_finds_a_session_engine_of_django_that_reads_stale(engine: str, co
         SESSION_ENGINE=f"django.contrib.sessions.backends.{engine}",
     )
     assert ("geraft.W012" in found) == (consistency == "stale" and engine != "signed_cookies")
+
+
+@pytest.mark.filterwarnings("ignore:Overriding setting DATABASES")  # only the checks read it
+@pytest.mark.parametrize("engine", ["geraft_django.db", "django.db.backends.sqlite3"])
+def test_check_warns_that_dbrestore_keeps_newer_rows(engine: str) -> None:
+    pytest.importorskip("dbbackup", reason="django-dbbackup is optional")
+    found = reported(
+        GERAFT={"DIRECTORY": "/srv/n1"},
+        DATABASES={"default": {"ENGINE": engine}},
+        INSTALLED_APPS=["geraft_django", "dbbackup"],
+    )
+    assert ("geraft.W013" in found) == (engine == "geraft_django.db")
