@@ -15,6 +15,7 @@ from geraft.app import LogTime, MakeSnapshot, RaftApp
 from geraft.common.logs import Logger
 from geraft.errors import ConfigError, Refused
 from geraft.replicated.space_needs import CHANGES, SpaceNeed
+from geraft.storage.file_systems import file_system_at, is_local_file_system
 from geraft.storage.snapshot_repositories import (
     CHUNK_BYTES,
     MAGIC,
@@ -24,8 +25,6 @@ from geraft.storage.snapshot_repositories import (
     FsspecRepository,
     MemoryRepository,
     SnapshotRepository,
-    file_system_at,
-    is_local_file_system,
 )
 
 __all__ = [

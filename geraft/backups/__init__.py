@@ -1,10 +1,12 @@
 """Backups below a URL, and the continuous backup that adds the log to them (docs/recovery.md).
 
-settings  ContinuousBackup: where a cluster is saved, and for how long
-location  BackupDirectory: the names of the files below a URL, and their transfer and expiry
-segments  the bytes of a segment, which holds consecutive entries of the log
-claim     Claim: which full backup belongs to a cluster, and whether it may save to a URL
-saver     Saver: the loop that follows a cluster
+settings     ContinuousBackup: where a cluster is saved, how often, and for how long
+location     BackupDirectory: the names of the files below a URL, and their expiry
+transfers    Transfers: lists, reads, writes and deletes these files
+connections  Connections: shares the file system of a URL between threads, and reconnects
+segments     the bytes of a segment, which holds consecutive entries of the log
+claim        Claim: which full backup belongs to a cluster, and whether it may save to a URL
+saver        Saver: the loop that follows a cluster
 
 A site runs the Saver through node/backup_process.py. cli/history.py reads what it has saved.
 """

@@ -18,7 +18,7 @@ from geraft.errors import ConfigError, StorageCorrupt, StorageFailed
 from geraft.pb import geraft_pb2 as pb
 from geraft.security import at_rest
 
-QUIET = timedelta(seconds=25)
+QUIET = timedelta(seconds=60)
 """How long another history must have saved nothing before it counts as ended. An idle one saves more often."""
 
 

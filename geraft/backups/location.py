@@ -11,26 +11,20 @@ after SEGMENTS_PER_RUN segments, so that no listing is long. Segments of differe
 
 from __future__ import annotations
 
-import contextlib
-import os
 import re
 from collections.abc import Generator, Iterable, Iterator
-from datetime import UTC, datetime, timedelta
-from functools import partial
+from datetime import datetime, timedelta
 from pathlib import Path
 from typing import NamedTuple
 
-from geraft.errors import GeraftError, StorageFailed
-from geraft.files import disk_space, make_directory, new_file, write_all
+from geraft.backups.transfers import Transfers
 from geraft.pb import geraft_pb2 as pb
-from geraft.storage.snapshot_repositories import file_system_at, is_local_file_system
+from geraft.storage.file_systems import TEMPORARY
 
 TIME = r"(\d{4}-\d\d-\d\dT\d\d-\d\d-\d\d\.\d{6}Z)"
 NAME = re.compile(rf"{TIME}-(\d+)\.geraft")
 SEGMENT_NAME = re.compile(rf"{TIME}-(\d+)-(\d+)\.segment")
 NAMED_TIME = "%Y-%m-%dT%H-%M-%S.%fZ"
-TEMPORARY = ".temporary"
-PIECE_BYTES = 2**21
 SEGMENTS_PER_RUN = 1000
 CLOCK_TOLERANCE = timedelta(hours=1)
 """Largest difference between two clocks that both count as correct."""
@@ -44,6 +38,7 @@ class Segment(NamedTuple):
     at: datetime
     run: int
     path: str
+    size_bytes: int
 
 
 def history_of(head: pb.BackupHead) -> str:
@@ -59,7 +54,7 @@ def order_of(history: str) -> tuple[int, str]:
 
 def time_in(name: str) -> datetime:
     """Return the time in the name of a backup or segment."""
-    return datetime.strptime(name[:27], NAMED_TIME).replace(tzinfo=UTC)
+    return datetime.fromisoformat(name[:11] + name[11:27].replace("-", ":"))
 
 
 def index_in(name: str) -> int:
@@ -74,31 +69,16 @@ class BackupDirectory:
     """
 
     def __init__(self, url: str) -> None:
-        self.url = re.sub(r"(://[^/:@]*):[^/]*@", r"\1@", url.rstrip("/"))
-        self._files, root = file_system_at(url)
-        self._root = root.rstrip("/")
-        self._is_local = is_local_file_system(self._files)
+        self._files = Transfers(url)
+        self.url = self._files.url
 
     # Full backups
 
     def put(self, pieces: Iterable[bytes], at: datetime, last_index: int) -> str:
         """Upload a backup and return its URL. The file gets its name once it is complete."""
         name = f"{at:{NAMED_TIME}}-{last_index}.geraft"
-        path = f"{self._root}/{name}"
-        with self._explaining_errors("written"):
-            if self._is_local:
-                _write_locally(path, pieces)
-                return f"{self.url}/{name}"
-            self._files.makedirs(self._root, exist_ok=True)
-            try:
-                with self._files.open(path + TEMPORARY, "wb") as file:
-                    for piece in pieces:
-                        file.write(piece)
-                self._files.mv(path + TEMPORARY, path)
-            except BaseException:
-                with contextlib.suppress(Exception):
-                    self._files.rm_file(path + TEMPORARY)
-                raise
+        self._files.make_directory("")
+        self._files.write_pieces(name, pieces)
         return f"{self.url}/{name}"
 
     def names(self, now: datetime) -> list[str]:
@@ -107,7 +87,7 @@ class BackupDirectory:
         Backups with a time in the future count as the oldest: the clocks were wrong when they were written, and they
         must not displace later backups.
         """
-        found = self._list_dated("", NAME)
+        found = _dated(self._files.list(""), NAME)
         latest = f"{now + CLOCK_TOLERANCE:{NAMED_TIME}}"
         return [match[0] for match in sorted(found, key=lambda match: (match[1] <= latest, match[1], int(match[2])))]
 
@@ -124,25 +104,30 @@ class BackupDirectory:
 
     def delete_unfinished(self) -> None:
         """Delete what killed processes have left of their backups."""
-        self._delete([name for name in self._list("") if name.endswith(TEMPORARY) and NAME.match(name)])
+        self._delete([name for name in self._files.list("") if name.endswith(TEMPORARY) and NAME.match(name)])
+
+    def size_of(self, name: str) -> int:
+        return self._files.size_of(name)
 
     def read_in_pieces(self, name: str) -> Generator[bytes, None, None]:
-        with self._explaining_errors("read"), self._files.open(f"{self._root}/{name}", block_size=PIECE_BYTES) as file:
-            yield from iter(partial(file.read, PIECE_BYTES), b"")
+        return self._files.read_pieces(name)
 
     def fetch(self, name: str, file: Path) -> None:
-        with self._explaining_errors("read"):
-            self._files.get_file(f"{self._root}/{name}", str(file))
+        with file.open("wb") as out:
+            out.writelines(self.read_in_pieces(name))
 
     # Segments
 
     def histories(self) -> list[str]:
-        return [name for name in self._list("log") if re.fullmatch(r"[^.]+\.[0-9]+", name) and self.runs(name)]
+        return list(self._histories_from_last())
+
+    def _histories_from_last(self) -> Iterator[str]:
+        names = [name for name in self._files.list("log") if re.fullmatch(r"[^.]+\.[0-9]+", name)]
+        return (name for name in sorted(names, key=order_of, reverse=True) if self.runs(name))
 
     def owner(self, at: datetime | None = None) -> str:
         """Return the last history that has segments and had begun at the time; "" if there is none."""
-        begun = (one for one in self.histories() if at is None or self._has_begun(one, at))
-        return max(begun, key=order_of, default="")
+        return next((one for one in self._histories_from_last() if at is None or self._has_begun(one, at)), "")
 
     def _has_begun(self, history: str, at: datetime) -> bool:
         """The first run decides if the generation is 0, or was taken from a clock that was ahead."""
@@ -152,29 +137,27 @@ class BackupDirectory:
 
     def runs(self, history: str) -> list[int]:
         """Return the first index of each run of a history, ascending."""
-        return sorted(int(name) for name in self._list(f"log/{history}") if re.fullmatch("[0-9]+", name))
+        return sorted(int(name) for name in self._files.list(f"log/{history}") if re.fullmatch("[0-9]+", name))
 
     def segments(self, history: str, run: int) -> list[Segment]:
         directory = f"log/{history}/{run}"
-        found = self._list_dated(directory, SEGMENT_NAME)
-        return sorted(Segment(int(one[2]), int(one[3]), time_in(one[0]), run, f"{directory}/{one[0]}") for one in found)
+        sizes = self._files.list(directory)
+        return sorted(
+            Segment(int(one[2]), int(one[3]), time_in(one[0]), run, f"{directory}/{one[0]}", sizes[one[0]])
+            for one in _dated(sizes, SEGMENT_NAME)
+        )
 
     def last_segment(self, history: str) -> Segment | None:
         return next((found[-1] for run in reversed(self.runs(history)) if (found := self.segments(history, run))), None)
 
     def put_segment(self, history: str, run: int, first_index: int, last_index: int, at: datetime, data: bytes) -> None:
-        """Write a segment. Where a killed writer can leave a part of it, the next Saver notices that."""
-        path = f"{self._root}/log/{history}/{run}/{at:{NAMED_TIME}}-{first_index}-{last_index}.segment"
-        with self._explaining_errors("written"):
-            if self._is_local:
-                return _write_locally(path, [data])
-            if first_index == run:
-                self._files.makedirs(path.rpartition("/")[0], exist_ok=True)
-            self._files.pipe_file(path, data)
+        directory = f"log/{history}/{run}"
+        if first_index == run:
+            self._files.make_directory(directory)
+        self._files.write(f"{directory}/{at:{NAMED_TIME}}-{first_index}-{last_index}.segment", data)
 
     def read(self, segment: Segment) -> bytes:
-        with self._explaining_errors("read"):
-            return bytes(self._files.cat_file(f"{self._root}/{segment.path}"))
+        return self._files.read(segment.path, segment.size_bytes)
 
     def expire(self, now: datetime, kept: timedelta) -> None:
         """Delete the backups and runs that no moment within `kept` needs. now: as for keep().
@@ -192,51 +175,18 @@ class BackupDirectory:
             for run in self.runs(history):
                 if any(one.at >= time_in(base) - CLOCK_TOLERANCE for one in self.segments(history, run)):
                     break
-                with self._explaining_errors("cleaned up"):
-                    self._files.rm(f"{self._root}/log/{history}/{run}/", recursive=True)
-
-    def _list_dated(self, directory: str, pattern: re.Pattern[str]) -> Iterator[re.Match[str]]:
-        """Yield the names that fit the pattern, and begin with a time that exists."""
-        for match in filter(None, map(pattern.fullmatch, self._list(directory))):
-            try:
-                time_in(match[0])
-            except ValueError:
-                continue
-            yield match
-
-    def _list(self, directory: str) -> list[str]:
-        with self._explaining_errors("listed"):
-            self._files.invalidate_cache()
-            try:
-                paths = self._files.ls(f"{self._root}/{directory}".removesuffix("/"), detail=False)
-            except (FileNotFoundError, NotADirectoryError):
-                return []
-        return [path.rstrip("/").rpartition("/")[2] for path in paths]
+                self._files.delete_directory(f"log/{history}/{run}")
 
     def _delete(self, names: list[str]) -> None:
-        with self._explaining_errors("cleaned up"):
-            for name in names:
-                self._files.rm_file(f"{self._root}/{name}")
+        for name in names:
+            self._files.delete(name)
 
-    @contextlib.contextmanager
-    def _explaining_errors(self, action: str) -> Iterator[None]:
-        """Convert exceptions to StorageFailed, because each fsspec file system has its own types."""
+
+def _dated(names: Iterable[str], pattern: re.Pattern[str]) -> Iterator[re.Match[str]]:
+    """Yield the names that fit the pattern, and begin with a time that exists."""
+    for match in filter(None, map(pattern.fullmatch, names)):
         try:
-            yield
-        except GeraftError:  # from the source of a backup
-            raise
-        except Exception as error:
-            raise StorageFailed(f"{self.url} can't be {action}: {str(error) or type(error).__name__}") from error
-
-
-def _write_locally(path: str, pieces: Iterable[bytes]) -> None:
-    """Write a file atomically and durably. It leaves the reserve of the disk free, as a node may use that disk too."""
-    make_directory(directory := os.path.dirname(path))
-    with contextlib.ExitStack() as stack, new_file(path, path + TEMPORARY) as descriptor:
-        stack.callback(os.close, descriptor)
-        offset = 0
-        for piece in pieces:
-            if (space := disk_space(directory)).is_low:
-                raise OSError(f"its disk is nearly full: {space}")
-            write_all(descriptor, [piece], offset)
-            offset += len(piece)
+            time_in(match[0])
+        except ValueError:
+            continue
+        yield match

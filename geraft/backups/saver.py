@@ -15,7 +15,7 @@ from datetime import UTC, datetime, timedelta
 from threading import Event, Thread
 
 from geraft.backups.claim import Claim
-from geraft.backups.location import SEGMENTS_PER_RUN, BackupDirectory, Segment, time_in
+from geraft.backups.location import SEGMENTS_PER_RUN, BackupDirectory, Segment, index_in, time_in
 from geraft.backups.segments import decode_segment, encode_segment
 from geraft.backups.settings import ContinuousBackup
 from geraft.client.backups import SEALED
@@ -37,20 +37,50 @@ from geraft.pb import geraft_pb2 as pb
 from geraft.replicated.encoding import decode_batch
 from geraft.security.at_rest import keys_in, seal
 
-SEGMENT_SECONDS = 1.0
+POLL_SECONDS = 1.0
+"""Interval at which the Saver asks an idle or absent cluster. That costs no request to the bucket."""
 SEGMENT_BYTES = 8 * 2**20
-"""A segment is written once in SEGMENT_SECONDS, and at once when the waiting entries have this size."""
-IDLE_SECONDS = 10.0
-"""Interval at which the position is written in an idle cluster. Saving that entry shows that the backup still works."""
-CHECK_SECONDS = 30.0
-"""Interval at which the Saver checks that its full backup and its last segments are still there."""
+"""A segment of this size is followed by the next one at once."""
+IDLE_SECONDS = 40.0
+"""Interval at which the position is written in an idle cluster. Saving that entry shows that the backup still works,
+both to `status --check` and to a restored copy. So it is below BACKUP_SECONDS_MAX and claim.QUIET."""
+CHECK_SEGMENTS = 30
+"""Number of segments after which the Saver checks that its full backup and its last segments are still there."""
 FULL_INTERVAL = timedelta(days=1)
 FULL_AFTER_BYTES = 256 * 2**20
 """A full backup is also due once the segments after the last one have this size, and at least the size of that one."""
+FULL_AFTER_RUNS = 10
+RUN_BYTES = 4096 * SEGMENTS_PER_RUN
+"""A restore takes its time for each segment, however small. So a full backup is also due after FULL_AFTER_RUNS runs,
+and at least one run for each RUN_BYTES of the last one. That is about the least space which a run takes on a disk."""
 FULL_SECONDS = 6 * 3600.0
 """Time limit of a full backup."""
 RETRY_SECONDS_MAX = 300.0
-"""Longest pause after a failed full backup. The pause doubles, as each attempt costs the leader a snapshot."""
+FULL_RETRY_SECONDS_MAX = 3600.0
+"""Longest pauses after an error, and after a failed full backup beside which the segments continue."""
+
+
+class Backoff:
+    """The pause after an error is a quarter of the time for which the attempts have failed, up to seconds_max.
+
+    So a lasting error costs few requests, and a short outage delays the backup little longer than it lasts.
+    """
+
+    def __init__(self, seconds_max: float) -> None:
+        self._seconds_max = seconds_max
+        self.reset()
+
+    def reset(self) -> None:
+        self._failing_since = 0.0
+        self._retry_at = 0.0
+
+    def add_failure(self) -> None:
+        now = time.monotonic()
+        self._failing_since = self._failing_since or now
+        self._retry_at = now + min((now - self._failing_since) / 4, self._seconds_max)
+
+    def is_over(self) -> bool:
+        return time.monotonic() >= self._retry_at
 
 
 class Saver:
@@ -61,16 +91,23 @@ class Saver:
     ) -> None:
         self._client, self._key_file, self._say, self._warn = client, settings.key_file, say, warn
         self._place, self._kept = BackupDirectory(settings.url), timedelta(days=settings.keep_days)
+        self._segment_seconds = settings.segment_seconds
+        self._poll_seconds = min(POLL_SECONDS, settings.segment_seconds)
         self._reader = secrets.randbits(63) + 1
         self._generation: int | None = None
         self._saved_index = self._saved_us = 0
+        self._marked = pb.FeedMark()
+        """The last position that the cluster has acknowledged."""
         self._marked_at = 0.0
         self._finishing, self._has_finished = Event(), False
         self._error = self._full_error = ""
+        """The errors that the cluster shows in its status."""
+        self._warned = ""
         self._full_thread: Thread | None = None
         self._full_at = datetime.now(UTC)
         self._bytes_until_full = FULL_AFTER_BYTES
-        self._full_retry_at, self._full_retry_seconds = 0.0, SEGMENT_SECONDS
+        self._backoff = Backoff(RETRY_SECONDS_MAX)
+        self._full_backoff = Backoff(FULL_RETRY_SECONDS_MAX)
 
     def finish(self) -> None:
         """Let `run` return once it has saved the entries so far, or has failed to. Any thread."""
@@ -80,19 +117,33 @@ class Saver:
         """Save the cluster, and repeat whatever fails. Raises FeedTaken and AccessDenied."""
         claim = None
         while not self._has_finished:
+            is_cluster_up = False
             try:
                 claim = claim or self._open()
+                self._read(self._saved_index, bytes_max=0)  # While the cluster is away, the bucket gets no requests.
+                is_cluster_up = True
                 self._save_run(claim)
             except (FeedTaken, AccessDenied):
                 raise
             except GeraftError as error:
-                is_new, self._error = self._error != str(error), str(error)
-                if is_new:
+                if self._warned != str(error):
+                    self._warned = str(error)
                     self._warn(f"the continuous backup waits: {error}")
-                if claim and isinstance(error, StorageError | ConfigError):
-                    self._mark(is_due=is_new)
                 self._has_finished = self._finishing.is_set()
-                self._finishing.wait(SEGMENT_SECONDS)
+                if is_cluster_up:
+                    self._back_off(error)
+                else:
+                    self._finishing.wait(self._poll_seconds)
+
+    def _back_off(self, error: GeraftError) -> None:
+        """Report an error of the URL to the cluster, and block until the next attempt is due."""
+        if isinstance(error, StorageError | ConfigError):
+            self._error = str(error)
+        self._backoff.add_failure()
+        while True:
+            self._mark()
+            if self._finishing.wait(self._poll_seconds) or self._backoff.is_over():
+                return
 
     def _open(self) -> Claim:
         """Take the feed over, and learn the history of the cluster."""
@@ -100,62 +151,83 @@ class Saver:
         status = self._client.status()
         if status.feature_level < BACKUP_LEVEL or not status.identity:
             raise FeatureLevelTooLow("it needs release 0.4.0 on all members, and no lower feature_level_max")
-        error = status.backup_error or ("" if status.backup_age_seconds else "nothing is saved yet")
-        mark = pb.FeedMark(name=BACKUP_FEED, reader=self._reader, opens=True, error=error[:ERROR_CHARACTERS_MAX])
+        self._error = status.backup_error or ("" if status.backup_age_seconds else "nothing is saved yet")
+        mark = pb.FeedMark(name=BACKUP_FEED, reader=self._reader, opens=True, error=self._error[:ERROR_CHARACTERS_MAX])
         self._client.ask_feed(FeedRequest(mark, of_node=False))
         return Claim(self._place, f"{status.identity}.{self._read(status.last_applied).generation}", self._key_file)
 
-    def _read(self, after: int) -> FeedPage:
-        page = self._client.ask_feed(FeedRequest(None, False, after, SEGMENT_BYTES, whole=True))
+    def _read(self, after: int, bytes_max: int = SEGMENT_BYTES) -> FeedPage:
+        page = self._client.ask_feed(FeedRequest(None, False, after, bytes_max, whole=True))
         if self._generation not in (None, page.generation):
             raise FeedTaken("the cluster was restored or recovered: start the continuous backup again")
         self._generation = page.generation
         return page
 
-    def _mark(self, *, is_due: bool) -> bool:
-        """Write the position and the error to the cluster if they are due; return whether they were."""
-        if is_due := is_due or time.monotonic() >= self._marked_at + IDLE_SECONDS:
-            self._marked_at = time.monotonic()
-            mark = pb.FeedMark(name=BACKUP_FEED, reader=self._reader, index=self._saved_index, wall_us=self._saved_us)
-            mark.error = (self._error or self._full_error)[:ERROR_CHARACTERS_MAX].encode(errors="replace").decode()
-            with suppress(NothingHappened, OutcomeUnknown):  # the next mark replaces it
-                self._client.ask_feed(FeedRequest(mark, of_node=False, wait_seconds=SEGMENT_SECONDS))
-        return is_due
+    def _mark(self, *, is_due: bool = False) -> None:
+        """Write the position and the error to the cluster if they have changed, and after IDLE_SECONDS."""
+        mark = pb.FeedMark(name=BACKUP_FEED, reader=self._reader, index=self._saved_index, wall_us=self._saved_us)
+        mark.error = (self._error or self._full_error)[:ERROR_CHARACTERS_MAX].encode(errors="replace").decode()
+        if is_due or mark != self._marked or time.monotonic() >= self._marked_at + IDLE_SECONDS:
+            with suppress(NothingHappened, OutcomeUnknown):  # the next call repeats it
+                self._client.ask_feed(FeedRequest(mark, of_node=False, wait_seconds=POLL_SECONDS))
+                self._marked = mark
+                self._marked_at = time.monotonic()
 
     # Segments
 
     def _save_run(self, claim: Claim) -> None:
         after = self._find_end(claim)
         after = self._save_first_full() if after is None else after
-        run, count, has_marked, check_at = after + 1, 0, False, time.monotonic() + CHECK_SECONDS
+        run = after + 1
+        count = 0
         while count < SEGMENTS_PER_RUN:
-            began_at, is_last = time.monotonic(), self._finishing.is_set()
+            self._wait_for_entries(after)
+            next_at = time.monotonic() + self._segment_seconds
+            is_last = self._finishing.is_set()
+            if self._segment_seconds > POLL_SECONDS and not is_last:
+                self._mark(is_due=True)  # The age of the backup is that of its last entry, so that must be a new one.
             batches = self._gather(after)
-            if batches is None:
+            is_check_due = count > 0 and count % CHECK_SEGMENTS == 0
+            if batches is None or (is_check_due and not self._is_intact(claim, run, count)):
                 return
-            if began_at > check_at:
-                claim.check_free()
-                if not claim.find_full_backup() or len(self._place.segments(claim.history, run)) != count:
-                    return
-                check_at = began_at + CHECK_SECONDS
-            is_news = False
             if batches:
-                last = decode_batch(batches[-1])
-                at = _time_of(last)
-                data = encode_segment(batches, claim.history, after + 1, self._key_file)
-                self._place.put_segment(claim.history, run, after + 1, last.last_index, at, data)
-                is_news = not (has_marked and count) or last.last_index > after + 1  # else the entry is the mark
-                if self._error:
-                    self._warn("the continuous backup works again")
-                after, count, self._error = last.last_index, count + 1, ""
-                self._saved_index, self._saved_us = after, last.time.wall_us
-                self._start_full_if_due(at, len(data))
-            has_marked = self._mark(is_due=is_news) or (has_marked and not batches)
+                after = self._save_segment(claim, run, after + 1, batches)
+                count += 1
             if sum(map(len, batches)) < SEGMENT_BYTES:
                 if is_last:
                     self._has_finished = True
                     return
-                self._finishing.wait(max(began_at + SEGMENT_SECONDS - time.monotonic(), 0.0))
+                self._finishing.wait(max(next_at - time.monotonic(), 0.0))
+
+    def _wait_for_entries(self, after: int) -> None:
+        """Block until there is more to save than the one entry that holds the position `after`, or until finish()."""
+        while True:
+            self._mark()
+            page = self._read(after, bytes_max=1)
+            own_entries = 1 if self._marked.index == after else 0
+            has_news = page.upto > after + own_entries or page.compacted is not None
+            if has_news or self._finishing.wait(self._poll_seconds):
+                return
+
+    def _save_segment(self, claim: Claim, run: int, first_index: int, batches: list[bytes]) -> int:
+        """Upload the entries, report that to the cluster, and return the last index."""
+        last = decode_batch(batches[-1])
+        data = encode_segment(batches, claim.history, first_index, self._key_file)
+        self._place.put_segment(claim.history, run, first_index, last.last_index, _time_of(last), data)
+        if self._warned:
+            self._warn("the continuous backup works again")
+        self._error = self._warned = ""
+        self._backoff.reset()
+        self._saved_index = last.last_index
+        self._saved_us = last.time.wall_us
+        self._start_full_if_due(_time_of(last), len(data))
+        self._mark()
+        return last.last_index
+
+    def _is_intact(self, claim: Claim, run: int, count: int) -> bool:
+        """Return whether the full backup and the segments of the run are still there. Raises ConfigError."""
+        claim.check_free()
+        return bool(claim.find_full_backup()) and len(self._place.segments(claim.history, run)) == count
 
     def _find_end(self, claim: Claim) -> int | None:
         """Return the last entry that the files lead up to; None if a full backup is needed. Raises ConfigError."""
@@ -169,6 +241,9 @@ class Saver:
                 self._warn(f"the continuous backup has a gap, and starts from a new full backup: {gap}")
             return None
         self._full_at = time_in(full)
+        later_runs = sum(run > index_in(full) for run in self._place.runs(claim.history))
+        if later_runs >= FULL_AFTER_RUNS and later_runs * RUN_BYTES >= self._place.size_of(full):
+            self._bytes_until_full = 0
         return last.last_index
 
     def _find_gap(self, claim: Claim, last: Segment) -> str:
@@ -209,7 +284,7 @@ class Saver:
         """Save the full backup from which the next run starts, and return its last entry. Raises StorageError."""
         if self._full_thread is not None:
             self._full_thread.join()
-        index = self._save_full() if time.monotonic() >= self._full_retry_at else None
+        index = self._save_full()
         if index is None:
             raise StorageError(self._full_error)
         return index
@@ -218,29 +293,33 @@ class Saver:
         self._bytes_until_full -= size_bytes
         is_due = self._bytes_until_full <= 0 or now - self._full_at >= min(FULL_INTERVAL, self._kept / 2)
         is_running = self._full_thread is not None and self._full_thread.is_alive()
-        if (is_due or self._full_error) and not is_running and time.monotonic() >= self._full_retry_at:
+        if (is_due or self._full_error) and not is_running and self._full_backoff.is_over():
             self._full_thread = Thread(target=self._save_full, name="geraft full backup", daemon=True)
             self._full_thread.start()
 
     def _save_full(self) -> int | None:
         """Save a full backup, and delete what has expired. Return the backup's last entry; None after an error."""
-        index = None
-        try:
+        with suppress(StorageError):  # The key may lack the right to delete, which the expiry reports.
             self._place.delete_unfinished()
+        try:
             made = self._client.backup(timeout_seconds=FULL_SECONDS)
             pieces = seal(made.pieces, keys_in(self._key_file), SEALED) if self._key_file else made.pieces
             url = self._place.put(pieces, made.written_at, made.last_index)
-            self._say(f"{url}: the state after entry {made.last_index}, {made.size_bytes} bytes")
-            self._full_at, self._bytes_until_full = made.written_at, max(FULL_AFTER_BYTES, made.size_bytes)
-            index, self._full_error, self._full_retry_seconds = made.last_index, "", SEGMENT_SECONDS
-            self._place.expire(made.written_at, self._kept)
         except GeraftError as error:
-            self._warn(f"{'a full backup has failed' if index is None else 'old backups stay'}: {error}")
-            if index is None:
-                self._full_error = f"the last full backup has failed: {error}"
-                self._full_retry_at = time.monotonic() + self._full_retry_seconds
-                self._full_retry_seconds = min(2 * self._full_retry_seconds, RETRY_SECONDS_MAX)
-        return index
+            self._warn(f"a full backup has failed: {error}")
+            self._full_error = f"the last full backup has failed: {error}"
+            self._full_backoff.add_failure()
+            return None
+        self._say(f"{url}: the state after entry {made.last_index}, {made.size_bytes} bytes")
+        self._full_at = made.written_at
+        self._bytes_until_full = max(FULL_AFTER_BYTES, made.size_bytes)
+        self._full_error = ""
+        self._full_backoff.reset()
+        try:
+            self._place.expire(made.written_at, self._kept)
+        except StorageError as error:
+            self._warn(f"old backups stay: {error}")
+        return made.last_index
 
 
 def _time_of(batch: EntryBatch) -> datetime:

@@ -1,4 +1,4 @@
-"""ContinuousBackup: where a cluster is saved, and for how long."""
+"""ContinuousBackup: where a cluster is saved, how often, and for how long."""
 
 from __future__ import annotations
 
@@ -10,6 +10,10 @@ from geraft.errors import ConfigError
 
 KEEP_DAYS = 7.0
 KEEP_DAYS_MAX = 36_500
+SEGMENT_SECONDS = 1.0
+SEGMENT_SECONDS_MIN = 0.01
+SEGMENT_SECONDS_MAX = 30.0
+"""A backup that has saved nothing for a minute counts as stopped, so the interval stays well below that."""
 
 
 @dataclass(frozen=True)
@@ -19,17 +23,24 @@ class ContinuousBackup:
     url: any URL of fsspec, such as s3://bucket/site, or the absolute path of a directory.
     key_file: a file with keys of 64 hexadecimal digits, of which the first encrypts; "" for no encryption.
     keep_days: for how long each moment can be restored.
+    segment_seconds: the time between two uploads of new writes, at most 30.
     """
 
     url: str
     key_file: str = ""
     keep_days: float = KEEP_DAYS
+    segment_seconds: float = SEGMENT_SECONDS
 
     def __post_init__(self) -> None:
         if not isinstance(self.url, str | os.PathLike) or not ("://" in str(self.url) or os.path.isabs(self.url)):
             raise ConfigError(f"a backup needs a URL such as s3://bucket/site, or an absolute path, not {self.url!r}")
         if type(self.keep_days) not in (int, float) or not 0 < self.keep_days <= KEEP_DAYS_MAX:
             raise ConfigError(f"backups must be kept for a number of days above 0, not {self.keep_days!r}")
+        seconds = self.segment_seconds
+        if type(seconds) not in (int, float) or not SEGMENT_SECONDS_MIN <= seconds <= SEGMENT_SECONDS_MAX:
+            raise ConfigError(
+                f"segments must be {SEGMENT_SECONDS_MIN:g} to {SEGMENT_SECONDS_MAX:g} seconds apart, not {seconds!r}"
+            )
         object.__setattr__(self, "url", os.fspath(self.url))
         object.__setattr__(self, "key_file", self.key_file and os.path.abspath(self.key_file))
 
@@ -43,7 +54,9 @@ class ContinuousBackup:
         if protocol not in registry:
             if protocol not in known_implementations:
                 raise ConfigError(f"a backup can't be written to {protocol}://, which fsspec does not know")
-            if find_spec(package := known_implementations[protocol]["class"].partition(".")[0]) is None:
+            path = known_implementations[protocol]["class"]
+            package = "paramiko" if path.startswith("fsspec.implementations.sftp.") else path.partition(".")[0]
+            if find_spec(package) is None:
                 raise ConfigError(f"a backup to {protocol}:// needs the package {package}: install it")
         if self.key_file:
             from geraft.security.at_rest import keys_in, seal

@@ -23,7 +23,7 @@ from geraft.admin.command import (
 )
 from geraft.backups.claim import history_in
 from geraft.backups.location import BackupDirectory
-from geraft.backups.settings import KEEP_DAYS, ContinuousBackup
+from geraft.backups.settings import KEEP_DAYS, SEGMENT_SECONDS, ContinuousBackup
 from geraft.cli.backup_files import encrypt_backup, key_option
 from geraft.client.backups import LEADER_SECONDS, Backup
 from geraft.errors import GeraftError, NotLeader, StorageFailed
@@ -72,6 +72,13 @@ from geraft.storage.node_files import check_no_node_file
     metavar="DAYS",
     help=f"With --follow: for how long each moment can be restored.  [default: {KEEP_DAYS:g}]",
 )
+@click.option(
+    "--segment-seconds",
+    type=float,
+    default=None,
+    metavar="SECONDS",
+    help=f"With --follow: the time between two uploads of new writes, at most 30.  [default: {SEGMENT_SECONDS:g}]",
+)
 def backup(
     destination: str,
     seeds: tuple[str, ...],
@@ -85,6 +92,7 @@ def backup(
     interval_seconds: float | None,
     follow: bool,
     keep_days: float | None,
+    segment_seconds: float | None,
 ) -> None:
     """Write the state of a running cluster to FILE, or to a new file below URL.
 
@@ -118,9 +126,15 @@ def backup(
         if address or keep or interval_seconds or force:
             raise click.UsageError("--follow excludes --node, --keep, --every and --force")
         url = destination if "://" in destination else os.path.abspath(destination)
-        return _follow(
-            ContinuousBackup(url, str(key_file or ""), KEEP_DAYS if keep_days is None else keep_days), seeds, group
+        settings = ContinuousBackup(
+            url,
+            str(key_file or ""),
+            KEEP_DAYS if keep_days is None else keep_days,
+            SEGMENT_SECONDS if segment_seconds is None else segment_seconds,
         )
+        return _follow(settings, seeds, group)
+    if segment_seconds is not None:
+        raise click.UsageError("--segment-seconds needs --follow")
     if keep_days is not None:
         raise click.UsageError("--keep-days needs --follow")
 

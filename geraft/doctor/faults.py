@@ -15,7 +15,7 @@ from typing import Any
 CONFIRM_SECONDS = 1.0
 """Pause before the second survey. It is longer than a leadership transfer, or the confirmation of a started node."""
 BACKUP_SECONDS_MAX = 60.0
-"""The age of the newest saved write from which a continuous backup is behind. An idle cluster reaches 20 s."""
+"""The age of the newest saved write from which a continuous backup is behind. An idle cluster reaches 42 s."""
 VOTERS_MIN = 3
 """The number of voters that a cluster needs to survive the loss of one."""
 OF_TWO = "correct the addresses. If both are yours, back up each, then stop one and move its directories away"

@@ -16,7 +16,7 @@ from contextlib import closing, suppress
 from functools import partial
 from typing import NoReturn
 
-from geraft.backups.settings import ContinuousBackup
+from geraft.backups.settings import SEGMENT_SECONDS, ContinuousBackup
 from geraft.client.client import Client
 from geraft.common.logs import Logger
 from geraft.errors import GeraftError
@@ -68,16 +68,22 @@ class BackupProcess:
         self.save(timeout_seconds)
 
     def _wait_as_follower(self, deadline: float) -> bool:
-        """Block while a leader may still save the entries that this node has applied. Return whether they are saved."""
+        """Block while a leader may still save the entries that this node has applied.
+
+        Return whether they are saved, or are left to a leader whose next segment may not be due yet.
+        """
         parts = self._node._runtime.parts
+        are_segments_rare = self._settings.segment_seconds > SEGMENT_SECONDS
         wanted_index = parts.applier.applied_index
         while self._node.running and not self._leads():
             mark = parts.applier.cluster_state.feeds.of_backup
             is_only_mark_unsaved = parts.applier.applied_index <= mark.index + 1
             if mark.index >= wanted_index or is_only_mark_unsaved:
                 return True
-            if mark.error or parts.raft_signals.leaderless_seconds() > LEADERLESS_SECONDS or monotonic() > deadline:
+            if mark.error or parts.raft_signals.leaderless_seconds() > LEADERLESS_SECONDS:
                 break
+            if monotonic() > deadline:
+                return are_segments_rare
             sleep(WATCH_SECONDS)
         return False
 

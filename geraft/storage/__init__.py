@@ -11,6 +11,7 @@ segment.py         the format of one of these files
 rocksdb.py         RocksdbStorage, which needs the extra `rocksdb`
 
 snapshot_repositories.py  repositories for the snapshots of a SimpleRaftApp: memory, local files, fsspec
+file_systems.py           the kinds of fsspec file systems, and atomic uploads to them
 
 disk.py            the common part of all stores on disk, also after a failed write
 node_files.py      the names of the files of a store and a data directory; no command may write its output to them

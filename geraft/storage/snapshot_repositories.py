@@ -16,6 +16,7 @@ from typing import Any
 
 from geraft.errors import ConfigError, StorageCorrupt, StorageFailed
 from geraft.files import disk_space, make_directory, make_private, new_file, open_file, sync, wait_for_disk, write_all
+from geraft.storage.file_systems import file_system_at, is_bucket, is_local_file_system, protocols_of, upload
 
 CHUNK_BYTES = 256 * 1024
 UNSYNCED_BYTES_MAX = 4 * 1024 * 1024
@@ -168,19 +169,6 @@ class FileRepository(SnapshotRepository):
         return self.directory / f"snapshot-{snapshot_index:020d}"
 
 
-def file_system_at(url: str, **options: Any) -> tuple[Any, str]:
-    """Return the fsspec file system of the URL, and the path within it. Raises ConfigError."""
-    try:
-        from fsspec.core import url_to_fs
-    except ImportError:
-        raise ConfigError(f"{url} needs the package fsspec: run `pip install fsspec`") from None
-    try:
-        files, path = url_to_fs(url, **options)
-    except (ImportError, ValueError) as error:
-        raise ConfigError(f"{url} can't be used: {error}") from error
-    return files, path
-
-
 class FsspecRepository(SnapshotRepository):
     """Stores each snapshot as a file or object of its own below any fsspec URL. Needs the extra `fsspec`.
 
@@ -189,7 +177,7 @@ class FsspecRepository(SnapshotRepository):
     url: the location of the snapshots, which is created if necessary. It must belong to this node alone.
     options: arguments of the fsspec file system.
 
-    Writes each file under a temporary name first. Every file ends with its length and checksum, so a partial file is
+    A file gets its name once it is complete. Every file ends with its length and checksum, so a partial file is
     never read as a snapshot. On the local file system files are synced; elsewhere durability depends on the file
     system.
 
@@ -200,7 +188,7 @@ class FsspecRepository(SnapshotRepository):
     def __init__(self, url: str, **options: Any) -> None:
         self.url = url
         self._files, self._root = file_system_at(url, **options)
-        protocols = _protocols(self._files)
+        protocols = protocols_of(self._files)
         self._is_local = "file" in protocols
         self.local_directory = self._root if self._is_local else ""
         self.durable = "memory" not in protocols
@@ -209,6 +197,9 @@ class FsspecRepository(SnapshotRepository):
             self._make_directory()
             try:
                 self._files.makedirs(self._root, exist_ok=True)
+            except PermissionError:
+                if not is_bucket(self._files):  # A key that is limited to its prefix may not ask about the bucket.
+                    raise
             except NotImplementedError as error:
                 raise ConfigError(
                     f"{url} can't be used here: {error}. Network file systems of fsspec do not work in a process"
@@ -223,6 +214,8 @@ class FsspecRepository(SnapshotRepository):
         path = self._path(snapshot_index)
         temporary = path + ".temporary"
         with self._errors("written"):
+            if not self._is_local:
+                return upload(self._files, path, _framed(chunks))
             self._make_directory()  # see FileRepository.save
             try:
                 pieces = _framed(chunks)
@@ -232,9 +225,9 @@ class FsspecRepository(SnapshotRepository):
                 with self._files.open(temporary, "wb") as file:
                     for piece in pieces:
                         file.write(piece)
-                self._sync(temporary)
+                sync(temporary)
                 self._files.mv(temporary, path)
-                self._sync(self._root)
+                sync(self._root)
             except BaseException:
                 with contextlib.suppress(Exception):
                     self._files.rm_file(temporary)
@@ -274,10 +267,6 @@ class FsspecRepository(SnapshotRepository):
         except FileNotFoundError:
             return []  # an object store has no empty directories
         return [name for name in names if re.fullmatch(pattern, name.rpartition("/")[2])]
-
-    def _sync(self, path: str) -> None:
-        if self._is_local:
-            sync(path)
 
     @contextlib.contextmanager
     def _errors(self, done: str) -> Iterator[None]:
@@ -332,21 +321,6 @@ def _with_syncs(pieces: Iterable[bytes], path: str) -> Iterator[bytes]:
         if unsynced_bytes >= UNSYNCED_BYTES_MAX:
             sync(path)
             unsynced_bytes = 0
-
-
-def is_local_file_system(files: Any) -> bool:
-    """Whether an fsspec file system is the plain local one, not wrapped in a caching or directory file system."""
-    return getattr(files, "fs", None) is None and "file" in _protocols(files)
-
-
-def _protocols(files: Any) -> set[str]:
-    """Return the protocols of an fsspec file system. For a wrapper such as a cache, include the protocols of the
-    wrapped file systems."""
-    protocols: set[str] = set()
-    while files is not None:
-        protocols |= {files.protocol} if isinstance(files.protocol, str) else set(files.protocol)
-        files = getattr(files, "fs", None)
-    return protocols
 
 
 def _checked_chunks(read: Callable[..., bytes], path: Path | str, size_bytes: int) -> Iterator[bytes]:

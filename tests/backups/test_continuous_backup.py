@@ -67,7 +67,8 @@ class Site:
 
     def follow(self, **settings: Any) -> None:
         client = self._stack.enter_context(Client(self.address))
-        made = saver.Saver(client, ContinuousBackup(str(self.bucket), **settings), print, self.warnings.append)
+        defaults = {"url": str(self.bucket), "segment_seconds": 0.05}
+        made = saver.Saver(client, ContinuousBackup(**defaults | settings), print, self.warnings.append)
 
         def save() -> None:
             try:
@@ -111,8 +112,8 @@ class Site:
 
 @pytest.fixture(autouse=True)
 def save_often(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name, seconds in (("SEGMENT_SECONDS", 0.05), ("IDLE_SECONDS", 0.3), ("CHECK_SECONDS", 0.3)):
-        monkeypatch.setattr(saver, name, seconds)
+    monkeypatch.setattr(saver, "IDLE_SECONDS", 0.2)
+    monkeypatch.setattr(saver, "CHECK_SEGMENTS", 2)
 
 
 @pytest.fixture
@@ -130,6 +131,7 @@ def test_each_moment_comes_back_from_an_encrypted_backup(
     site: Site, stack: ExitStack, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(saver, "SEGMENTS_PER_RUN", 2)
+    monkeypatch.setattr(saver, "FULL_AFTER_RUNS", 1000)
     (key := site.directory / "key").write_text(os.urandom(32).hex())
     site.follow(key_file=str(key))
     site.wait_until_saved()

@@ -85,8 +85,8 @@ urlpatterns = [
 RARE_SEGMENTS = """
 import sys
 if sys.orig_argv[-1].startswith("backup of"):
-    from geraft.backups import saver
-    saver.SEGMENT_SECONDS = 1000
+    from geraft import ContinuousBackup
+    ContinuousBackup.segment_seconds = property(lambda self: 1000)
 """
 ORDERS_AND_KILL = """
 import os, signal, geraft, till
