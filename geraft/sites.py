@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
-from geraft.backups.settings import KEEP_DAYS, ContinuousBackup
+from geraft.backups.settings import KEEP_DAYS, SEGMENT_SECONDS, ContinuousBackup
 from geraft.config import Config, typed, typed_number, typed_path
 from geraft.errors import ConfigError, NodeStopped
 from geraft.names import checked_addresses, checked_members
@@ -262,6 +262,7 @@ class SiteSettings(NamedTuple):
     backup_url: str = ""
     backup_key_file: str = ""
     backup_keep_days: float = KEEP_DAYS
+    backup_segment_seconds: float = SEGMENT_SECONDS
 
     @classmethod
     def read(cls, values: Mapping[str, Any], setting_format: str = "GERAFT_{}") -> SiteSettings:
@@ -316,9 +317,11 @@ class SiteSettings(NamedTuple):
         app: the class or factory of the replicated object that the node runs.
         """
         shared = {name: getattr(self, name) for name in self._fields if name in Site.__dataclass_fields__}
-        backup = (
-            ContinuousBackup(self.backup_url, self.backup_key_file, self.backup_keep_days) if self.backup_url else None
-        )
+        backup = None
+        if self.backup_url:
+            backup = ContinuousBackup(
+                self.backup_url, self.backup_key_file, self.backup_keep_days, self.backup_segment_seconds
+            )
         return Site(**shared | {"app": app, "timeout_seconds": self.open_timeout_seconds, "backup": backup})
 
 
@@ -411,14 +414,8 @@ def _config(value: Any) -> Config:
 
 
 def _number(name: str, value: Any) -> Any:
-    """Convert text to a number. Other text is returned unchanged, for Config to reject."""
-    if not isinstance(value, str):
-        return value
-    try:
-        float(value)
-    except ValueError:
-        return value
-    return typed_number(name, value)
+    """Convert text to a number. Other values are returned unchanged, for the caller to check."""
+    return typed_number(name, value) if isinstance(value, str) else value
 
 
 def _seconds(value: Any) -> float:
@@ -466,7 +463,8 @@ _READERS: dict[str, Callable[[Any], Any]] = {
     "SITE": _text,
     "BACKUP_URL": lambda value: ContinuousBackup(value).url,
     "BACKUP_KEY_FILE": _path,
-    "BACKUP_KEEP_DAYS": lambda value: ContinuousBackup("/", keep_days=_number("", value)).keep_days,
+    "BACKUP_KEEP_DAYS": lambda value: ContinuousBackup("/", keep_days=_number("it", value)).keep_days,
+    "BACKUP_SEGMENT_SECONDS": lambda value: ContinuousBackup("/", segment_seconds=_number("it", value)).segment_seconds,
 }
 _UNTRIMMED = ("DIRECTORY", "TLS_DIR", "ID", "SITE", "SECRET", "BACKUP_KEY_FILE")
 """Settings whose text keeps its quotes and spaces, because it is checked elsewhere or names stored data."""

@@ -9,9 +9,11 @@ from typing import Any
 import pytest
 
 from geraft import Config, MemoryRepository, MemoryStorage, RaftNode, to_raft_app
+from geraft.admin.command import SettingParam
 from geraft.config import BOUNDS, ENVELOPE_BYTES, from_environment, typed_number, whole_number
 from geraft.errors import ConfigError
 from geraft.kv import KeyValueApp, decode_value, get, put
+from geraft.sites import read_setting
 
 ALL = [field.name for field in dataclasses.fields(Config)]
 
@@ -62,6 +64,28 @@ def test_config_rejects_an_invalid_setting_by_name(settings: dict[str, Any], mes
 )
 def test_typed_number_accepts_quotes_and_spaces(name: str, text: str, number: float) -> None:
     assert typed_number(name, text) == number
+
+
+@pytest.mark.parametrize(
+    ("text", "size"),
+    [("256MiB", 2**28), ("256 MiB", 2**28), ("16 MB", 16_000_000), ("1.1gb", 1_100_000_000), ("1e6", 1_000_000)],
+)
+def test_setting_in_bytes_accepts_a_unit(text: str, size: int) -> None:
+    name = "disk_reserve_bytes"
+    assert SettingParam().convert(f"{name}={text}", None, None) == (name, size)
+    for value in (f"{name}={text}", {name: text}):
+        assert read_setting("CONFIG", value) == Config(disk_reserve_bytes=size)
+
+
+@pytest.mark.parametrize("text", ["256M", "1.000 MB", "1,5 MiB", "-1 MiB", "MiB", "1.5 B", "1 GiB 5 MiB", ""])
+def test_unclear_size_is_rejected(text: str) -> None:
+    with pytest.raises(ValueError, match="cache_bytes_max must be a number of bytes such as"):
+        typed_number("cache_bytes_max", text)
+
+
+def test_other_settings_accept_no_size() -> None:
+    with pytest.raises(ValueError, match="trailing_entries must be a number, not '1KB'"):
+        typed_number("trailing_entries", "1KB")
 
 
 def test_typed_number_rejects_an_ambiguous_number() -> None:
