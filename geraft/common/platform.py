@@ -392,6 +392,19 @@ def cpu_seconds_of(process: int) -> float:
     return 86400 * int(days or 0) + seconds
 
 
+def variable_at_start(name: str) -> str | None:
+    """Return the value that an environment variable had when this process started; None if it was not set.
+
+    Without /proc, the value ends at its first space. Raises OSError if the system does not report the environment.
+    """
+    if _HAS_PROC:
+        with open("/proc/self/environ", "rb") as file:
+            entries = os.fsdecode(file.read()).split("\0")
+    else:
+        entries = _ask_ps(os.getpid(), "command", "eww").split()  # the arguments, and then the environment
+    return dict(entry.split("=", 1) for entry in entries if "=" in entry).get(name)
+
+
 def stands_still(process: int) -> bool:
     """Whether all threads of a process have stopped, after SIGSTOP, or have ended."""
     if not _HAS_PROC:
@@ -407,6 +420,6 @@ def stands_still(process: int) -> bool:
     return True
 
 
-def _ask_ps(process: int, column: str) -> str:
-    with os.popen(f"ps -o {column}= -p {process:d}") as answer:
+def _ask_ps(process: int, column: str, options: str = "") -> str:
+    with os.popen(f"ps {options} -o {column}= -p {process:d}") as answer:
         return answer.read().strip()

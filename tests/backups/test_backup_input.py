@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import os
+import subprocess
+import sys
 import time
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
@@ -11,7 +14,8 @@ import pytest
 
 from geraft import ContinuousBackup
 from geraft.backups.location import BackupDirectory
-from geraft.cli.times import TimestampParam, local_time
+from geraft.cli import times
+from geraft.cli.times import TimestampParam, local_time, read_time
 from geraft.doctor.faults import faults_in
 from geraft.errors import ConfigError
 from geraft.feeds.marks import BACKUP_FEED, BACKUP_LEVEL, FeedMarks
@@ -19,10 +23,12 @@ from geraft.pb import geraft_pb2 as pb
 from geraft.sites import SiteSettings
 
 
-@pytest.fixture
-def east_of_greenwich() -> Iterator[None]:
+@pytest.fixture(params=["Europe/Athens", "America/Chicago"])
+def east_of_greenwich(request: pytest.FixtureRequest) -> Iterator[None]:
+    """A machine in Athens, with a process that has kept or changed its zone."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("TZ", "EET-2")
+        patch.setattr(times, "_tz_at_start", lambda: "Europe/Athens")
+        patch.setenv("TZ", request.param)
         time.tzset()
         yield
     time.tzset()
@@ -36,7 +42,83 @@ def parse(text: str) -> datetime:
 def test_time_without_a_zone_is_local() -> None:
     moment = datetime(2026, 12, 24, 16, tzinfo=UTC)
     assert parse("2026-12-24 18:00") == parse("2026-12-24T16:00Z") == parse(local_time(moment)) == moment
-    assert parse("18:00").hour == 16
+    assert local_time(moment) == "2026-12-24T18:00:00.000000+02:00"
+
+
+@pytest.mark.usefixtures("east_of_greenwich")
+@pytest.mark.parametrize(
+    ("text", "in_utc"),
+    [
+        ("18:00", "10-25T16:00"),
+        ("9:30", "10-25T07:30"),
+        ("18:00 UTC", "10-25T18:00"),
+        ("Yesterday 18:00", "10-24T15:00"),  # the last day of summer time
+        ("yesterday 9:30 utc", "10-24T09:30"),
+        ("2026-07-01", "06-30T21:00"),
+        ("2026-07-01T18", "07-01T15:00"),
+        ("2026-07-01_1830", "07-01T15:30"),
+        ("20260701T183005Z", "07-01T18:30:05"),
+        ("2026-W27-3 18:30:05,25", "07-01T15:30:05.25"),
+        ("2026-10-25 03:30 +0300", "10-25T00:30"),
+    ],
+)
+def test_time_is_read_as_meant(text: str, in_utc: str) -> None:
+    assert read_time(text, datetime(2026, 10, 25, 20, tzinfo=UTC)) == datetime.fromisoformat(f"2026-{in_utc}Z")
+
+
+@pytest.mark.usefixtures("east_of_greenwich")
+def test_time_in_a_zone_with_another_date_is_the_last_such_time() -> None:
+    now = datetime(2026, 12, 24, 23, tzinfo=UTC)
+    assert read_time("22:30 UTC", now) == read_time("0:30", now) == now - timedelta(minutes=30)
+    with pytest.raises(click.BadParameter, match="write the date"):
+        read_time("yesterday 18:00 UTC", now)
+
+
+@pytest.mark.usefixtures("east_of_greenwich")
+@pytest.mark.parametrize(("day", "change"), [("2026-03-29", "skips"), ("2026-10-25", "repeats")])
+def test_time_within_a_change_of_the_clocks_needs_a_zone(day: str, change: str) -> None:
+    with pytest.raises(click.BadParameter, match=rf"{change} {day} 03:30:00: add the zone, \+0300 or \+0200"):
+        parse(f"{day} 3:30")
+
+
+def test_only_a_time_in_the_future_has_a_warning(capsys: pytest.CaptureFixture[str]) -> None:
+    parse("0 seconds ago")
+    assert capsys.readouterr() == ("", "")
+    assert parse("2999-01-01T00:00Z").year == 2999
+    assert "is in the future" in capsys.readouterr().err
+
+
+SITE_IN_ANOTHER_ZONE = """
+import os, time
+from datetime import datetime
+expected = datetime(2020, 7, 1, 18).astimezone().isoformat(timespec="microseconds")
+os.environ["TZ"] = "SITE+11:11"
+time.tzset()
+from geraft.cli.times import TimestampParam, local_time
+assert local_time(TimestampParam().convert("2020-07-01 18:00", None, None)) == expected
+assert time.strftime("%Z") == "SITE"
+"""
+
+
+@pytest.mark.parametrize(
+    "zone",
+    [None, "", "EET-2", "CET-1CEST", "CET-1CEST,M3.5.0,M10.5.0/3", "Europe/Athens", ":/usr/share/zoneinfo/Asia/Tokyo"],
+)
+def test_zone_is_the_one_with_which_the_process_started(zone: str | None) -> None:
+    environment = {name: value for name, value in {**os.environ, "TZ": zone}.items() if value is not None}
+    command = [sys.executable, "-c", SITE_IN_ANOTHER_ZONE]
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60)
+    assert done.returncode == 0, done.stderr
+    assert "is read in this machine's zone" in done.stderr
+
+
+@pytest.mark.parametrize("day", ["", "yesterday ", "2026-12-24 "])
+@pytest.mark.parametrize(
+    "clock", ["18.30", "18,30", "18:30.5", "1830.5", "18-05", "930", "18:3", "6:30 pm", "18:00 CET", "18:00 UTC+2"]
+)
+def test_near_miss_is_no_time(day: str, clock: str) -> None:
+    with pytest.raises(click.BadParameter, match="is not a time such as"):
+        parse(day + clock)
 
 
 @pytest.mark.parametrize(
@@ -49,7 +131,21 @@ def test_time_may_be_relative(text: str, seconds: int) -> None:
 
 @pytest.mark.parametrize(
     "text",
-    ["", "ago", "10 ago", "10 minutes", "2 months ago", "5 ms ago", "-1 day ago", "9999999999 weeks ago", "25:00"],
+    [
+        "",
+        "ago",
+        "10 ago",
+        "10 minutes",
+        "2 months ago",
+        "5 ms ago",
+        "-1 day ago",
+        "9999999999 weeks ago",
+        "25:00",
+        "1830",
+        "yesterday",
+        "2026-12-24+02:00",
+        "18:00-19:00",
+    ],
 )
 def test_other_text_is_no_time(text: str) -> None:
     with pytest.raises(click.BadParameter, match="is not a time such as"):
@@ -65,12 +161,17 @@ def test_site_has_a_backup_by_one_setting() -> None:
     assert backup(BACKUP_URL="/mnt/b", BACKUP_KEY_FILE="/key", BACKUP_KEEP_DAYS="30") == ContinuousBackup(
         "/mnt/b", "/key", 30
     )
+    assert backup(BACKUP_URL="/mnt/b", BACKUP_SEGMENT_SECONDS="10") == ContinuousBackup("/mnt/b", segment_seconds=10)
     for name, value in (
         ("URL", "bucket/shop"),
         ("URL", 5),
         ("KEEP_DAYS", "a week"),
         ("KEEP_DAYS", "0"),
         ("KEEP_DAYS", "nan"),
+        ("SEGMENT_SECONDS", "31"),
+        ("SEGMENT_SECONDS", "10s"),
+        ("SEGMENT_SECONDS", 0),
+        ("SEGMENT_SECONDS", True),
     ):
         with pytest.raises(ConfigError, match=f"GERAFT_BACKUP_{name}: "):
             backup(**{f"BACKUP_{name}": value})

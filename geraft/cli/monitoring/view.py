@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Iterable, Sequence
+from datetime import datetime
 
 from rich import get_console
 from rich.filesize import decimal
@@ -16,6 +16,7 @@ from geraft.admin.watcher import ClusterEvent
 from geraft.cli.monitoring.columns import COLUMNS, DISPENSABLE_COLUMNS, role_of
 from geraft.cli.monitoring.screen import Screen, ScreenPage, TransferPrompt
 from geraft.cli.table import render_table
+from geraft.cli.times import machine_zone
 from geraft.common.versions import describe_cluster_level
 from geraft.runtime.reports.status import counted
 
@@ -176,7 +177,7 @@ def _notes(picture: Figures, problems: dict[str, str], width: int) -> list[Text]
 
 
 def _event(event: ClusterEvent) -> Text:
-    clock = time.strftime("%H:%M:%S", time.localtime(event.at))
+    clock = f"{datetime.fromtimestamp(event.at, machine_zone()):%H:%M:%S}"
     return Text.assemble((f"{clock}  ", "dim"), (one_line(event.message), "red" if event.kind == "bad" else ""))
 
 
