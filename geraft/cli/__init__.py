@@ -9,6 +9,8 @@ secret          prints a new secret
 access, certs   rules for clients, certificates and tokens
 backup, restore, backup_files   backups of a running cluster, and new clusters from them
 history, earlier_database       the state of an earlier moment, for restore and db export --at
+saved_log       fetches the segments of a continuous backup for them
+progress        progress bars on a terminal
 times           the times that --at reads, and that commands print
 log, replay, recover            the log store of a stopped node
 data, kv, feed  data of a cluster

@@ -15,6 +15,8 @@ import click
 from geraft.admin.command import Failed, Verb
 from geraft.backups.claim import Claim
 from geraft.backups.location import NAME, BackupDirectory, time_in
+from geraft.cli.progress import counted, progress_bar
+from geraft.cli.times import local_time
 from geraft.client.backups import HEAD, MAGIC, SEALED
 from geraft.pb import geraft_pb2 as pb
 from geraft.security import at_rest
@@ -63,11 +65,9 @@ def decrypted_backup(file: Path, key_file: Path | None) -> Iterator[Path]:
         opened.seek(0)
         with tempfile.TemporaryDirectory(prefix="geraft-restore-") as directory:
             plain = Path(directory) / file.name
-            with plain.open("wb") as out:
-                for piece in at_rest.unseal(
-                    iter(lambda: opened.read(CHUNK_BYTES), b""), at_rest.keys_in(key_file), SEALED
-                ):
-                    out.write(piece)
+            with plain.open("wb") as out, progress_bar("decrypting", file.stat().st_size) as show:
+                stored = counted(iter(lambda: opened.read(CHUNK_BYTES), b""), show)
+                out.writelines(at_rest.unseal(stored, at_rest.keys_in(key_file), SEALED))
             yield plain
 
 
@@ -90,10 +90,15 @@ def fetched_backup(source: str, at: datetime | None, key_file: Path | None = Non
     else:
         place = BackupDirectory(source)
         names = place.names(datetime.now(UTC))
-        if at is not None:
-            names = [name for name in names if time_in(name) <= at]
         if not names:
-            raise Failed(f"{source} has no backup{f' of {at.astimezone()} or before' if at else ''}")
+            raise Failed(f"{source} has no backup")
+        if at is not None:
+            if at < (earliest := min(map(time_in, names))):
+                raise Failed(
+                    f"{source} has no backup of {local_time(at)} or before. The earliest moment that can be restored"
+                    f" is --at {local_time(earliest)}"
+                )
+            names = [name for name in names if time_in(name) <= at]
         owner = place.owner(at)
         name = Claim(place, owner, str(key_file or "")).newest_of(names) if owner else names[-1]
         if not name:
@@ -103,7 +108,12 @@ def fetched_backup(source: str, at: datetime | None, key_file: Path | None = Non
             )
     with tempfile.TemporaryDirectory(prefix="geraft-restore-") as directory:
         file = Path(directory) / name
-        place.fetch(name, file)
+        size_bytes = place.size_of(name)
+        try:
+            with file.open("wb") as out, progress_bar("fetching the backup", size_bytes) as show:
+                out.writelines(counted(place.read_in_pieces(name), show))
+        except OSError as error:
+            raise Failed(f"{name} can't be copied to {directory}: {error}. Set TMPDIR to another disk") from error
         yield file
 
 
@@ -129,9 +139,10 @@ def read_verified_head(file: Path) -> pb.BackupHead:
             f"{file} is not a valid backup of geraft: no cluster reaches entry {head.snapshot.last_entry.index}"
         )
     size_bytes, checksum = 0, 0
-    for chunk in read_app_state(file):
-        size_bytes += len(chunk)
-        checksum = crc32(chunk, checksum)
+    with progress_bar("verifying", head.snapshot.size_bytes) as show:
+        for chunk in counted(read_app_state(file), show):
+            size_bytes += len(chunk)
+            checksum = crc32(chunk, checksum)
     if (size_bytes, checksum) != (head.snapshot.size_bytes, head.snapshot.checksum):
         raise Failed(
             f"{file} is damaged: its {size_bytes} bytes of state don't match the size or checksum in its header"

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import sqlite3
-import sys
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -33,10 +32,10 @@ from geraft.admin.command import (
 from geraft.cli.backup_files import key_option
 from geraft.cli.history import moment_in_backup, moment_in_node
 from geraft.cli.log import open_log_store, read_batches
+from geraft.cli.progress import progress_bars
 from geraft.cli.times import TimestampParam
 
 if TYPE_CHECKING:
-    from geraft.db.files import OnProgress
     from geraft.objects.app import ObjectApp
     from geraft.storage.base import RaftStorage, StoredState
     from geraft.storage.disk import DiskStorage
@@ -119,7 +118,7 @@ def import_(
     _require_apsw()
     from geraft.db import import_file
 
-    with _opened(data_dir, factory, timeout_seconds, may_create=True) as store, _progress_bar() as show:
+    with _opened(data_dir, factory, timeout_seconds, may_create=True) as store, progress_bars() as show:
         options: dict[str, Any] = {"replace": replaces, "rewrite_decimals": rewrite_decimals}
         with warnings.catch_warnings(record=True, action="always", category=UserWarning) as caught:
             size_bytes = import_file(store, file, name, timeout=timeout_seconds, on_progress=show, **options)
@@ -175,7 +174,7 @@ def export(
     if at is not None or source is not None:
         return _export_earlier(file, name, data_dir, force, at, source, key_file)
     consistency: Literal["linearizable", "stale"] = "stale" if stale else "linearizable"
-    with _opened(data_dir, factory, timeout_seconds, may_create=False) as store, _progress_bar() as show:
+    with _opened(data_dir, factory, timeout_seconds, may_create=False) as store, progress_bars() as show:
         size_bytes = export_file(store, file, name, overwrite=force, consistency=consistency, on_progress=show)
     click.echo(one_line(f"database {name}: exported {size_bytes} bytes to {click.format_filename(file)}"))
 
@@ -357,31 +356,3 @@ def _make_structures(factory: Callable[[], Any]) -> ObjectApp:
     if not issubclass(getattr(app, "kind", object), Structures):
         raise Failed("the class of the node is not a subclass of Structures, so it has no databases")
     return app
-
-
-@contextmanager
-def _progress_bar() -> Iterator[OnProgress | None]:
-    """Yield a function that shows the progress on stderr, or None if stderr is not a terminal."""
-    if not sys.stderr.isatty():
-        yield None
-        return
-    from rich import progress
-    from rich.console import Console
-
-    columns = [
-        progress.TextColumn("{task.description:<10}"),
-        progress.BarColumn(),
-        progress.TaskProgressColumn(),
-        progress.TimeElapsedColumn(),
-    ]
-    with progress.Progress(*columns, console=Console(stderr=True), transient=True) as bars:
-        tasks: dict[str, progress.TaskID] = {}
-
-        def show(stage: str, done_bytes: int, total_bytes: int) -> None:
-            if stage not in tasks:
-                for earlier in tasks.values():
-                    bars.update(earlier, completed=1, total=1)
-                tasks[stage] = bars.add_task(stage, total=total_bytes or None)
-            bars.update(tasks[stage], completed=done_bytes, total=total_bytes or None)
-
-        yield show

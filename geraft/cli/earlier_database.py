@@ -13,6 +13,7 @@ from contextlib import ExitStack, closing
 from geraft.admin.command import Failed
 from geraft.app import MakeSnapshot
 from geraft.cli.history import Moment
+from geraft.cli.progress import counted, progress_bar
 from geraft.cli.replay import apply_log
 from geraft.cli.times import local_time
 from geraft.files import new_file, write_all
@@ -29,8 +30,9 @@ class _OnlyDatabases(DatabasesApp):
     def load(self, moment: Moment) -> None:
         """Begin with the databases in the moment's snapshot, and with empty structures."""
         self.install_snapshot(None)
-        snapshot = decode_snapshot(moment.chunks())
-        self._files.install(snapshot, 0, None)
+        with progress_bar("loading the state", moment.begin.size_bytes if moment.begin else 0) as show:
+            snapshot = decode_snapshot(counted(moment.chunks(), show))
+            self._files.install(snapshot, 0, None)
         self._databases = snapshot.databases
 
     def process_write(self, request: bytes, entry_index: int) -> tuple[bytes, MakeSnapshot]:
@@ -43,11 +45,15 @@ class _OnlyDatabases(DatabasesApp):
         if not head.version or head.is_dropped:
             return 0
         self._files.resume()
-        with closing(PageReader(self._files.stores[name].path)) as reader:
+        with (
+            closing(PageReader(self._files.stores[name].path)) as reader,
+            progress_bar("writing", head.page_count) as show,
+        ):
             reader.begin()
             for pages in reader.all_pages():
                 for number, page in pages:
                     write_all(descriptor, [page], (number - 1) * PAGE_BYTES)
+                show(number)
         os.ftruncate(descriptor, head.page_count * PAGE_BYTES)
         return head.page_count * PAGE_BYTES
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 import sqlite3
 import tempfile
 from collections.abc import Callable, Iterable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -17,23 +16,21 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from geraft.admin.command import Failed, one_line
-from geraft.backups.claim import Claim
-from geraft.backups.location import NAME, BackupDirectory, Segment, history_of, index_in, time_in
-from geraft.backups.segments import decode_segment
+from geraft.admin.command import Failed
+from geraft.backups.location import NAME, BackupDirectory, history_of
 from geraft.cli.backup_files import decrypted_backup, fetched_backup, read_app_state, read_verified_head
 from geraft.cli.log import find_store, open_log_store, read_batches
+from geraft.cli.progress import progress_bar
+from geraft.cli.saved_log import SavedLog
 from geraft.cli.times import local_time
 from geraft.core.entries import EntryBatch, EntryId
 from geraft.core.snapshots import Snapshot
-from geraft.errors import StorageCorrupt, StorageError
+from geraft.errors import StorageCorrupt
 from geraft.pb import geraft_pb2 as pb
 from geraft.replicated.encoding import decode_snapshot, time_in_session_table
 from geraft.storage.base import Identity, RaftStorage, StoredState
 
 EPOCH = datetime.fromtimestamp(0, UTC)
-FETCHES = 16
-"""Number of segments that are fetched at the same time."""
 
 
 def _time_of(wall_us: int) -> datetime:
@@ -85,7 +82,9 @@ def last_until(batches: Iterable[EntryBatch], until_us: float) -> EntryId | None
 def _followed(moment: Moment, log: RaftStorage, last_index: int, at: datetime | None) -> Moment:
     """Return the moment that the entries of the log lead to, up to the time."""
     until_us = float("inf") if at is None else (at - EPOCH) // timedelta(microseconds=1)
-    if last := last_until(read_batches(log, moment.last_entry.index + 1, last_index), until_us):
+    with progress_bar("reading the log"):
+        last = last_until(read_batches(log, moment.last_entry.index + 1, last_index), until_us)
+    if last:
         wall_us = next(read_batches(log, last.index, last.index)).time.wall_us
         moment = moment._replace(last_entry=last, at=_time_of(wall_us))
     return moment._replace(log=log, is_end=moment.last_entry.index == last_index)
@@ -128,8 +127,8 @@ def moment_in_backup(
             place = BackupDirectory(url)
             if (history := history_of(head)) in place.histories():
                 store = stack.enter_context(_temporary_log(head.cluster_id, begin))
-                last_index = _fetch_segments(place, history, moment, store, at, str(key_file or ""))
-                moment = _followed(moment, store, last_index, at)
+                saved = SavedLog(place, history, str(key_file or ""), begin.index, written_at, at)
+                moment = _followed(moment, store, saved.copy_to(store), at)
         yield moment
 
 
@@ -148,63 +147,6 @@ def _temporary_log(cluster_id: str, begin: Snapshot) -> Iterator[RaftStorage]:
             store.initialise(Identity(cluster_id, "backup", "backup"), [])
             store.reset(begin)
             yield store
-
-
-def _list_segments(place: BackupDirectory, history: str, after: int, at: datetime | None) -> list[Segment]:
-    """Return the segments behind an entry. They reach a day beyond `at`, as clocks may have been set back meanwhile."""
-    runs, now = place.runs(history), datetime.now(UTC)
-    start, segments = max((run for run in runs if run <= after + 1), default=0), list[Segment]()
-    for run in (run for run in runs if run >= start):
-        segments += (one for one in place.segments(history, run) if one.last_index > after)
-        if at is not None and segments and segments[-1].at < now and segments[-1].at - at > timedelta(days=1):
-            break
-    return segments
-
-
-def _fetch_segments(
-    place: BackupDirectory, history: str, moment: Moment, store: RaftStorage, at: datetime | None, key_file: str
-) -> int:
-    """Append the segments that follow the moment to the store, as far as `at` needs them. Return the last index.
-
-    Raises Failed if a segment is missing or damaged, and `at` lies behind the segments before it.
-    """
-    index, reached = moment.last_entry.index, moment.at
-    segments = _list_segments(place, history, index, at)
-    due_index = max((one.last_index for one in segments if at is None or one.at <= at), default=0)
-
-    def fetch(segment: Segment) -> list[EntryBatch] | StorageError:
-        try:
-            return decode_segment(place.read(segment), history, segment.first_index, key_file)
-        except StorageError as error:
-            return error
-
-    def end_at_hole(reason: object) -> int:
-        if at is not None and at <= reached and index >= due_index:
-            return index
-        raise Failed(
-            f"the backup at {place.url} is incomplete: {one_line(reason)}. The last reachable moment before that is"
-            f" --at {local_time(reached)}"
-        )
-
-    with ThreadPoolExecutor(FETCHES) as threads:
-        for some in (segments[start : start + FETCHES] for start in range(0, len(segments), FETCHES)):
-            for segment, batches in zip(some, threads.map(fetch, some), strict=True):
-                if segment.last_index <= index:
-                    continue
-                if segment.first_index > index + 1:
-                    batches = StorageError(f"entries {index + 1} to {segment.first_index - 1} are missing")
-                if isinstance(batches, StorageError):
-                    return end_at_hole(batches)
-                later = [one for one in batches if one.last_index > index]
-                store.write(None, [one.slice(max(one.first_index, index + 1), one.last_index) for one in later])
-                index, reached = segment.last_index, segment.at
-                if at is not None and at < reached and index > due_index:
-                    return index
-    for name in place.names(datetime.now(UTC)):
-        is_later = at is not None and time_in(name) > at and index_in(name) > index
-        if is_later and Claim(place, history, key_file).history_of(name) == history:
-            return end_at_hole(f"the entries from {index + 1} to the backup {name} are missing")
-    return index
 
 
 # From a node ----------------------------------------------------------------------------------------------------------
@@ -250,6 +192,7 @@ def _copy_running_log(path: Path, target: Path) -> None:
         with (
             closing(sqlite3.connect(f"{path.absolute().as_uri()}?mode=ro", uri=True)) as source,
             closing(sqlite3.connect(target)) as copy,
+            progress_bar("copying the log"),
         ):
             source.backup(copy)
     except sqlite3.Error as error:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sqlite3
+import sys
 import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
@@ -16,6 +17,7 @@ import click
 from geraft.admin.command import Failed, SiteCall, TextParam, one_line
 from geraft.cli.db import _opened, _require_apsw
 from geraft.cli.history import moment_in_backup, moment_in_node
+from geraft.cli.progress import progress_bar
 from geraft.cli.times import TimestampParam
 from geraft.errors import GeraftError
 from geraft.sites import Site
@@ -104,12 +106,15 @@ def _write_files(connection: Any, directory: str, names: Sequence[str]) -> None:
 
     os.makedirs(directory, exist_ok=True)
     exported = left_out = 0
-    for name, problem in export_uploads(connection, directory, names):
-        if problem:
-            left_out += 1
-            click.echo(f"{name!r}: {one_line(problem)}", err=True)
-        else:
-            exported += 1
+    total = 0 if names else connection.execute("SELECT count(name) FROM files").fetchall()[0][0]
+    with progress_bar("writing the files", total) as show:
+        for name, problem in export_uploads(connection, directory, names):
+            if problem:
+                left_out += 1
+                print(f"{name!r}: {one_line(problem)}", file=sys.stderr)  # click.echo would write into the bar
+            else:
+                exported += 1
+            show(exported + left_out)
     click.echo(one_line(f"{click.format_filename(directory)} has {exported} of the uploaded files"))
     if left_out:
         raise Failed(f"the export lacks {left_out} of the files: see the lines above")

@@ -17,6 +17,7 @@ import click
 from geraft.admin.command import AppFactoryParam, Failed, explain_state_errors, for_terminal, make_app
 from geraft.cli.data import print_data, structures_over
 from geraft.cli.log import open_log_store
+from geraft.cli.progress import progress_bar
 from geraft.files import new_file
 from geraft.storage.node_files import check_no_node_file
 
@@ -230,15 +231,19 @@ def apply_log(app: RaftApp, storage: RaftStorage, snapshot: Snapshot | None, las
 
     first_index = snapshot.index + 1 if snapshot is not None else 1
 
-    class StopAtFailure(ApplierEvents):
+    class ReplayEvents(ApplierEvents):
+        def applied(self, index: int) -> None:
+            show(index - first_index + 1)
+
         def apply_failed(self, index: int, attempt: int, error: BaseException) -> None:
             raise Failed(f"process_write of entry {index} raised {error!r}")
 
     applier = Applier(app, storage, retry_seconds=1.0, retry_max_seconds=1.0, on_crash=lambda error: None)
-    applier.connect(StopAtFailure(), SnapshotMaker())
+    applier.connect(ReplayEvents(), SnapshotMaker())
     applier.resume_from_snapshot(snapshot)
     if first_index <= last_index:
-        applier.work(ApplyWork(first_index, last_index, (), []))
+        with progress_bar("applying the log", last_index - first_index + 1) as show:
+            applier.work(ApplyWork(first_index, last_index, (), []))
         while (item := applier.take_more()) is not None:  # state hashes that were computed in the background
             applier.work(item)
     return applier

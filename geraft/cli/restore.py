@@ -26,6 +26,7 @@ from geraft.admin.command import (
 )
 from geraft.cli.backup_files import key_option
 from geraft.cli.history import Moment, moment_in_backup
+from geraft.cli.progress import counted, progress_bar
 from geraft.cli.replay import apply_log
 from geraft.cli.serve import STORAGES, make_app_and_storage
 from geraft.cli.times import TimestampParam, local_time
@@ -246,11 +247,13 @@ def _apply_later_entries(app: RaftApp, log: RaftStorage, begin: Snapshot, last: 
     store = app.copy_snapshot(last.index)
     if store is None:
         raise Failed(f"the {type(app).__name__} can't copy its state, so only a full backup can be restored: name one")
-    store()
-    app.install_snapshot(last.index)  # makes an app with a disk drop its records of the old node
+    with progress_bar("saving the state"):
+        store()
+        size_bytes, checksum = measure(app.open_snapshot(last.index))
+    with progress_bar("loading the state"):
+        app.install_snapshot(last.index)  # makes an app with a disk drop its records of the old node
     if last.index > begin.index:
         app.delete_snapshot(begin.index)
-    size_bytes, checksum = measure(app.open_snapshot(last.index))
     return replace(begin, last_entry=last, size_bytes=size_bytes, checksum=checksum, sessions=sessions)
 
 
@@ -288,8 +291,9 @@ def _fill(
     app.keep_beside(store.snapshots_path)
     with contextlib.ExitStack() as stack:
         stack.callback(open_empty(app))
-        app.save_snapshot(moment.chunks(), kept.index)
-        with explain_state_errors(source):
+        with progress_bar("copying the state", kept.size_bytes) as show:
+            app.save_snapshot(counted(moment.chunks(), show), kept.index)
+        with explain_state_errors(source), progress_bar("loading the state"):
             app.install_snapshot(kept.index)
         if moment.log is not None:
             kept = _apply_later_entries(app, moment.log, kept, moment.last_entry)

@@ -349,6 +349,22 @@ def limit_malloc_arenas() -> None:
             ctypes.CDLL(None).mallopt(M_ARENA_MAX, max(1, limit_bytes // ADDRESS_BYTES_PER_ARENA))
 
 
+M_MMAP_THRESHOLD = -3
+"""The parameter of glibc's mallopt for the size from which a block is a mapping of its own."""
+
+
+def release_large_blocks() -> None:
+    """From now on, return each freed block of 2 MiB or more to the system. Does nothing without glibc.
+
+    By default glibc raises that size up to 32 MiB, and keeps the smaller blocks in the arena of each thread. Source:
+    mallopt(3).
+    """
+    import ctypes
+
+    with suppress(AttributeError):
+        ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, 2 * 2**20)
+
+
 def thread_exists(id: int) -> bool:
     """Return whether this process has a thread with this operating system id."""
     return os.path.exists(f"/proc/self/task/{id}")
