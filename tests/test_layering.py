@@ -54,7 +54,7 @@ MAY_IMPORT: dict[str, set[str]] = {
         "feeds",
         "files",
         "security",
-        "storage.snapshot_repositories",
+        "storage.file_systems",
         *PLAIN,
     },
     "backups.settings": {"errors", "security.at_rest"},
@@ -130,7 +130,14 @@ MAY_IMPORT: dict[str, set[str]] = {
         "watches.topics",
         *PLAIN,
     },
-    "simple": {"app", "common.logs", "errors", "replicated.space_needs", "storage.snapshot_repositories"},
+    "simple": {
+        "app",
+        "common.logs",
+        "errors",
+        "replicated.space_needs",
+        "storage.file_systems",
+        "storage.snapshot_repositories",
+    },
     "client": {
         "app",
         "calls",
@@ -594,7 +601,7 @@ def test_code_on_native_threads_uses_nothing_that_gevent_patches() -> None:
     )
     never_there += ("geraft.webhook", "geraft.structures.queueing.workers")  # run on threads of the application
     never_there += ("geraft.threads.forked_greenlets",)  # creates those threads
-    never_there += ("geraft.doctor", "geraft.backups.saver")  # run in a process of their own
+    never_there += ("geraft.doctor", "geraft.backups.saver", "geraft.backups.connections")  # in a process of their own
     never_there += ("geraft.threads.native",)  # reads a flag at the end of the interpreter, and takes no lock
     users = {module for module, path in modules().items() if patched.search(path.read_text())}
     # These modules return futures of gRPC, on the only hub that gRPC has in such a process.

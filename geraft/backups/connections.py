@@ -50,7 +50,7 @@ class Connections:
             reraise=True,
         )
         try:
-            return retrying(self.run_once, operation)
+            return retrying(lambda: self.run_once(operation))
         except REFUSALS:
             raise
         except Exception:

@@ -120,7 +120,7 @@ class Saver:
             is_cluster_up = False
             try:
                 claim = claim or self._open()
-                self._read(self._saved_index, bytes_max=0)  # While the cluster is away, the bucket gets no requests.
+                self._read(self._saved_index, bytes_max=1)  # While the cluster is away, the bucket gets no requests.
                 is_cluster_up = True
                 self._save_run(claim)
             except (FeedTaken, AccessDenied):
@@ -180,6 +180,7 @@ class Saver:
         after = self._save_first_full() if after is None else after
         run = after + 1
         count = 0
+        self._mark(is_due=True)  # This entry gives the run its first segment at once, which ends an earlier error.
         while count < SEGMENTS_PER_RUN:
             self._wait_for_entries(after)
             next_at = time.monotonic() + self._segment_seconds

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import os
 import shutil
-import sqlite3
-import threading
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, suppress
@@ -13,101 +11,29 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import pytest
-from click.testing import CliRunner
 
 pytest.importorskip("apsw", reason="the extra db installs it")
 pytest.importorskip("fsspec", reason="the extra fsspec installs it")
 
+from followed_site import Shop, Site, run
+
 import geraft
 import geraft.db
-from geraft import Client, Config, ContinuousBackup
+from geraft import ContinuousBackup
 from geraft.admin.command import Failed
 from geraft.backups import claim, saver
 from geraft.backups.location import NAMED_TIME, BackupDirectory, time_in
-from geraft.cli import main
 from geraft.cli.times import local_time
-from geraft.errors import FeedTaken, GeraftError
+from geraft.errors import GeraftError
 from geraft.feeds.items import FeedRequest
 from geraft.feeds.marks import BACKUP_FEED
-from geraft.objects import command
 from geraft.pb import geraft_pb2 as pb
 from geraft.structures import Structures
 from geraft.testing.cluster import free_addresses, wait_until
 
 pytestmark = pytest.mark.slow  # real nodes, which wait for their election
-
-
-class Shop(Structures):
-    @command
-    def open_doors(self) -> None:
-        pass
-
-
-def run(*arguments: object) -> str:
-    """Run the command `geraft`, and return its output. Its errors are raised."""
-    done = CliRunner().invoke(main, list(map(str, arguments)), standalone_mode=False, catch_exceptions=False)
-    return done.stdout
-
-
-class Site:
-    """One node with a table of numbers, and the Savers that follow it."""
-
-    def __init__(self, directory: Path, stack: ExitStack, name: str = "n1", address: str = "", **settings: Any) -> None:
-        self.directory, self.bucket, self._stack = directory, directory / "bucket", stack
-        self.address, self.copy_address = address or free_addresses(1)[0], free_addresses(1)[0]
-        members, config = {"n1": self.address}, Config(**settings)
-        self.store = stack.enter_context(geraft.open(directory / name, Shop, id="n1", members=members, config=config))
-        self.connection = stack.enter_context(closing(geraft.db.connect(self.store, isolation_level=None)))
-        self.connection.execute("CREATE TABLE IF NOT EXISTS numbers (number, data)")
-        self.warnings: list[str] = []
-        self.ends: list[GeraftError] = []
-
-    def follow(self, **settings: Any) -> None:
-        client = self._stack.enter_context(Client(self.address))
-        defaults = {"url": str(self.bucket), "segment_seconds": 0.05}
-        made = saver.Saver(client, ContinuousBackup(**defaults | settings), print, self.warnings.append)
-
-        def save() -> None:
-            try:
-                made.run()
-            except FeedTaken as error:
-                self.ends.append(error)
-
-        thread = threading.Thread(target=save, daemon=True)
-        thread.start()
-        self._end = lambda: wait_until(
-            "it ends", lambda: self.store.node.drop_feed(BACKUP_FEED, shared=True) or not thread.is_alive()
-        )
-        self._stack.callback(self._end)
-
-    def end_following(self) -> None:
-        self._end()
-
-    def add(self, number: int, size_bytes: int = 0) -> datetime:
-        """Insert a row, and return a time after it and before the next."""
-        self.connection.execute("INSERT INTO numbers VALUES (?, randomblob(?))", (number, size_bytes))
-        at = datetime.now(UTC)
-        time.sleep(0.01)  # the next entry must have a later time
-        return at
-
-    def wait_until_saved(self) -> None:
-        index = self.store.node.status().last_applied
-        wait_until("it is saved", lambda: any(feed.index >= index for feed in self.store.node.status().feeds))
-
-    def add_saved(self, number: int) -> datetime:
-        at = self.add(number)
-        self.wait_until_saved()
-        return at
-
-    def export(self, at: datetime | str | None, *options: object) -> list[int]:
-        file, when = self.directory / "then.db", ("--at", at) if at else ()
-        run("db", "export", file, "--force", *when, *(options or ("--backup", self.bucket)))
-        with closing(sqlite3.connect(file)) as then:
-            assert then.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
-            return [number for (number,) in then.execute("SELECT number FROM numbers")]
 
 
 @pytest.fixture(autouse=True)
@@ -145,7 +71,7 @@ def test_each_moment_comes_back_from_an_encrypted_backup(
     assert not any(b"a secret" in path.read_bytes() for path in site.bucket.rglob("*.*") if path.is_file())
     assert len(list(site.bucket.glob("*.geraft"))) == 1 and site.warnings == []
 
-    restored, app = site.directory / "restored", f"{__name__}:Shop"
+    restored, app = site.directory / "restored", "followed_site:Shop"
     node = "--id", "n1", "--data-dir", restored, "--bootstrap", f"n1={free_addresses(1)[0]}", "--app", app
     output = run("restore", site.bucket, "--key-file", key, "--at", times[1].isoformat(), *node)
     assert f"which lasted until {local_time(times[1])}" in output
@@ -315,7 +241,7 @@ def test_emptied_bucket_and_replaced_key_get_a_full_backup(site: Site) -> None:
 
 def restore_copy(site: Site, stack: ExitStack, name: str, at: datetime) -> Site:
     node = "--id", "n1", "--data-dir", site.directory / name, "--bootstrap", f"n1={site.copy_address}"
-    run("restore", site.bucket, "--at", at.isoformat(), *node, "--app", f"{__name__}:Shop")
+    run("restore", site.bucket, "--at", at.isoformat(), *node, "--app", "followed_site:Shop")
     return Site(site.directory, stack, name, site.copy_address)
 
 
@@ -400,6 +326,29 @@ def test_full_backups_recur_and_old_ones_expire(site: Site) -> None:
     at = site.add_saved(0)
     site.end_following()
     assert site.export(max(at, datetime.now(UTC))) == [0]
+
+
+@pytest.mark.parametrize(("run_bytes", "is_due"), [(2**20, True), (1, False)])
+def test_many_segments_are_followed_by_a_full_backup_if_the_state_is_small(
+    site: Site, monkeypatch: pytest.MonkeyPatch, run_bytes: int, is_due: bool
+) -> None:
+    for name, value in {"SEGMENTS_PER_RUN": 1, "IDLE_SECONDS": 0, "RUN_BYTES": run_bytes}.items():
+        monkeypatch.setattr(saver, name, value)
+    site.follow(segment_seconds=0.01)
+    wait_until("there are many runs", lambda: len(list(site.bucket.glob("log/*/*"))) > 2 * saver.FULL_AFTER_RUNS)
+    wait_until("it has the due backups", lambda: (len(list(site.bucket.glob("*.geraft"))) > 1) == is_due)
+
+
+def test_rare_segments_end_with_a_new_entry(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise the interval would add to the age that an idle cluster reports, and fail `status --check`."""
+    monkeypatch.setattr(saver, "POLL_SECONDS", 0.5)
+    monkeypatch.setattr(saver, "IDLE_SECONDS", 40)
+    began_at = datetime.now(UTC)
+    site.follow(segment_seconds=1.5)
+    wait_until("it saves", lambda: list(site.bucket.rglob("*.segment")))
+    site.add(0)
+    (second, *_) = wait_until("it saves again", lambda: sorted(site.bucket.rglob("*.segment"))[1:])
+    assert time_in(second.name) - began_at > timedelta(seconds=1.4)
 
 
 def test_expiry_keeps_what_the_oldest_moment_needs(tmp_path: Path) -> None:
@@ -500,7 +449,7 @@ def test_restore_uses_the_snapshots_of_a_node_whose_log_begins_after_the_backup(
         "--bootstrap",
         f"n1={site.address}",
         "--app",
-        f"{__name__}:Shop",
+        "followed_site:Shop",
     )
     run("restore", tmp_path / "full", "--log", tmp_path / "n1", "--at", at.isoformat(), *node)
     with geraft.open(tmp_path / "new", Shop, id="n1") as store, closing(geraft.db.connect(store)) as connection:

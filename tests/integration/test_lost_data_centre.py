@@ -1,7 +1,8 @@
 """A Django site on three machines saves itself to an S3 server, while leaders die and the bucket hangs. Then all three
 directories are deleted.
 
-The server is moto's. To use another one, set S3_SERVER to its command, with {port} and {directory} in it.
+The key is limited to its prefix. To use another server, set S3_SERVER to its command, with {port} and {directory} in
+it. It must have the bucket "backups", and accept "anything" as the key and its secret.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ import pytest
 from web_sites import ask
 
 from geraft import Client
+from geraft.backups.claim import QUIET
 from geraft.errors import GeraftError
 from geraft.security.secret import new_secret
 from geraft.testing.cluster import free_addresses, wait_until
@@ -34,7 +36,6 @@ from geraft.testing.cluster import free_addresses, wait_until
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 IDS = ("n1", "n2", "n3")
-MOTO = f"{sys.executable} -m moto.server -H 127.0.0.1 -p {{port}}"
 CLOCK_SECONDS = 0.25
 """The log's clock is that of a majority as the leader knows it, so it lags by the time of a message."""
 SITE = """
@@ -154,20 +155,19 @@ def bucket(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[st
     for package in ("moto", "s3fs", "gunicorn", "geraft_django"):
         pytest.importorskip(package, reason="make .venv/dev installs it")
     import boto3
+    import strict_bucket
 
-    for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"):
-        monkeypatch.setenv(name, "anything")
-    monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
-    monkeypatch.setenv("AWS_DEFAULT_REGION", "us-east-1")
     (address,) = free_addresses(1)
-    port = address.rpartition(":")[2]
-    command = shlex.split(os.environ.get("S3_SERVER", MOTO).format(port=port, directory=tmp_path))
+    port = int(address.rpartition(":")[2])
+    strict_bucket.direct_clients_to(port, monkeypatch)
+    usual = shlex.join([sys.executable, strict_bucket.__file__, "{port}"])
+    command = shlex.split(os.environ.get("S3_SERVER", usual).format(port=port, directory=tmp_path))
     with (tmp_path / "s3.out").open("w") as log:
         server = subprocess.Popen(command, stdout=log, stderr=log, start_new_session=True)
 
     def is_created() -> bool:
         with suppress(Exception):  # boto has many errors for a server that starts
-            return bool(boto3.client("s3", endpoint_url=f"http://127.0.0.1:{port}").create_bucket(Bucket="backups"))
+            return bool(boto3.client("s3").list_objects_v2(Bucket="backups", Prefix="shop/"))
         return False
 
     try:
@@ -204,7 +204,8 @@ def test_site_comes_back_from_its_bucket(
         lost_seconds = lost_at - min([lost_at, *(one.answered_at for one in site.writes if one.row > count)])
         print(f"{len(site.writes)} writes; the last {lost_seconds:.1f} s are lost; largest lag {max(lags):.3f} s")
         assert lost_seconds <= 5
-        wait_until("the new cluster is saved", lambda: "saved write is" in site.geraft("status").stdout, 60)
+        takeover_seconds = QUIET.total_seconds() + 35
+        wait_until("it is saved again", lambda: "saved write is" in site.geraft("status").stdout, takeover_seconds)
     finally:
         site.has_visitors = False
         for id in list(site.servers):
