@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from threading import Semaphore
@@ -92,6 +93,8 @@ class Connections:
             self._shared = files
         elif is_sftp(files):
             files.ftp.get_channel().settimeout(ANSWER_SECONDS)
+            # Otherwise the end of each write of 32 KiB waits 40 ms for a delayed acknowledgement.
+            files.client.get_transport().sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         return files
 
 

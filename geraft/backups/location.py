@@ -14,7 +14,6 @@ from __future__ import annotations
 import re
 from collections.abc import Generator, Iterable, Iterator
 from datetime import datetime, timedelta
-from pathlib import Path
 from typing import NamedTuple
 
 from geraft.backups.transfers import Transfers
@@ -111,10 +110,6 @@ class BackupDirectory:
 
     def read_in_pieces(self, name: str) -> Generator[bytes, None, None]:
         return self._files.read_pieces(name)
-
-    def fetch(self, name: str, file: Path) -> None:
-        with file.open("wb") as out:
-            out.writelines(self.read_in_pieces(name))
 
     # Segments
 

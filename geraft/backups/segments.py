@@ -7,17 +7,20 @@ name counts as damaged.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from functools import partial
+from io import BytesIO
 from zlib import crc32
 
 from geraft.core.entries import EntryBatch
 from geraft.errors import StorageCorrupt
 from geraft.pb import geraft_pb2 as pb
-from geraft.replicated.encoding import decode_batch
+from geraft.replicated.encoding import decode_batch, varint_at
 from geraft.security import at_rest
 
 MAGIC = b"geraft segment 1\n"
 CHECKSUM_BYTES = 4
+PIECE_BYTES = 2**18
 
 
 def encode_segment(batches: Sequence[bytes], history: str, first_index: int, key_file: str) -> bytes:
@@ -30,14 +33,32 @@ def decode_segment(stored: bytes, history: str, first_index: int, key_file: str)
     """Return the entries. Raises StorageError, also for an unencrypted segment if there is a key."""
     label = f"segment {first_index} of {history}"
     if key_file:
-        stored = b"".join(at_rest.unseal(iter([stored]), at_rest.keys_in(key_file), label))
+        stored = _decrypt(stored, key_file, label)
     elif stored.startswith(at_rest.MAGIC):
         raise StorageCorrupt(f"{label} is encrypted, and no key was given")
-    body = stored[len(MAGIC) + CHECKSUM_BYTES :]
+    body = memoryview(stored)[len(MAGIC) + CHECKSUM_BYTES :]
     if not stored.startswith(_head(label, body)):
         raise StorageCorrupt(f"{label} is damaged")
-    return [decode_batch(batch) for batch in pb.ReadFeedRep.FromString(body).batches]
+    return [decode_batch(batch) for batch in _batches_in(body)]
 
 
-def _head(label: str, body: bytes) -> bytes:
+def _batches_in(body: memoryview) -> Iterator[memoryview]:
+    """Yield the values of the only field. Protobuf would copy the whole body twice."""
+    end = 0
+    while end < len(body):
+        _, after_tag = varint_at(body, end)
+        length, start = varint_at(body, after_tag)
+        end = start + length
+        yield body[start:end]
+
+
+def _decrypt(stored: bytes, key_file: str, label: str) -> bytes:
+    """Decrypt piece by piece, so that the result is the only copy."""
+    pieces = iter(partial(BytesIO(stored).read, PIECE_BYTES), b"")
+    plain = BytesIO()
+    plain.writelines(at_rest.unseal(pieces, at_rest.keys_in(key_file), label))
+    return plain.getvalue()
+
+
+def _head(label: str, body: bytes | memoryview) -> bytes:
     return MAGIC + crc32(body, crc32(label.encode())).to_bytes(CHECKSUM_BYTES)

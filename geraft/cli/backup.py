@@ -166,8 +166,11 @@ def backup(
 
     def put() -> None:
         made = save(upload)
-        if made is not None and keep is not None and (deleted := place.keep(keep, made.written_at)):
-            click.echo(f"{place.url}: deleted {', '.join(deleted)}")
+        try:
+            if made is not None and keep is not None and (deleted := place.keep(keep, made.written_at)):
+                click.echo(f"{place.url}: deleted {', '.join(deleted)}")
+        except StorageFailed as error:
+            click.echo(f"warning: old backups stay: {one_line(error)}", err=True)
 
     if "://" not in destination:
         if keep is not None or interval_seconds is not None:

@@ -91,11 +91,11 @@ def fetched_backup(source: str, at: datetime | None, key_file: Path | None = Non
         place = BackupDirectory(source)
         names = place.names(datetime.now(UTC))
         if not names:
-            raise Failed(f"{source} has no backup")
+            raise Failed(f"{place.url} has no backup")
         if at is not None:
             if at < (earliest := min(map(time_in, names))):
                 raise Failed(
-                    f"{source} has no backup of {local_time(at)} or before. The earliest moment that can be restored"
+                    f"{place.url} has no backup of {local_time(at)} or before. The earliest moment that can be restored"
                     f" is --at {local_time(earliest)}"
                 )
             names = [name for name in names if time_in(name) <= at]
@@ -103,8 +103,8 @@ def fetched_backup(source: str, at: datetime | None, key_file: Path | None = Non
         name = Claim(place, owner, str(key_file or "")).newest_of(names) if owner else names[-1]
         if not name:
             raise Failed(
-                f"{source} has no full backup of the cluster that ran at that time. It may have expired, or the cluster"
-                " was restored or recovered just before: choose another time"
+                f"{place.url} has no full backup of the cluster that ran at that time. It may have expired, or the"
+                " cluster was restored or recovered just before: choose another time"
             )
     with tempfile.TemporaryDirectory(prefix="geraft-restore-") as directory:
         file = Path(directory) / name

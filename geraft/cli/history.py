@@ -29,6 +29,7 @@ from geraft.errors import StorageCorrupt
 from geraft.pb import geraft_pb2 as pb
 from geraft.replicated.encoding import decode_snapshot, time_in_session_table
 from geraft.storage.base import Identity, RaftStorage, StoredState
+from geraft.storage.file_systems import without_password
 
 EPOCH = datetime.fromtimestamp(0, UTC)
 
@@ -104,6 +105,7 @@ def moment_in_backup(
     """
     with ExitStack() as stack:
         above, _, name = source.rpartition("/")
+        shown = without_password(source)
         is_named = bool(NAME.fullmatch(name))
         url = (above or ".") if is_named else source
         fetched = stack.enter_context(fetched_backup(source, at, key_file))
@@ -113,11 +115,11 @@ def moment_in_backup(
         except (Failed, StorageCorrupt) as error:
             if is_named or fetched == Path(source) or "damaged" not in str(error):
                 raise
-            raise Failed(f"{source}/{fetched.name} is damaged: name an earlier backup there, and pass --at") from error
+            raise Failed(f"{shown}/{fetched.name} is damaged: name an earlier backup there, and pass --at") from error
         begin = replace(decode_snapshot(head.snapshot), sessions=head.sessions or _only_time(head.snapshot.time))
         written_at = _time_of(head.snapshot.time.wall_us)
         if at is not None and written_at > at:
-            raise Failed(f"{source} has writes up to {local_time(written_at)}, after --at: use an earlier backup")
+            raise Failed(f"{shown} has writes up to {local_time(written_at)}, after --at: use an earlier backup")
         moment = Moment(head.cluster_id, begin, partial(read_app_state, file), None, begin.last_entry, written_at)
         if log_place is not None:
             if not head.sessions:

@@ -37,6 +37,7 @@ from geraft.files import DIRECTORY_MODE, make_directory, pass_on, sync
 from geraft.pb import geraft_pb2 as pb
 from geraft.runtime.snapshots.snapshot_catalogue import measure
 from geraft.storage import LOG_NAMES
+from geraft.storage.file_systems import without_password
 from geraft.storage.ownership import keep_owner
 from geraft.threads.native import monotonic
 
@@ -293,7 +294,7 @@ def _fill(
         stack.callback(open_empty(app))
         with progress_bar("copying the state", kept.size_bytes) as show:
             app.save_snapshot(counted(moment.chunks(), show), kept.index)
-        with explain_state_errors(source), progress_bar("loading the state"):
+        with explain_state_errors(without_password(source)), progress_bar("loading the state"):
             app.install_snapshot(kept.index)
         if moment.log is not None:
             kept = _apply_later_entries(app, moment.log, kept, moment.last_entry)

@@ -42,6 +42,7 @@ class SavedLog:
         """The last entry that was fetched, and its time."""
         self._hole = ""
         """Why no further entry can be fetched."""
+        self._has_read_failed = False
         runs = place.runs(history)
         start = max((run for run in runs if run <= index + 1), default=0)
         self._runs = [run for run in runs if run >= start]
@@ -66,8 +67,9 @@ class SavedLog:
                     break
         is_enough = self._at is not None and self._at <= self._reached and self._index >= self._due_index
         if not is_enough and (hole := self._hole or self._find_missing_end()):
+            verdict = "could not be fetched, so try again" if self._has_read_failed else "is incomplete"
             raise Failed(
-                f"the backup at {self._place.url} is incomplete: {one_line(hole)}. The last reachable moment before"
+                f"the backup at {self._place.url} {verdict}: {one_line(hole)}. The last reachable moment before"
                 f" that is --at {local_time(self._reached)}"
             )
         return self._index
@@ -102,6 +104,7 @@ class SavedLog:
                     continue
                 if segment.first_index > first:
                     raise StorageError(f"entries {first} to {segment.first_index - 1} are missing")
+                self._has_read_failed = read.exception() is not None
                 for batch in decode_segment(read.result(), self._history, segment.first_index, self._key_file):
                     if batch.last_index >= first:
                         batches.append(batch.slice(max(batch.first_index, first), batch.last_index))

@@ -102,14 +102,14 @@ def split_bytes_field(number: int, encoded: bytes | memoryview) -> tuple[bytes, 
     try:
         for _ in range(size // BUFFER_BYTES + OTHER_FIELDS_MAX):
             start = position
-            tag, position = _varint_at(view, position)
+            tag, position = varint_at(view, position)
             match tag & 7:
                 case 0:
-                    _, position = _varint_at(view, position)
+                    _, position = varint_at(view, position)
                 case 1:
                     position += 8
                 case 2:
-                    length, position = _varint_at(view, position)
+                    length, position = varint_at(view, position)
                     if tag >> 3 == number:
                         if values and start != end:
                             return None
@@ -127,7 +127,7 @@ def split_bytes_field(number: int, encoded: bytes | memoryview) -> tuple[bytes, 
     return None
 
 
-def _varint_at(view: memoryview, position: int) -> tuple[int, int]:
+def varint_at(view: memoryview, position: int) -> tuple[int, int]:
     """Return the number at this position, and the position behind it. Raises IndexError."""
     value = shift = 0
     while True:

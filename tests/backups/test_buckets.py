@@ -14,11 +14,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import pytest
+from click.testing import CliRunner
 from followed_site import Site
 
 from geraft import FsspecRepository
 from geraft.backups import claim, saver
 from geraft.backups.location import BackupDirectory
+from geraft.cli import main
 from geraft.doctor.faults import BACKUP_SECONDS_MAX
 from geraft.errors import SnapshotFailed, StorageFailed
 from geraft.testing.cluster import wait_until
@@ -124,6 +126,14 @@ def test_only_the_cleanup_needs_the_right_to_delete(
     assert site.export(site.add_saved(0), "--backup", url) == [0]
     assert all(line.startswith("old backups stay") for line in site.warnings)
     assert site.store.node.status().backup_error == ""
+
+
+def test_scheduled_backup_succeeds_without_the_right_to_delete(url: str, bucket: StrictBucket, site: Site) -> None:
+    bucket.denied.add("DELETE")
+    BackupDirectory(url).put([b"older"], NOW - timedelta(days=1), 1)
+    done = CliRunner().invoke(main, ["backup", url, "--keep", "1", "--seeds", site.address])
+    assert done.exit_code == 0
+    assert "warning: old backups stay" in done.output
 
 
 def test_write_takes_one_request_and_its_position_none(url: str, bucket: StrictBucket, site: Site) -> None:

@@ -84,6 +84,20 @@ def test_time_before_the_first_backup_names_the_earliest_moment(place: BackupDir
         assert (moment.at, moment.last_entry.index) == (earliest, last_index - 1)
 
 
+def test_segment_that_can_not_be_fetched_is_not_called_lost(place: BackupDirectory) -> None:
+    add_segments(place, 1)
+    (segment,) = Path(place.url).rglob("*.segment")
+    segment.unlink()
+    segment.mkdir()
+    with pytest.raises(Failed, match="could not be fetched, so try again"), moment_in_backup(place.url, None, None):
+        pass
+
+
+def test_password_of_a_url_stays_out_of_errors() -> None:
+    with pytest.raises(Failed, match="ann@host/x has no"), moment_in_backup("memory://ann:secret@host/x", None, None):
+        pass
+
+
 def test_restore_shows_its_progress_only_on_a_terminal(place: BackupDirectory, tmp_path: Path) -> None:
     add_segments(place, 2)
     command = [sys.executable, "-m", "geraft", "restore", place.url, *NODE, "--data-dir"]
