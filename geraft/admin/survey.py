@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterable
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
 from geraft.admin.command import one_line
-from geraft.errors import AccessDenied, GeraftError, ReadFailed, Refused, UnknownGroup, Unreachable, WrongCluster
+from geraft.errors import AccessDenied, GeraftError, ReadFailed, Refused, UnknownGroup, WrongCluster
 
 if TYPE_CHECKING:
     from geraft.client import Client
-
-PAUSE_SECONDS = 0.1
-"""Pause before the next attempt to reach a node that accepts connections but does not answer."""
 
 
 def survey_members(query_status: Callable[[str], dict[str, Any]], seeds: Iterable[str]) -> list[dict[str, Any]]:
@@ -57,16 +53,8 @@ def query_status(client: Client, address: str, timeout_seconds: float) -> dict[s
     After a failure, the dict also has the key "unknown_group" if the server has no such group, the key "refused" if the
     server denied access, or the key "other_cluster" if the client is bound to a store of another cluster.
     """
-    deadline = time.monotonic() + timeout_seconds
     try:
-        while True:
-            try:
-                return asdict(client.status(address, timeout_seconds=max(deadline - time.monotonic(), PAUSE_SECONDS)))
-            except Unreachable as error:
-                # The node loads gRPC for its first caller, which takes longer than the time limit of a connection.
-                if not error.is_unresponsive or time.monotonic() + PAUSE_SECONDS > deadline:
-                    raise
-                time.sleep(PAUSE_SECONDS)
+        return asdict(client.status(address, timeout_seconds=timeout_seconds))
     except UnknownGroup as error:
         return {"address": address, "error": one_line(error), "unknown_group": True}
     except AccessDenied as error:

@@ -91,6 +91,8 @@ POLL_IDLE_SECONDS = 5.0
 GRPC_SECONDS = 60.0
 """How long gRPC is used for a server that does not support frames. Then frames are tried again, as the server may have
 been upgraded."""
+RECONNECT_SECONDS = 0.1
+"""Pause before the next attempt to reach a server that accepts connections but does not respond."""
 POLL_LOST_MAX = 3
 """How many unreachable servers are asked at each poll."""
 CHECKED_SECONDS = 2 * POLL_SECONDS
@@ -493,13 +495,17 @@ class Gateway:
         The metadata restricts a request to the checked server. The check may block while it asks that server for the
         leader. Raises WrongCluster, and the errors of `who_leads` and of `ask`.
         """
-        try:
+
+        def ask_checked_server() -> T:
             return ask(self._metadata_for(address, deadline))
+
+        try:
+            return _repeat_while_unresponsive(ask_checked_server, deadline)
         except WrongCluster as error:  # a different node of the same cluster may have the address now
             self._checked.pop(address, None)
             if isinstance(error, OtherIncarnation):
                 self.probe(deadline)
-            return ask(self._metadata_for(address, deadline))
+            return _repeat_while_unresponsive(ask_checked_server, deadline)
 
     def _metadata_for(self, address: str, deadline: float) -> Metadata:
         checked = self._checked.get(address)
@@ -919,7 +925,9 @@ class Gateway:
             silence = OutcomeUnknown if changes_something else Unreachable
             return waiter.result(remaining + 0.1, lambda: silence(f"{address}: no answer in time"))
 
-        return ask(()) if of_any_cluster else self.ask_checked(address, deadline, ask)
+        if of_any_cluster:
+            return _repeat_while_unresponsive(partial(ask, ()), deadline)
+        return self.ask_checked(address, deadline, ask)
 
     def _ask_here(
         self,
@@ -971,6 +979,21 @@ class Gateway:
             return  # gRPC's gevent mode needs threads for it; the connections end with the process, at once
         self._mode.call(close, timeout_seconds=5.0)
         release_hub(self._hub)
+
+
+def _repeat_while_unresponsive(ask: Callable[[], T], deadline: float) -> T:
+    """Return ask(). Repeat it until the deadline while the server accepts the connection but does not respond.
+
+    A node starts gRPC for its first caller. On a busy machine that takes longer than gRPC waits for a connection. The
+    request was not sent then, so it may be repeated even if it changes something.
+    """
+    while True:
+        try:
+            return ask()
+        except Unreachable as error:
+            if not error.is_unresponsive or monotonic() + 2 * RECONNECT_SECONDS > deadline:
+                raise
+        sleep(RECONNECT_SECONDS)
 
 
 def _complete_waiter(waiter: Waiter) -> Callable[[Any, GeraftError | None], None]:

@@ -94,7 +94,7 @@ class Services(Protocol):
         """Process a caller's admin request. Answered with waiters.finish or waiters.fail."""
 
     def resubmit_admin_request(self, admin_request: AdminRequest) -> None:
-        """Queue a forwarded admin request again, as its receiver is no longer the leader."""
+        """Queue a forwarded admin request again, as its receiver is no longer the leader, or has not got it."""
 
     def read_feed(self, ask: FeedRequest) -> FeedPage:
         """Return the next entries of a feed. If there are none yet, block for about the wait time in the request.

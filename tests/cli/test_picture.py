@@ -10,7 +10,7 @@ from cluster_samples import NONE, SOUND, gone, measured, node, took
 from geraft.admin.picture import ClusterSample, events_between, lag_of, picture_of, quantiles
 from geraft.admin.survey import query_status
 from geraft.cli.status import _print_table, describe_encryption, explain_silence
-from geraft.errors import AccessDenied, GeraftError, Unreachable
+from geraft.errors import AccessDenied, GeraftError
 
 
 def test_picture_of_a_healthy_cluster_has_rates_and_lag() -> None:
@@ -116,17 +116,6 @@ class Answering:
 
     def status(self, address: str, timeout_seconds: float) -> Any:
         raise self.answers.pop(0)
-
-
-def test_status_retries_a_node_that_is_loading_grpc() -> None:
-    halted, refused = (
-        Unreachable("a:1: any words"),
-        Unreachable("a:1: Connection refused"),
-    )
-    halted.is_unresponsive = True
-    client = Answering(halted, refused, halted)
-    assert query_status(client, "a:1", 30.0) == {"address": "a:1", "error": "a:1: Connection refused"}  # type: ignore[arg-type]
-    assert query_status(client, "a:1", 0.0)["error"] == "a:1: any words"  # type: ignore[arg-type]
 
 
 def test_nodes_that_deny_access_are_not_called_silent(capsys: pytest.CaptureFixture[str]) -> None:

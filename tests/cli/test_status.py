@@ -119,5 +119,5 @@ def test_only_a_server_that_accepts_and_stays_silent_is_unresponsive() -> None:
     with socket.create_server(("127.0.0.1", int(silent.rpartition(":")[2]))):
         for address in (silent, closed):
             with Client([address]) as client, pytest.raises(Unreachable) as raised:
-                client.status(address, timeout_seconds=20)
+                client.status(address, timeout_seconds=4)
             assert raised.value.is_unresponsive == (address == silent), raised.value

@@ -293,7 +293,8 @@ class PeerLink:
                 reason = OutcomeUnknown(f"{self.peer} sent an invalid answer: {error}")
             else:
                 reason = OutcomeUnknown("the connection to the leader was closed")
-            if isinstance(reason, NotLeader | NoLeader | NodeStopped | WrongCluster):
+            may_be_starting_grpc = isinstance(error, grpc.RpcError) and failures.is_unresponsive(error)
+            if may_be_starting_grpc or isinstance(reason, NotLeader | NoLeader | NodeStopped | WrongCluster):
                 self._services.resubmit_admin_request(admin_request)
             else:
                 fail([admin_request], reason)

@@ -166,11 +166,11 @@ def error_from_rpc(error: Any, address: str, *, sent: bool = False, has_secret: 
     if sent:
         return OutcomeUnknown(message)
     unreachable = Unreachable(message)
-    unreachable.is_unresponsive = _is_unresponsive(error)
+    unreachable.is_unresponsive = is_unresponsive(error)
     return unreachable
 
 
-def _is_unresponsive(error: Any) -> bool:
+def is_unresponsive(error: Any) -> bool:
     """Whether the server accepted the connection but did not begin HTTP/2. gRPC reports that only as text."""
     return never_connected(error) and "SETTINGS frame" in str(error.details())
 
@@ -229,7 +229,7 @@ def _reason_of(error: Any) -> str:
     if "TSI_DATA_CORRUPTED" in str(details):  # gRPC's text when the server rejects our certificate
         return "it ended TLS: the certificate of this process has expired, or its authority is not known there"
     if str(details).startswith("failed to connect to all addresses"):
-        if _is_unresponsive(error):
+        if is_unresponsive(error):
             return "it takes connections, but does not respond"  # a stopped process does that
         if "handshake failed" in str(details):
             why = str(details).removesuffix(": OK").rpartition(": ")[2].rpartition(":")[2]
