@@ -499,13 +499,17 @@ class Gateway:
         def ask_checked_server() -> T:
             return ask(self._metadata_for(address, deadline))
 
+        def check_alive() -> None:
+            """Raise if the server does not answer in frames either, so that the caller can choose another one."""
+            self.who_leads(address, patience_until(deadline))
+
         try:
-            return _repeat_while_unresponsive(ask_checked_server, deadline)
+            return _repeat_while_unresponsive(ask_checked_server, deadline, check_alive)
         except WrongCluster as error:  # a different node of the same cluster may have the address now
             self._checked.pop(address, None)
             if isinstance(error, OtherIncarnation):
                 self.probe(deadline)
-            return _repeat_while_unresponsive(ask_checked_server, deadline)
+            return _repeat_while_unresponsive(ask_checked_server, deadline, check_alive)
 
     def _metadata_for(self, address: str, deadline: float) -> Metadata:
         checked = self._checked.get(address)
@@ -981,11 +985,13 @@ class Gateway:
         release_hub(self._hub)
 
 
-def _repeat_while_unresponsive(ask: Callable[[], T], deadline: float) -> T:
+def _repeat_while_unresponsive(ask: Callable[[], T], deadline: float, check: Callable[[], None] = lambda: None) -> T:
     """Return ask(). Repeat it until the deadline while the server accepts the connection but does not respond.
 
     A node starts gRPC for its first caller. On a busy machine that takes longer than gRPC waits for a connection. The
     request was not sent then, so it may be repeated even if it changes something.
+
+    check: a function that is called before each repetition, and may raise.
     """
     while True:
         try:
@@ -993,6 +999,7 @@ def _repeat_while_unresponsive(ask: Callable[[], T], deadline: float) -> T:
         except Unreachable as error:
             if not error.is_unresponsive or monotonic() + 2 * RECONNECT_SECONDS > deadline:
                 raise
+        check()
         sleep(RECONNECT_SECONDS)
 
 

@@ -119,7 +119,8 @@ class AdminSender:
         answering = list(probe.answers)
         if not answering:
             raise probe.no_answer_error()
-        return gateway.leader or answering[attempt % len(answering)]
+        # The servers may still name a leader that has just frozen.
+        return gateway.answering_leader(deadline) or answering[attempt % len(answering)]
 
     def _is_removed(self, admin_request: AdminRequest) -> bool:
         if not isinstance(admin_request, MembershipRequest) or not isinstance(admin_request.change, RemoveServer):

@@ -392,7 +392,11 @@ class RemoteRoute(Route):
     def choose_server(self, deadline: float) -> str:
         """Return the address for a request that is sent only once: the leader, or another server if the leader is
         unknown or does not respond."""
-        return self.gateway.answering_leader(deadline) or self.gateway.any_server(deadline).address
+        gateway = self.gateway
+        first = gateway.any_server(deadline).address  # This may find a leader that has just frozen.
+        if not gateway.leader:
+            return first
+        return gateway.answering_leader(deadline) or gateway.any_server(deadline).address
 
     def ask_any(self, deadline: float, ask: Callable[[str, float], T]) -> T:
         """Return ask(address, deadline) for the leader, or for another server if the leader is unreachable or silent.
