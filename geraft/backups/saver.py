@@ -45,7 +45,9 @@ IDLE_SECONDS = 40.0
 """Interval at which the position is written in an idle cluster. Saving that entry shows that the backup still works,
 both to `status --check` and to a restored copy. So it is below BACKUP_SECONDS_MAX and claim.QUIET."""
 CHECK_SEGMENTS = 30
-"""Number of segments after which the Saver checks that its full backup and its last segments are still there."""
+CHECK_SECONDS = 600.0
+"""After so many segments or seconds, and at its end, the Saver checks that its full backup and its last segments are
+still there."""
 FULL_INTERVAL = timedelta(days=1)
 FULL_AFTER_BYTES = 256 * 2**20
 """A full backup is also due once the segments after the last one have this size, and at least the size of that one."""
@@ -180,6 +182,8 @@ class Saver:
         after = self._save_first_full() if after is None else after
         run = after + 1
         count = 0
+        checked_at = time.monotonic()
+        began_while_finishing = self._finishing.is_set()
         self._mark(is_due=True)  # This entry gives the run its first segment at once, which ends an earlier error.
         while count < SEGMENTS_PER_RUN:
             self._wait_for_entries(after)
@@ -188,15 +192,18 @@ class Saver:
             if self._segment_seconds > POLL_SECONDS and not is_last:
                 self._mark(is_due=True)  # The age of the backup is that of its last entry, so that must be a new one.
             batches = self._gather(after)
-            is_check_due = count > 0 and count % CHECK_SEGMENTS == 0
-            if batches is None or (is_check_due and not self._is_intact(claim, run, count)):
+            if batches is None:
                 return
+            if count > 0 and (count % CHECK_SEGMENTS == 0 or time.monotonic() >= checked_at + CHECK_SECONDS):
+                if not self._is_intact(claim, run, count):
+                    return
+                checked_at = time.monotonic()
             if batches:
                 after = self._save_segment(claim, run, after + 1, batches)
                 count += 1
             if sum(map(len, batches)) < SEGMENT_BYTES:
                 if is_last:
-                    self._has_finished = True
+                    self._has_finished = began_while_finishing or self._is_intact(claim, run, count)
                     return
                 self._finishing.wait(max(next_at - time.monotonic(), 0.0))
 

@@ -70,6 +70,13 @@ class Site:
             "it ends", lambda: self.store.node.drop_feed(BACKUP_FEED, shared=True) or not thread.is_alive()
         )
         self._stack.callback(self._end)
+        self._saver = made
+        self._thread = thread
+
+    def finish_following(self) -> None:
+        """End the Saver as a stopping node does."""
+        self._saver.finish()
+        wait_until("it has finished", lambda: not self._thread.is_alive())
 
     def end_following(self) -> None:
         self._end()

@@ -151,6 +151,7 @@ def test_idle_site_costs_under_half_a_dollar_a_month(
 ) -> None:
     assert min(BACKUP_SECONDS_MAX, claim.QUIET.total_seconds()) > saver.IDLE_SECONDS + 15
     segments_a_month = 30 * 86400 / saver.IDLE_SECONDS
+    monkeypatch.setattr(saver, "CHECK_SEGMENTS", int(saver.CHECK_SECONDS / saver.IDLE_SECONDS))
     monkeypatch.setattr(saver, "IDLE_SECONDS", 0)
     site.follow(url=url, segment_seconds=0.01)
     wait_until("it saves", lambda: site.store.node.status().backup_age_seconds)

@@ -476,3 +476,25 @@ def test_process_of_the_backup_ends_with_its_node_after_the_last_write(tmp_path:
     with pytest.raises(geraft.errors.ConfigError, match="must have keys"):
         geraft.open(tmp_path / "n2", Structures, id=id, backup=replace(backup, key_file="missing"))
     assert not (tmp_path / "n2").exists()
+
+
+def test_quiet_site_notices_that_its_files_are_gone(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(saver, "CHECK_SEGMENTS", 10**6)
+    monkeypatch.setattr(saver, "CHECK_SECONDS", 0.5)
+    site.follow()
+    site.add_saved(0)
+    site.bucket.rename(site.directory / "gone")
+    wait_until("there is a new full backup", lambda: list(site.bucket.glob("*.geraft")))
+    site.add_saved(1)
+    assert site.export(None) == [0, 1]
+
+
+def test_stopping_site_notices_that_its_files_are_gone(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(saver, "CHECK_SEGMENTS", 10**6)
+    monkeypatch.setattr(saver, "IDLE_SECONDS", 3600)
+    site.follow()
+    site.add_saved(0)
+    site.bucket.rename(site.directory / "gone")
+    site.add(1)
+    site.finish_following()
+    assert site.export(None) == [0, 1]
