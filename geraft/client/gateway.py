@@ -993,12 +993,16 @@ def _repeat_while_unresponsive(ask: Callable[[], T], deadline: float, check: Cal
 
     check: a function that is called before each repetition, and may raise.
     """
+    unresponsive: Unreachable | None = None
     while True:
         try:
             return ask()
         except Unreachable as error:
+            if unresponsive is not None and monotonic() >= deadline:
+                raise unresponsive from None  # The last attempt had too little time to find the reason.
             if not error.is_unresponsive or monotonic() + 2 * RECONNECT_SECONDS > deadline:
                 raise
+            unresponsive = error
         check()
         sleep(RECONNECT_SECONDS)
 

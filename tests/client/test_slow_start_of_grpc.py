@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from geraft import Config, MemoryStorage, RaftNode, to_raft_app
-from geraft.client import Client
+from geraft.client import Client, gateway
 from geraft.errors import Unreachable
 from geraft.kv import KeyValueApp
 from geraft.testing.cluster import free_addresses, wait_until
@@ -27,7 +27,7 @@ def leader_and_follower(monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[RaftN
     make_server = grpc_server._grpc_server
 
     def make_slowly(*arguments: Any) -> Any:
-        time.sleep(START_SECONDS)
+        time.sleep(START_SECONDS)  # This is the fault under test: a start as slow as on a busy machine.
         return make_server(*arguments)
 
     monkeypatch.setattr(port, "OWN", True)
@@ -72,3 +72,17 @@ def test_wait_for_grpc_ends_with_the_timeout(leader_and_follower: tuple[RaftNode
     leader, _ = leader_and_follower
     with Client(leader.address) as client, pytest.raises(Unreachable):
         client.status(leader.address, timeout_seconds=START_SECONDS / 2)
+
+
+def test_attempt_that_meets_the_deadline_keeps_the_reason(monkeypatch: pytest.MonkeyPatch) -> None:
+    silent = Unreachable("it does not respond")
+    silent.is_unresponsive = True
+    errors = [silent, Unreachable("no answer in time")]
+
+    def ask() -> None:
+        raise errors.pop(0)
+
+    monkeypatch.setattr(gateway, "monotonic", lambda: 0.0 if errors else 10.0)
+    with pytest.raises(Unreachable) as raised:
+        gateway._repeat_while_unresponsive(ask, 10.0)
+    assert raised.value is silent
