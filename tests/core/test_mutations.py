@@ -37,7 +37,6 @@ def failed(tmp_path_factory: pytest.TempPathFactory) -> dict[str, set[str] | str
     return noticed_by(MUTATIONS, "core/", RULES, tmp_path_factory.mktemp("core"))
 
 
-@pytest.mark.essential
 @pytest.mark.slow
 @pytest.mark.timeout(500)
 @pytest.mark.parametrize("mutation", MUTATIONS, ids=lambda mutation: mutation.name.replace(" ", "-"))
