@@ -7,7 +7,7 @@ import gc
 import os
 import signal
 import sys
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from typing import Any
 
 # Tests start hundreds of processes. If the environment forbids stored bytecode, each would compile geraft again.
@@ -35,9 +35,11 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 sys.dont_write_bytecode = False
 gc.disable()  # until all tests are found
 
+IS_CI = bool(os.environ.get("CI"))
+
 # The time of an example depends on the load of the machine, not on the property. CI has fixed seeds, so that its result
 # depends on the commit alone. Other runs try new examples.
-settings.register_profile("geraft", deadline=None, derandomize=bool(os.environ.get("CI")))
+settings.register_profile("geraft", deadline=None, derandomize=IS_CI)
 settings.load_profile("geraft")
 
 
@@ -64,6 +66,16 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         for item in items:
             if item.get_closest_marker("linux") or "rocksd" in item.nodeid.lower():  # a store that needs Linux
                 item.add_marker(pytest.mark.skip(reason="needs Linux"))
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    """Fail a required test that is skipped in CI, for example because a program or the history of git is missing."""
+    report = yield
+    if report.skipped and IS_CI and item.get_closest_marker("required"):
+        report.outcome = "failed"
+        report.longrepr = f"CI must run this test, but it was skipped: {report.longrepr}"
+    return report
 
 
 def pytest_collection_finish() -> None:

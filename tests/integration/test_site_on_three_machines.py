@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -9,6 +10,8 @@ from pathlib import Path
 import pytest
 
 from geraft.testing.namespaces import unavailable
+
+pytestmark = [pytest.mark.required] if os.geteuid() == 0 else []
 
 
 @pytest.mark.slow

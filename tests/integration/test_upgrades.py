@@ -16,6 +16,7 @@ from geraft.testing.cluster import wait_until
 
 pytestmark = [
     pytest.mark.slow,  # two releases, each node is restarted
+    pytest.mark.required,
     pytest.mark.timeout(900),
     pytest.mark.skipif(not shutil.which("git") or not (ROOT / ".git").exists(), reason="needs the history"),
 ]
