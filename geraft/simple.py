@@ -14,7 +14,7 @@ from typing import NoReturn
 from geraft.app import LogTime, MakeSnapshot, RaftApp
 from geraft.common.logs import Logger
 from geraft.errors import ConfigError, Refused
-from geraft.replicated.space_needs import CHANGES, SpaceNeed
+from geraft.replicated.app_extras import AppExtras, OffersExtras, extras_of
 from geraft.storage.file_systems import file_system_at, is_local_file_system
 from geraft.storage.snapshot_repositories import (
     CHUNK_BYTES,
@@ -141,17 +141,16 @@ def to_raft_app(app: SimpleRaftApp, repository: SnapshotRepository | None = None
         raise ConfigError(
             f"repository must be a SnapshotRepository, such as FileRepository(directory), not {repository!r}"
         )
-    make_adapter = getattr(app, "_geraft_make_adapter", None)
-    if make_adapter is not None:  # Structures have their databases beside them
-        adapter: RaftApp = make_adapter(app, repository)
-        return adapter
+    make_adapter = extras_of(app).make_adapter
+    if make_adapter is not None:
+        return make_adapter(app, repository)
     kind = type(app)
     wants_time_or_level = kind.time_passed is not SimpleRaftApp.time_passed
     wants_time_or_level = wants_time_or_level or kind.feature_level_raised is not SimpleRaftApp.feature_level_raised
     return (TimedAppAdapter if wants_time_or_level else _SimpleAppAdapter)(app, repository)
 
 
-class _SimpleAppAdapter(RaftApp):
+class _SimpleAppAdapter(RaftApp, OffersExtras):
     def __init__(self, app: SimpleRaftApp, repository: SnapshotRepository | None) -> None:
         self.app = app
         self._given = repository
@@ -218,17 +217,9 @@ class _SimpleAppAdapter(RaftApp):
             copy = partial(_raise, error)
         self._copies[index] = copy
 
-    def _geraft_way_out(self) -> str:
-        explain: Callable[[], str] | None = getattr(self.app, "_geraft_way_out", None)
-        return "" if explain is None else explain()
-
-    def _geraft_space_need(self, command: bytes) -> SpaceNeed:
-        judge: Callable[[bytes], SpaceNeed] | None = getattr(self.app, "_geraft_space_need", None)
-        return CHANGES if judge is None else judge(command)
-
-    def _geraft_prepare_snapshot(self) -> bool:
-        prepare: Callable[[], bool] | None = getattr(self.app, "_geraft_prepare_snapshot", None)
-        return prepare is None or prepare()
+    def _geraft_extras(self) -> AppExtras:
+        extras = extras_of(self.app)
+        return AppExtras(way_out=extras.way_out, space_need=extras.space_need, prepare_snapshot=extras.prepare_snapshot)
 
     def begin_chunks(self, snapshot_index: int) -> Callable[[], Iterable[bytes]]:
         """Copy the app's state, and return a function that makes the chunks of its snapshot."""

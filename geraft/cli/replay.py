@@ -195,10 +195,10 @@ def _state_of(made: RaftApp | SimpleRaftApp, app: RaftApp, index: int) -> Iterab
     app: the RaftApp that wraps that object.
     """
     from geraft.app import DiskRaftApp
-    from geraft.replicated.app_files import databases_in
+    from geraft.replicated.app_extras import extras_of
     from geraft.simple import SimpleRaftApp
 
-    if isinstance(made, SimpleRaftApp) and not databases_in(app):
+    if isinstance(made, SimpleRaftApp) and not extras_of(app).database_statuses():
         return [made.snapshot()]
     if isinstance(app, DiskRaftApp):
         app.commit({}, index)

@@ -16,6 +16,7 @@ from geraft.common.logs import Logger
 from geraft.kv.key_index import KeyIndex
 from geraft.kv.snapshots import FrozenValues, decode_pairs
 from geraft.pb import kv_pb2 as pb
+from geraft.replicated.app_extras import AppExtras, OffersExtras
 from geraft.replicated.background_work import BackgroundWork
 from geraft.replicated.layered_dict import LayeredDict
 from geraft.replicated.space_needs import ADDS, REMOVES, SpaceNeed
@@ -64,7 +65,7 @@ def _new_lock() -> Any:
     return (patches.get_original("_thread", "allocate_lock") if patches else _thread.allocate_lock)()
 
 
-class KeyValueApp(SimpleRaftApp):
+class KeyValueApp(SimpleRaftApp, OffersExtras):
     """The state machine of the key-value store. Keys are text, values bytes; geraft.kv.commands encodes commands and
     queries.
 
@@ -110,7 +111,10 @@ class KeyValueApp(SimpleRaftApp):
         self._writes = 0
         return reply, MakeSnapshot.COPY
 
-    def _geraft_space_need(self, command: bytes) -> SpaceNeed:
+    def _geraft_extras(self) -> AppExtras:
+        return AppExtras(space_need=self._space_need)
+
+    def _space_need(self, command: bytes) -> SpaceNeed:
         try:
             return REMOVES if _parse(command).HasField("delete") else ADDS
         except DecodeError:

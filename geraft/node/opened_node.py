@@ -505,7 +505,6 @@ class _NodeAccess(RouteSlot):
         """
         candidacy = self.candidacy
         parts = node._runtime.parts
-        app: Any = getattr(parts.app, "app", None)
         busy_until = 0.0
         while not self._watching.acquire(True, WATCH_SECONDS) and node.running:
             if route.has_written:
@@ -516,8 +515,8 @@ class _NodeAccess(RouteSlot):
             is_stuck = bool(candidacy.own.abilities and parts.applier.apply_error)
             if is_stuck != candidacy.own.is_stuck:
                 candidacy.update(is_stuck=is_stuck)
-            if lacked_a_method := getattr(app, "_geraft_lacked_a_method", False):  # for a caller on any machine
-                app._geraft_lacked_a_method = False
+            # The caller of that method may be on any machine.
+            lacked_a_method = parts.user_class is not None and parts.user_class.take_missing_method()
             if fitter := candidacy.choose_successor(needs_newer_class=is_stuck or lacked_a_method):
                 reason = "has a newer class"
                 if fitter.owns_store != candidacy.own.owns_store:

@@ -67,6 +67,7 @@ from geraft.objects.state_digests import Digests, StateDigests
 from geraft.objects.user_code import UserCode
 from geraft.objects.values import DECODE_ERRORS, ClassMismatch, Malformed, Unserializable, has_part, unseal
 from geraft.objects.versions import why_level_too_low
+from geraft.replicated.app_extras import AppExtras, OffersExtras
 from geraft.replicated.background_work import STEP_SECONDS, BackgroundWork, TimeBudget
 from geraft.replicated.unknown_commands import UnknownCommandGuard
 from geraft.rights import Key
@@ -133,7 +134,7 @@ class GradualCopy:
         self.pieces = [context]
 
 
-class ObjectApp(SimpleRaftApp):
+class ObjectApp(SimpleRaftApp, OffersExtras):
     """Runs a replicated object on a node that you create yourself: RaftNode(to_raft_app(ObjectApp(Bank)), ...).
 
     geraft.open does this for you.
@@ -151,7 +152,7 @@ class ObjectApp(SimpleRaftApp):
             raise ConfigError(f"{make!r} must make a ReplicatedObject, not a {type(state).__name__}")
         self._make = make
         self.kind = kind = type(state)
-        self._name = kind._geraft_name
+        self._name = self.object_name = kind._geraft_name
         self._initial = frozenset(vars(state))
         if taken := sorted(self._initial.intersection(RESERVED_NAMES)):
             raise ConfigError(f"{kind.__name__}.{taken[0]}: geraft reserves this name, choose another one")
@@ -177,20 +178,19 @@ class ObjectApp(SimpleRaftApp):
         if self._state_hash is not None:
             self.state_hash_version = getattr(kind, "state_hash_version", 1)
             self.state_hash = self._hash_state  # type: ignore[method-assign]  # otherwise there is no hash
-        self._geraft_default_hash = self._hash_attributes if self._state_hash is None else None
-        self._geraft_make_adapter = kind._geraft_make_adapter
+        self.default_hash = self._hash_attributes if self._state_hash is None else None
         self._user_code = UserCode(kind)
         self._user_commands, self._outer = self._user_code.commands, self._user_code.outer
-        self._geraft_has_user_code = bool(self._user_code)
-        self._geraft_describe_variables = self._user_code.describe_variables
-        self._geraft_command_index = 0
+        self.has_user_code = bool(self._user_code)
+        self.describe_variables = self._user_code.describe_variables
+        self.command_index = 0
         self._time_index = 0  # the last entry for which the user's time_passed has run
         self._is_plain = not has_snapshot_methods(kind)
         self._digests = StateDigests(self._digest_hash, self.state_hash_version)
         self._check = ReplayCheck(self._name, self._digests)
-        self._geraft_expect = self._check.expect
+        self.expect = self._check.expect
         self._budget = TimeBudget(SMALL_STATE_SHARE)
-        self._geraft_lacked_a_method = False
+        self._lacked_a_method = False
         """Whether a read has called a method that only a newer version of the class has.
 
         OpenedNode resets this flag, and looks for a process that has the newer class.
@@ -208,7 +208,7 @@ class ObjectApp(SimpleRaftApp):
 
     def _reset_state(self, state: Any, copy: bytes | None) -> None:
         self._use_state(state)
-        self._geraft_state_bytes = self._initial_bytes if copy is None else len(copy)
+        self.state_bytes = self._initial_bytes if copy is None else len(copy)
         if self._is_small:
             self._digests.begin(state)
         self._check.last_step = 0
@@ -244,7 +244,7 @@ class ObjectApp(SimpleRaftApp):
 
     @property
     def _is_small(self) -> bool:
-        return self._geraft_has_user_code and self._geraft_state_bytes <= SMALL_STATE_BYTES
+        return self.has_user_code and self.state_bytes <= SMALL_STATE_BYTES
 
     @property
     def context(self) -> Context:
@@ -322,7 +322,7 @@ class ObjectApp(SimpleRaftApp):
         if method.version > 1:
             self._context.note_version(method.name, method.version)
         if method in self._user_commands:
-            self._geraft_command_index = self._newest[0]
+            self.command_index = self._newest[0]
         result = method.run(*call)
         self._knows_any = True
         if result is None:
@@ -330,7 +330,21 @@ class ObjectApp(SimpleRaftApp):
         answer = pack_result(method, result)
         return answer, outcome_of(answer, result)
 
-    def _geraft_way_out(self) -> str:
+    def _geraft_extras(self) -> AppExtras:
+        return AppExtras(
+            way_out=self._way_out,
+            prepare_snapshot=self._prepare_snapshot,
+            user_class=self,
+            make_adapter=self.kind._geraft_make_adapter,
+        )
+
+    def take_missing_method(self) -> bool:
+        has_lacked = self._lacked_a_method
+        if has_lacked:
+            self._lacked_a_method = False
+        return has_lacked
+
+    def _way_out(self) -> str:
         return omit_instructions(*self._newest)
 
     def _leave_out(self, error: Malformed) -> None:
@@ -362,7 +376,7 @@ class ObjectApp(SimpleRaftApp):
             call[0] = self._state
             self._running = method, place
             if method in self._user_commands:
-                self._geraft_command_index = self._newest[0]
+                self.command_index = self._newest[0]
             try:
                 if self._context.feature_level > 1:
                     if self._context.work > WORK_MAX:
@@ -397,7 +411,7 @@ class ObjectApp(SimpleRaftApp):
                     return pack_value(self._context.versions.get(call[1], 0))
                 method = self._find("query", call)
             except (Malformed, ClassMismatch) as error:
-                self._geraft_lacked_a_method |= isinstance(error, ClassMismatch)
+                self._lacked_a_method |= isinstance(error, ClassMismatch)
                 # Callers of release 0.2.0 recognise this error by the beginning of its message.
                 raise ReadFailed(f"this is no query that this node's {self._name} has: {error}") from None
             call[0] = self._state
@@ -602,11 +616,11 @@ class ObjectApp(SimpleRaftApp):
                 self._renew_copy()
         return failure
 
-    def _geraft_begin_batch(self) -> None:
+    def begin_batch(self) -> None:
         self._check.outcomes = {}
         self._outer.begin_batch()
 
-    def _geraft_end_batch(self, index: int) -> tuple[bytes, bool]:
+    def end_batch(self, index: int) -> tuple[bytes, bool]:
         outcomes = self._check.outcomes or {}
         if self._outer.end_batch():
             self._user_code.report_variables()
@@ -618,17 +632,17 @@ class ObjectApp(SimpleRaftApp):
         has_failure = self._rejected_index in outcomes and bytes in map(type, outcomes.values())
         return self._check.end_batch(index), has_failure
 
-    def _geraft_end_replay(self, snapshot_index: int, feed_indexes: Iterable[int]) -> bool:
+    def end_replay(self, snapshot_index: int, feed_indexes: Iterable[int]) -> bool:
         if not self._check.is_overridden:
             return False
         try:
-            return self._geraft_wants_snapshot(snapshot_index, feed_indexes)
+            return self.wants_snapshot(snapshot_index, feed_indexes)
         except (SnapshotFailed, Unserializable) as error:
             self._check.check_without_snapshot(str(error))
             return False
 
-    def _geraft_wants_snapshot(self, snapshot_index: int, feed_indexes: Iterable[int]) -> bool:
-        if max(self._geraft_command_index, self._time_index) <= snapshot_index:
+    def wants_snapshot(self, snapshot_index: int, feed_indexes: Iterable[int]) -> bool:
+        if max(self.command_index, self._time_index) <= snapshot_index:
             return False
         if self._check.last_index:
             raise SnapshotFailed("the replay after its start is not complete")
@@ -736,9 +750,9 @@ class ObjectApp(SimpleRaftApp):
         except Exception as error:  # scheduled copies and snapshots report it
             if raised_by_signal_handler(error):
                 raise
-            self._geraft_state_bytes = SMALL_STATE_BYTES + 1
+            self.state_bytes = SMALL_STATE_BYTES + 1
             return False
-        self._copy, self._copy_level, self._geraft_state_bytes = copy, self._context.feature_level, _size_of(copy)
+        self._copy, self._copy_level, self.state_bytes = copy, self._context.feature_level, _size_of(copy)
         self._older, self._since = [], []
         return True
 
@@ -779,7 +793,7 @@ class ObjectApp(SimpleRaftApp):
 
     def _whole_copy(self, snapshot: bytes = b"") -> Sequence[bytes] | ExactCopy:
         """Return a copy of the state for an undo. snapshot: the encoded state, if that is at hand."""
-        if self._is_plain and (len(snapshot) or self._geraft_state_bytes) <= EXACT_COPY_BYTES_MAX:
+        if self._is_plain and (len(snapshot) or self.state_bytes) <= EXACT_COPY_BYTES_MAX:
             with contextlib.suppress(TypeError, PickleError):  # save() names the attribute
                 return ExactCopy(self._state)
         return [snapshot or save(self._state, self._name, self._initial)]
@@ -794,7 +808,7 @@ class ObjectApp(SimpleRaftApp):
     def _renewed(self, copy: Sequence[bytes] | ExactCopy, level: int, since_bytes: int) -> None:
         self._copy, self._copy_level = copy, level
         self._since_bytes -= since_bytes
-        size_bytes = self._geraft_state_bytes = _size_of(copy)
+        size_bytes = self.state_bytes = _size_of(copy)
         self._copy_at_bytes = max(min(2 * since_bytes + 1000, REPLAYED_BYTES), 2 * size_bytes)
 
     def _begin_copy(self, *, check_hashes: bool) -> GradualCopy | None:
@@ -846,7 +860,7 @@ class ObjectApp(SimpleRaftApp):
             self._copy_at_once(snapshot)
             return snapshot
 
-    def _geraft_prepare_snapshot(self) -> bool:
+    def _prepare_snapshot(self) -> bool:
         """Return whether a snapshot can begin without delaying commands.
 
         If an incremental copy of the state is in progress, this first continues the copy, and returns whether it is

@@ -76,7 +76,7 @@ class ReplayCheck:
         self.expect((), 0, "", is_alone=False)
 
     def expect(self, batches: Iterable[bytes], last_index: int, store_id: str, *, is_alone: bool) -> None:
-        """Load the record of the entries that will be replayed; see UserClassApp._geraft_expect.
+        """Load the record of the entries that will be replayed; see UserClassApp.expect.
 
         If the node is alone, a call that had failed is undone if it succeeds now. With other members that would be
         unsafe, because a member that has not applied the entry yet would keep its effect.

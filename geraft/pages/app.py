@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 from functools import partial
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any
@@ -33,7 +34,7 @@ from geraft.pages.reader import PageReader
 from geraft.pages.snapshots import decode_snapshot, encode_snapshot, encode_state
 from geraft.pages.space_use import SpaceUse
 from geraft.pages.state import DatabaseState, Head, Writer
-from geraft.replicated.space_needs import SpaceNeed
+from geraft.replicated.app_extras import AppExtras, extras_of
 from geraft.runtime.reports.status import DatabaseStatus
 from geraft.simple import SnapshotRepository, TimedAppAdapter
 from geraft.watches.notifications import notify
@@ -76,6 +77,7 @@ class DatabasesApp(TimedAppAdapter):
         super().__init__(app, repository)
         self._hash_structures = self.state_hash
         self.state_hash = self._hash_state  # type: ignore[method-assign]  # the base class has set the app's state_hash
+        self._prepare_structures = extras_of(app).prepare_snapshot
         self._files = PageStores()
         self._read_entry: ReadEntry | None = None
         self._writes_behind: Callable[[], bool] = bool
@@ -189,10 +191,16 @@ class DatabasesApp(TimedAppAdapter):
 
         return WriteLeases(self._state_of, *node)
 
-    def _geraft_space_need(self, command: bytes) -> SpaceNeed:
-        return self._space_use.need_of(command)
+    def _geraft_extras(self) -> AppExtras:
+        return replace(
+            super()._geraft_extras(),
+            space_need=self._space_use.need_of,
+            owed_bytes=self._owed_bytes,
+            prepare_snapshot=self._prepare_snapshot,
+            databases=self,
+        )
 
-    def _geraft_owed_bytes(self) -> int:
+    def _owed_bytes(self) -> int:
         """Return the disk space that applied commits are yet to take. Any thread."""
         return sum(store.owed_bytes() for store in self._files.stores.copy().values())
 
@@ -355,8 +363,8 @@ class DatabasesApp(TimedAppAdapter):
             reader.begin()
         return readers
 
-    def _geraft_prepare_snapshot(self) -> bool:
-        return not self._is_any_ahead() and super()._geraft_prepare_snapshot()
+    def _prepare_snapshot(self) -> bool:
+        return not self._is_any_ahead() and self._prepare_structures()
 
     def copy_snapshot(self, snapshot_index: int) -> Callable[[], None]:
         if not self._databases:

@@ -1,6 +1,6 @@
 """SpaceNeed: how much free disk space a command needs, so that a leader may append it (runtime/disk_reserve.py).
 
-An app describes its commands in the method `_geraft_space_need`. The result never changes what an entry does.
+An app describes its commands in AppExtras.space_need. The result never changes what an entry does.
 """
 
 from __future__ import annotations

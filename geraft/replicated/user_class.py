@@ -3,60 +3,59 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Protocol, runtime_checkable
+from typing import Protocol
 
 
-@runtime_checkable
 class UserClassApp(Protocol):
     """Implemented by objects.app.ObjectApp. The node calls the methods on the applier's thread, and only if the app has
     user code."""
 
-    _geraft_has_user_code: bool
+    object_name: str
+    """The name under which the class is replicated."""
+
+    has_user_code: bool
     """Whether the user's class defines commands or time_passed."""
 
-    _geraft_default_hash: Callable[[], bytes | None] | None
+    default_hash: Callable[[], bytes | None] | None
     """Function that returns a hash of the whole state, prefixed with the hash's version. It is None if the user's
     class defines its own state_hash."""
 
-    _geraft_describe_variables: Callable[[], str]
+    describe_variables: Callable[[], str]
     """Function that returns a warning about the class attributes and global variables that commands have changed, or
     "". Any thread may call it."""
 
-    _geraft_command_index: int
+    command_index: int
     """The last entry that has called a command of the user."""
 
-    _geraft_state_bytes: int
+    state_bytes: int
     """The size of the state when it was last encoded."""
 
-    def _geraft_expect(self, batches: Iterable[bytes], last_index: int, store_id: str, *, is_alone: bool) -> None:
+    def expect(self, batches: Iterable[bytes], last_index: int, store_id: str, *, is_alone: bool) -> None:
         """Compare the entries up to last_index with their first run. The app raises ClassEdited at one that differs.
 
         Called once, at the start.
 
-        batches: what _geraft_end_batch has returned for these entries.
+        batches: what end_batch has returned for these entries.
         is_alone: whether the cluster has no other member.
         """
 
-    def _geraft_begin_batch(self) -> None:
+    def begin_batch(self) -> None:
         """Note that entries are about to be applied."""
 
-    def _geraft_end_batch(self, index: int) -> tuple[bytes, bool]:
+    def end_batch(self, index: int) -> tuple[bytes, bool]:
         """Note that the entries up to index are applied. Return their outcomes for the record, or b"" if there are
         none, and whether a call has failed."""
 
-    def _geraft_end_replay(self, snapshot_index: int, feed_indexes: Iterable[int]) -> bool:
+    def end_replay(self, snapshot_index: int, feed_indexes: Iterable[int]) -> bool:
         """Return whether the node must make a snapshot, as another node could compute a different state from the
-        replayed entries. Raises ClassEdited. The arguments are those of _geraft_wants_snapshot."""
+        replayed entries. Raises ClassEdited. The arguments are those of wants_snapshot."""
 
-    def _geraft_wants_snapshot(self, snapshot_index: int, feed_indexes: Iterable[int]) -> bool:
+    def wants_snapshot(self, snapshot_index: int, feed_indexes: Iterable[int]) -> bool:
         """Return whether a snapshot would spare the user's code a replay. Raise an error if it would lose data.
 
         snapshot_index: the index of the node's newest snapshot. feed_indexes: the positions of the consumers of feeds.
         """
 
-
-def user_class_app(app: object) -> UserClassApp | None:
-    """Return the UserClassApp inside a result of to_raft_app(), if that app runs a replicated object; otherwise
-    None."""
-    inner = getattr(app, "app", None)
-    return inner if isinstance(inner, UserClassApp) else None
+    def take_missing_method(self) -> bool:
+        """Return whether a read since the last call has asked for a method that only a newer version of the class has.
+        Any thread, also without user code."""

@@ -7,7 +7,6 @@ voters that have room for the write are no majority: a single full disk counts a
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
 from contextlib import suppress
 
 from geraft.calls.requests import Call, CallKind
@@ -16,7 +15,8 @@ from geraft.core.quorum import is_quorum
 from geraft.core.raft import Raft
 from geraft.errors import DiskFull
 from geraft.files import DiskSpace, disk_space
-from geraft.replicated.space_needs import CHANGES, REMOVES, SpaceNeed
+from geraft.replicated.app_extras import AppExtras
+from geraft.replicated.space_needs import REMOVES
 from geraft.threads.waiters import fail
 
 log = Logger(__name__)
@@ -41,10 +41,10 @@ class DiskReserve:
     space: the last measurement. Any thread may read it.
     """
 
-    def __init__(self, app: object, path: str, wanted_bytes: int, label: str) -> None:
+    def __init__(self, extras: AppExtras, path: str, wanted_bytes: int, label: str) -> None:
         self._directory = path and os.path.dirname(os.path.abspath(path))
-        self._need_of: Callable[[bytes], SpaceNeed] = getattr(app, "_geraft_space_need", lambda _: CHANGES)
-        self._owed_bytes: Callable[[], int] = getattr(app, "_geraft_owed_bytes", int)
+        self._need_of = extras.space_need
+        self._owed_bytes = extras.owed_bytes
         self._label = label
         self.wanted_bytes = wanted_bytes
         self.space = DiskSpace()

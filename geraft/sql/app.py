@@ -24,6 +24,7 @@ from geraft.common.scratch_directory import ScratchDirectory
 from geraft.errors import ReadFailed, StorageCorrupt, StorageFailed
 from geraft.files import make_directory, sync, wait_for_disk, why_denied
 from geraft.objects.omitted import OmittedEntries, add_omit_hint, omit_instructions
+from geraft.replicated.app_extras import AppExtras, OffersExtras
 from geraft.replicated.costly_commands import CostlyCommand, LeaderFirst
 from geraft.replicated.space_needs import ADDS, CHANGES, REMOVES, SpaceNeed
 from geraft.simple import FileRepository
@@ -82,7 +83,7 @@ def data_path(snapshots_path: str) -> str:
     return f"{snapshots_path.removesuffix('-snapshots')}-{FILE_NAME}"
 
 
-class DatabaseApp(DiskRaftApp):
+class DatabaseApp(DiskRaftApp, OffersExtras):
     """One node's copy of a Database, for RaftNode and RaftHost. geraft.open creates it by itself.
 
     node = RaftNode(DatabaseApp(), SqliteStorage("n1/log.db"), ...)
@@ -256,20 +257,21 @@ class DatabaseApp(DiskRaftApp):
             add_omit_hint(error, entry_index, request)
             raise
 
-    def _geraft_space_need(self, command: bytes) -> SpaceNeed:
+    def _geraft_extras(self) -> AppExtras:
+        return AppExtras(space_need=self._space_need, way_out=self._way_out)
+
+    def _space_need(self, command: bytes) -> SpaceNeed:
         try:
             keywords = {keyword_of(statement.sql) for statement in read_statements(command)}
         except ValueError:
             return CHANGES
-        return (
-            ADDS
-            if keywords & {"CREATE", "INSERT", "REPLACE"}
-            else REMOVES
-            if keywords <= {"DELETE", "DROP"}
-            else CHANGES
-        )
+        if keywords & {"CREATE", "INSERT", "REPLACE"}:
+            return ADDS
+        if keywords <= {"DELETE", "DROP"}:
+            return REMOVES
+        return CHANGES
 
-    def _geraft_way_out(self) -> str:
+    def _way_out(self) -> str:
         return omit_instructions(*self._newest)
 
     # Reads

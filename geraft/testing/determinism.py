@@ -32,7 +32,7 @@ from geraft.errors import ConfigError, Refused, StorageFailed
 from geraft.objects.calls import describe_call
 from geraft.objects.factory import app_from_factory, open_empty
 from geraft.objects.replicated import ReplicatedObject
-from geraft.replicated.app_files import databases_in
+from geraft.replicated.app_extras import extras_of
 from geraft.simple import MemoryRepository, SimpleRaftApp, to_raft_app
 from geraft.testing.fork_server import run_program
 
@@ -421,7 +421,7 @@ class _Replica:
 
     def copy(self, entry: int) -> list[bytes] | None:
         """Return a snapshot of the present state made by the app itself; None if it made none at this entry."""
-        if self.simple is not None and not databases_in(self.app):
+        if self.simple is not None and not extras_of(self.app).database_statuses():
             self._repository.save(entry, [self.simple.snapshot()])
         elif self.simple is not None or self._on_disk is not None:
             store = self.app.copy_snapshot(entry)

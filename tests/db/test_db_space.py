@@ -16,6 +16,7 @@ import geraft.db
 from geraft.cli import main
 from geraft.errors import Refused
 from geraft.files import DiskSpace
+from geraft.replicated.app_extras import extras_of
 from geraft.structures import Structures
 from geraft.testing.cluster import wait_until
 
@@ -61,7 +62,7 @@ def test_wal_counts_as_used_space_and_is_not_copied_into_a_full_disk(
     for _ in range(6):
         connection.execute("INSERT INTO t VALUES (NULL, randomblob(9e5))")
     assert megabytes_in(Path(app.databases_directory)) > 5 > Path(app._files.stores[name].path).stat().st_size / 1e5
-    assert app._geraft_owed_bytes() > 5 * 10**6
+    assert extras_of(app).owed_bytes() > 5 * 10**6
 
 
 def test_dropped_database_is_gone_for_open_connections_and_its_name_is_free(

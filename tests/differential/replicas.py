@@ -17,7 +17,7 @@ from greenlet import getcurrent, greenlet
 from differential.entries import Check, Difference, Entry, Machine, contrast, is_failure
 from geraft.app import DiskRaftApp, LogTime
 from geraft.errors import Refused
-from geraft.replicated.app_files import AppWithFiles
+from geraft.replicated.app_extras import extras_of
 from geraft.replicated.background_work import BackgroundWork
 from geraft.replicated.costly_commands import CostlyCommand
 
@@ -171,8 +171,7 @@ class Replica:
     def _open(self) -> int:
         """Create the app, and return the number of entries that its disk holds."""
         self.app: Any = self.machine.make_app()
-        if hasattr(self.app, "leader_first"):
-            self.app.leader_first = self
+        extras_of(self.app).use_leader_first(self)
         if not isinstance(self.app, DiskRaftApp):
             return 0
         self.app.keep_beside(os.path.join(self._directory, "snapshots"))
@@ -181,8 +180,9 @@ class Replica:
     def _close(self) -> None:
         if isinstance(self.app, DiskRaftApp):
             self.app.close()
-        if isinstance(self.app, AppWithFiles):
-            self.app._geraft_close_files()
+        databases = extras_of(self.app).databases
+        if databases is not None:
+            databases._geraft_close_files()
 
     def _commit(self) -> None:
         if isinstance(self.app, DiskRaftApp):

@@ -296,7 +296,7 @@ def test_request_while_a_copy_is_stored_gets_the_next_one(desk: Desk) -> None:
 
 def test_copy_begins_once_the_app_has_prepared_it(desk: Desk) -> None:
     steps = [False, False, True]
-    desk.app._geraft_prepare_snapshot = lambda: steps.pop(0)  # type: ignore[attr-defined]
+    desk.snapshot_manager._prepare_snapshot = lambda: steps.pop(0)
 
     def copy(index: int) -> Callable[[], None]:
         assert not steps

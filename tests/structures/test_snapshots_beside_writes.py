@@ -14,6 +14,7 @@ from test_models import MODELS
 
 from geraft.errors import CommandFailed, Refused
 from geraft.objects.app import ObjectApp
+from geraft.replicated.app_extras import extras_of
 from geraft.replicated.background_work import BackgroundWork
 from geraft.replicated.layered_dict import LayeredDict
 from geraft.structures import Structures
@@ -124,8 +125,8 @@ def test_snapshot_waits_until_changes_beside_an_earlier_copy_are_merged(monkeypa
             break
     for number in range(1000):
         store.dict("dict")[number] = "y"
-    assert not cluster.app._geraft_prepare_snapshot()
-    while not cluster.app._geraft_prepare_snapshot():
+    assert not extras_of(cluster.app).prepare_snapshot()
+    while not extras_of(cluster.app).prepare_snapshot():
         pass
     assert not isinstance(cluster.app._state._held["dict"].items, LayeredDict)
     merged: list[int] = []

@@ -19,11 +19,10 @@ from geraft.common.logs import Logger
 from geraft.core.entries import COMMAND_KINDS, EntryBatch, EntryId, EntryKind, EntryTime, StateCheck, StateHash
 from geraft.core.snapshots import Snapshot
 from geraft.errors import AnswerLost, ClassEdited, GeraftError, OutcomeUnknown, Refused, StorageCorrupt
-from geraft.replicated.app_files import AppWithFiles
+from geraft.replicated.app_extras import extras_of
 from geraft.replicated.applied_time import due_in_us
 from geraft.replicated.cluster_state import ClusterState
 from geraft.replicated.costly_commands import CostlyCommand
-from geraft.replicated.user_class import user_class_app
 from geraft.runtime.applying.app_disk import AppDisk
 from geraft.runtime.applying.costly_entries import ClusterView, CostlyEntries
 from geraft.runtime.applying.state_hash_checker import StateHashChecker
@@ -280,8 +279,9 @@ class Applier(WorkerThread):
         self._batches: tuple[EntryBatch | None, EntryBatch | None] = None, None
         """The current batch and the one before it; only for an app with its own disk."""
         self._restore_cluster_state(b"")
-        user_class = user_class_app(app)
-        self._user_class = user_class if user_class is not None and user_class._geraft_has_user_code else None
+        self._extras = extras_of(app)
+        user_class = self._extras.user_class
+        self._user_class = user_class if user_class is not None and user_class.has_user_code else None
         self.outcome_record: OutcomeRecord | None = None
         """The record for the outcomes of a user's class; None if there is no such class, or no directory."""
         self.on_outcomes: Callable[[], None] = lambda: None
@@ -300,8 +300,7 @@ class Applier(WorkerThread):
         self._write_behind: Callable[[], None] | None = None
         self._unwritten_count = 0
         self._costly = CostlyEntries(storage, self._pause_for_verdict)
-        if hasattr(app, "leader_first"):
-            app.leader_first = self._costly
+        self._extras.use_leader_first(self._costly)
 
     def connect(self, events: ApplierEvents, snapshots: SnapshotMaker, cluster: ClusterView | None = None) -> None:
         """Set the components that could only be created after this applier. Call this before the first entry is
@@ -312,8 +311,8 @@ class Applier(WorkerThread):
         self._events = events
         self._snapshots = snapshots
         self._costly.cluster = cluster
-        if cluster is not None and isinstance(self._app, AppWithFiles):
-            self._write_behind = self._app._geraft_write_behind(cluster.has_peers)
+        if cluster is not None and self._extras.databases is not None:
+            self._write_behind = self._extras.databases._geraft_write_behind(cluster.has_peers)
 
     @property
     def position(self) -> int:
@@ -327,8 +326,7 @@ class Applier(WorkerThread):
     @property
     def way_out(self) -> str:
         """Advice for an operator in case all nodes hang at this entry; "" if the app has none. Any thread."""
-        explain: Callable[[], str] | None = getattr(self._app, "_geraft_way_out", None)
-        return "" if explain is None else explain()
+        return self._extras.way_out()
 
     @property
     def done_index(self) -> int:
@@ -433,8 +431,8 @@ class Applier(WorkerThread):
             self._disk.close()
         if self.outcome_record is not None:
             self.outcome_record.close()
-        if isinstance(self._app, AppWithFiles):
-            self._app._geraft_close_files()
+        if self._extras.databases is not None:
+            self._extras.databases._geraft_close_files()
 
     def resume_from_app_disk(self, state: StoredState) -> bool:
         """Resume from the state on the app's own disk. Return False if there is no state that fits this log.
@@ -508,7 +506,7 @@ class Applier(WorkerThread):
         current_batch.set(notified)
         try:
             if self._user_class is not None:
-                self._user_class._geraft_begin_batch()
+                self._user_class.begin_batch()
             index = work.first_index
             in_memory_from = work.batches[0].first_index if work.batches else work.last_index + 1
             while index < in_memory_from:
@@ -519,7 +517,7 @@ class Applier(WorkerThread):
                     self._complete(batch)
                     self._events.applied(index - 1)
                     if self._user_class is not None:
-                        self._user_class._geraft_begin_batch()
+                        self._user_class.begin_batch()
             for batch in work.batches:
                 apply(batch, replies)
             self._complete(batch)
@@ -564,7 +562,7 @@ class Applier(WorkerThread):
         if self._disk is not None:
             self._commit(batch.last_entry)
         if self._user_class is not None:
-            outcomes, has_failure = self._user_class._geraft_end_batch(batch.last_index)
+            outcomes, has_failure = self._user_class.end_batch(batch.last_index)
             if outcomes and self.outcome_record is not None:
                 append = partial(self.outcome_record.append, batch.last_entry, outcomes, is_durable=has_failure)
                 self._retry_until_done("recording the outcome", append, batch.last_index)

@@ -10,8 +10,8 @@ from time import thread_time
 from geraft.app import RaftApp, overrides_state_hash
 from geraft.common.logs import Logger
 from geraft.core.entries import HASH_VERSION_BYTES, StateHash, append_state_hash
+from geraft.replicated.app_extras import extras_of
 from geraft.replicated.cluster_state import ClusterState
-from geraft.replicated.user_class import user_class_app
 
 log = Logger(__name__)
 
@@ -40,8 +40,8 @@ class StateHashChecker:
         self._beside = beside
         self._hash_ready = made
         self._makes = overrides_state_hash(app)
-        user_class = None if self._makes else user_class_app(app)
-        self._default_hash = user_class._geraft_default_hash if user_class is not None else None
+        user_class = None if self._makes else extras_of(app).user_class
+        self._default_hash = user_class.default_hash if user_class is not None else None
         self.is_newest_check: Callable[[int], bool] = lambda index: False
         self.seconds = 0.0
         self._proved: StateHash | None = None

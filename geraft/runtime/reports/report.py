@@ -19,7 +19,7 @@ from geraft.core.progress import ReplicationState
 from geraft.core.raft import Raft
 from geraft.files import DiskSpace
 from geraft.names import printable
-from geraft.replicated.app_files import databases_in
+from geraft.replicated.user_class import UserClassApp
 from geraft.runtime.reports.measurements import Measurements, failed_calls
 from geraft.runtime.reports.status import (
     ClusterInfo,
@@ -194,11 +194,12 @@ class StatusReporter:
         not_ready_reason = parts.readiness.not_ready_reason
         if not_ready_reason and raft.leader_id and not (apply_error or fetch or raft.is_removed):
             explanation += f"; is not ready: {not_ready_reason}"  # the explanation already has the other reasons
-        databases, space = databases_in(parts.app), parts.disk.space
+        databases = parts.extras.database_statuses()
+        space = parts.disk.space
         state_bytes = max(sum(one.size_bytes for one in databases), newest.size_bytes if newest is not None else 0)
         if disk_warning := explain_disk(space, state_bytes):
             explanation += f"; {disk_warning}"
-        if parts.user_class is not None and (variables_warning := parts.user_class._geraft_describe_variables()):
+        if parts.user_class is not None and (variables_warning := parts.user_class.describe_variables()):
             explanation += f"; {variables_warning}"
         backup = parts.applier.cluster_state.feeds.of_backup
         # The core learns of applied entries only after their callers. This index is read before the other indexes, so
@@ -235,7 +236,7 @@ class StatusReporter:
             hub_stalled_seconds=parts.stalls.seconds,
             feeds=feed_statuses(parts),
             databases=tuple(map(leases.describe, databases)) if (leases := parts.calls.leases) else (),
-            app=_name_of(parts.app),
+            app=_name_of(parts.app, parts.user_class),
             log_size_bytes=int((raft.log.last_entry.index - raft.log.base.index) * parts.feed_retention.entry_bytes),
             release=__version__,
             wire_version=WIRE_VERSION,
@@ -278,11 +279,12 @@ class StatusReporter:
         )
 
 
-def _name_of(app: RaftApp) -> str:
+def _name_of(app: RaftApp, user_class: UserClassApp | None) -> str:
     """Return the name of the app as its author knows it: the name of its class or of the replicated object."""
-    inner = getattr(app, "app", app)  # of a SimpleRaftApp
-    name = getattr(getattr(inner, "kind", None), "_geraft_name", "")  # of a replicated object
-    return f"object {name}" if name else type(inner).__name__
+    if user_class is not None:
+        return f"object {user_class.object_name}"
+    adapted = getattr(app, "app", app)  # a SimpleRaftApp
+    return type(adapted).__name__
 
 
 def peer_statuses(

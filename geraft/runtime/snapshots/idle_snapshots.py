@@ -54,8 +54,8 @@ class IdleSnapshots:
 
     def look_soon(self) -> None:
         """Schedule the next look. Call this after entries were applied."""
-        if self._command_index != self._app._geraft_command_index:
-            self._command_index, self._commanded_at = self._app._geraft_command_index, monotonic()
+        if self._command_index != self._app.command_index:
+            self._command_index, self._commanded_at = self._app.command_index, monotonic()
         if not self._is_look_pending:
             self._is_look_pending = True
             with suppress(NodeStopped):
@@ -66,7 +66,7 @@ class IdleSnapshots:
         manager = self._parts.snapshot_manager
         manager.run_in_background(self._sync)
         newest = manager.newest
-        size_bytes = max(self._app._geraft_state_bytes, newest.size_bytes if newest is not None else 0)
+        size_bytes = max(self._app.state_bytes, newest.size_bytes if newest is not None else 0)
         if (
             self._command_index <= max(manager.catalogue.newest_index, self._covered_index)
             or size_bytes > STATE_BYTES_MAX
@@ -81,9 +81,7 @@ class IdleSnapshots:
         """Start a snapshot, unless it would lose something that a replay keeps."""
         parts = self._parts
         try:
-            if self._app._geraft_wants_snapshot(
-                parts.snapshot_manager.catalogue.newest_index, parts.applier.feed_indexes
-            ):
+            if self._app.wants_snapshot(parts.snapshot_manager.catalogue.newest_index, parts.applier.feed_indexes):
                 self._covered_index = self._command_index
                 parts.snapshot_manager.make()
         except Exception as error:

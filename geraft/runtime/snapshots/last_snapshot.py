@@ -31,7 +31,7 @@ def make_last_snapshot(parts: NodeComponents) -> None:
     if parts.user_class is None or index <= newest_index or not parts.snapshot_manager.ended:
         return
     try:
-        if not parts.is_store_open or not parts.user_class._geraft_wants_snapshot(newest_index, applier.feed_indexes):
+        if not parts.is_store_open or not parts.user_class.wants_snapshot(newest_index, applier.feed_indexes):
             return
         store = parts.app.copy_snapshot(index)
         if store is None or not parts.is_store_open:  # after the time limit another process may have the directory
@@ -61,7 +61,7 @@ def make_snapshot_before_kill(parts: NodeComponents, deadline: float) -> None:
     def decide() -> None:
         newest_index = parts.snapshot_manager.catalogue.newest_index
         try:
-            finish([is_wanted], [user_class._geraft_wants_snapshot(newest_index, parts.applier.feed_indexes)])
+            finish([is_wanted], [user_class.wants_snapshot(newest_index, parts.applier.feed_indexes)])
         except Exception as error:
             fail([is_wanted], error)
 

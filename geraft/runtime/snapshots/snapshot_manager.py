@@ -18,6 +18,7 @@ from geraft.common.logs import Logger
 from geraft.core.events import ReplaceDivergedState, SnapshotCreated, SnapshotDamaged
 from geraft.core.snapshots import Snapshot
 from geraft.errors import SnapshotFailed, StorageError, StorageFailed
+from geraft.replicated.app_extras import extras_of
 from geraft.replicated.cluster_state import ClusterState, commands_for_app
 from geraft.runtime.applying.applier import AppliedStateRequest, Applier, SnapshotMaker
 from geraft.runtime.log_io import ForgetSnapshot, LogWriter, read_log
@@ -153,6 +154,7 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
     ) -> None:
         super().__init__("geraft snapshots", on_crash, pool)
         self._app = app
+        self._prepare_snapshot = extras_of(app).prepare_snapshot
         self._storage = storage
         self._applier = applier
         self._log_writer = log_writer
@@ -377,8 +379,7 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
                 self._postponed.append(take_state)
         if is_storing:
             return True
-        prepare: Callable[[], bool] | None = getattr(self._app, "_geraft_prepare_snapshot", None)
-        if prepare is None or prepare():
+        if self._prepare_snapshot():
             return False
         self.queue.put(partial(self._ask_again, take_state))
         return True

@@ -22,8 +22,7 @@ from geraft.core.entries import NO_TIME
 from geraft.core.founding import Wait
 from geraft.core.raft import Raft
 from geraft.core.snapshots import Snapshot
-from geraft.replicated.app_files import AppWithFiles, databases_in
-from geraft.replicated.user_class import user_class_app
+from geraft.replicated.app_extras import extras_of
 from geraft.runtime.applying.applier import Applier
 from geraft.runtime.applying.applier_events import NodeApplierEvents, cluster_view
 from geraft.runtime.applying.watchdog import StallHistory, Watchdog
@@ -103,7 +102,8 @@ class NodeComponents:
         label: str = "",
     ) -> None:
         self.app = app
-        self.user_class = user_class_app(app)
+        self.extras = extras_of(app)
+        self.user_class = self.extras.user_class
         self.storage = storage
         self.label = label
         self.is_undecided = False
@@ -122,7 +122,7 @@ class NodeComponents:
         self.events = events = self.events_kind()
         self.log_writer = LogWriter(storage, events.persisted, events.put, on_crash, storage_pool)
         self.log_writer.traced = self._spans("log_write")
-        self.disk = DiskReserve(app, storage.path, settings.disk_reserve_bytes, label)
+        self.disk = DiskReserve(self.extras, storage.path, settings.disk_reserve_bytes, label)
         self.log_writer.on_written = self.disk.written
         self.log_reader = LogReader(storage, events.put, on_crash, storage_pool)
         self.applier = applier = self.applier_kind(
@@ -152,7 +152,7 @@ class NodeComponents:
     @property
     def has_user_code(self) -> bool:
         """Whether the app runs commands of a user's class. If so, the node makes a snapshot when it stops."""
-        return self.user_class is not None and self.user_class._geraft_has_user_code
+        return self.user_class is not None and self.user_class.has_user_code
 
     # The store and the app, each called on its own thread
 
@@ -177,8 +177,8 @@ class NodeComponents:
 
         Returns the newest snapshot that is not newer than the restored state.
         """
-        if isinstance(self.app, AppWithFiles):
-            self.app._geraft_open_files(partial(self._read_command, state))
+        if self.extras.databases is not None:
+            self.extras.databases._geraft_open_files(partial(self._read_command, state))
         if self.applier.resume_from_app_disk(state):
             snapshot = self.snapshot_manager.keep(state)
         else:
@@ -268,7 +268,11 @@ class NodeComponents:
             driver, dispatcher, watchdog, readiness, applier, log_writer, snapshots, self.stalls, self.disk, label
         )
 
-        make_leases = getattr(self.app, "_geraft_write_leases", None)
+        make_leases = None
+        if self.extras.databases is not None:
+            make_leases = partial(
+                self.extras.databases._geraft_write_leases, lambda id: id in applier.cluster_state.sessions
+            )
         self.calls = calls = CallHandler(
             driver,
             callers,
@@ -285,7 +289,7 @@ class NodeComponents:
             cluster_level=lambda: applier.cluster_state.feature_level,
             applied_birth=lambda: applier.cluster_state.birth_in(self.identity.cluster_id),
             level_allowed=settings.level_allowed,
-            make_leases=make_leases and partial(make_leases, lambda id: id in applier.cluster_state.sessions),
+            make_leases=make_leases,
             label=label,
         )
         self.monitor.free_space = self._free_space
@@ -367,7 +371,8 @@ class NodeComponents:
         disk, manager = self.disk, self.snapshot_manager
         if not disk.should_free_space(self.clock()) or not manager.is_automatic:
             return
-        newest, page_bytes = manager.newest, sum(database.size_bytes for database in databases_in(self.app))
+        newest = manager.newest
+        page_bytes = sum(database.size_bytes for database in self.extras.database_statuses())
         if (
             disk.has_removed
             and newest is not None

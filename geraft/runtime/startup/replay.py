@@ -50,7 +50,7 @@ def replay_recorded_entries(life: Lifecycle, start: StartDeadline) -> list[Calla
         return idle
 
     def end() -> None:
-        if user_class._geraft_end_replay(parts.snapshot_manager.catalogue.newest_index, applier.feed_indexes):
+        if user_class.end_replay(parts.snapshot_manager.catalogue.newest_index, applier.feed_indexes):
             hub.post(withhold_entries)
             parts.snapshot_manager.make()
         finish([replayed], [None])
@@ -81,5 +81,5 @@ def _pass_outcomes_to_app(parts: NodeComponents, record: OutcomeRecord) -> int:
             batches.append(batch)
             last_index = max(last_index, entry.index)
     is_alone = raft.configuration.members.keys() == {raft.id}
-    parts.user_class._geraft_expect(batches, last_index, store_id, is_alone=is_alone)
+    parts.user_class.expect(batches, last_index, store_id, is_alone=is_alone)
     return last_index

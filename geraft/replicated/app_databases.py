@@ -1,14 +1,18 @@
-"""AppWithFiles: the interface of an app that keeps a part of its state in files across restarts."""
+"""AppDatabases: the interface of an app that has databases, whose files it keeps across restarts."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any, Protocol, runtime_checkable
+from collections.abc import Callable, Sequence
+from typing import Any, Protocol
 
 
-@runtime_checkable
-class AppWithFiles(Protocol):
-    """Implemented by pages.app.DatabasesApp. The node calls the methods on the applier's thread."""
+class AppDatabases(Protocol):
+    """Implemented by pages.app.DatabasesApp. The node calls the methods on the applier's thread, unless they say
+    otherwise."""
+
+    @property
+    def databases_directory(self) -> str:
+        """The directory of the page stores. Any thread."""
 
     def _geraft_open_files(self, read_entry: Callable[[int], bytes]) -> None:
         """Open the app's files. Called before the first install_snapshot(), which may reuse files that belong to
@@ -26,7 +30,8 @@ class AppWithFiles(Protocol):
     def _geraft_close_files(self) -> None:
         """Close the files. Called when the node stops."""
 
+    def _geraft_databases(self) -> Sequence[Any]:
+        """Return the DatabaseStatus of each database. Any thread."""
 
-def databases_in(app: object) -> tuple[Any, ...]:
-    """Return the DatabaseStatus of each database of a RaftApp; empty if the app supports no databases. Any thread."""
-    return tuple(getattr(app, "_geraft_databases", tuple)())
+    def _geraft_write_leases(self, *node: Any) -> Any:
+        """Return the LeaseHandler of a node. Called once, when the node is created."""
