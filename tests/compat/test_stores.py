@@ -19,9 +19,12 @@ import pytest
 from geraft.pages.file import find_stores
 from geraft.pages.state import Head
 from geraft.pages.store import NewPageStore
+from geraft.testing.fork_server import run_script
 
 STORES = Path(__file__).parent / "stores"
 RELEASES = sorted(path.name.removesuffix(".tar.xz") for path in STORES.glob("*.tar.xz"))
+COMMITS = list(tomllib.loads((STORES.parent / "releases.toml").read_text()).values())
+"""The commits of the releases, from the oldest to the newest."""
 READ = """
 import json, sys
 from pathlib import Path
@@ -51,20 +54,13 @@ def unpack(release: str, directory: Path) -> dict[str, Any]:
 
 def read(part: str, directory: Path, programs: Path = STORES) -> dict[str, Any]:
     """Return what the present code finds in a part. programs: the directory of stored_data.py and its classes."""
-    done = subprocess.run(
-        [sys.executable, "-c", READ, part, str(directory / part)],
-        cwd=programs,
-        capture_output=True,
-        text=True,
-        timeout=240,
-        check=False,
-    )
+    done = run_script(READ, [part, str(directory / part)], python_path=[programs], timeout_seconds=240)
     assert done.returncode == 0, done.stderr
     return json.loads(done.stdout.splitlines()[-1])
 
 
 def test_all_releases_that_programs_rely_on_have_stores() -> None:
-    assert set(tomllib.loads((STORES.parent / "releases.toml").read_text()).values()) <= set(RELEASES)
+    assert set(COMMITS) <= set(RELEASES)
     assert {("f8d2845", "databases"), ("f8d2845", "models")} <= set(parts())
     assert {part for release, part in parts() if release == "2957283"} == {
         *(part for release, part in parts() if release == "f8d2845"),
@@ -72,13 +68,13 @@ def test_all_releases_that_programs_rely_on_have_stores() -> None:
     }
 
 
-REPEATED = {("72b142d", "cluster"), ("f8d2845", "cluster"), ("f8d2845", "groups"), ("f8d2845", "models")}
-"""Parts that are not essential, because other parts have the same formats."""
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("release", "part"), [pytest.param(*one, marks=() if one in REPEATED else pytest.mark.essential) for one in parts()]
+    ("release", "part"),
+    [
+        pytest.param(release, part, marks=pytest.mark.essential if release == COMMITS[-1] else ())
+        for release, part in parts()
+    ],
 )
 def test_data_of_an_earlier_release_is_complete(release: str, part: str, tmp_path: Path) -> None:
     if part == "cluster":
