@@ -84,6 +84,38 @@ class Replica:
         return list(read_results(self.app.process_read(pack_statements([Statement(sql)])))[0].rows)
 
 
+class ReplicaPair:
+    """Two replicas that apply the same log."""
+
+    def __init__(self, directory: Path, level: int = 1) -> None:
+        self.log: list[bytes] = []
+        self.one = Replica(directory / "n1", self.log, level=level)
+        self.other = Replica(directory / "n2", self.log, level=level)
+        self.both = (self.one, self.other)
+
+    def apply(self, request: bytes) -> bytes:
+        """Apply and commit the request on both replicas, and return their common answer, as a node does."""
+        self.log.append(request)
+        first, second = (replica.apply() for replica in self.both)
+        assert str(outcome_of(first)) == str(outcome_of(second))
+        for replica in self.both:
+            replica.commit()
+        return first
+
+    def write(self, *statements: str) -> Any:
+        """Apply the statements on both replicas, and return their common results or error text."""
+        return outcome_of(self.apply(pack_statements(map(Statement, statements))))
+
+    def rows(self, sql: str) -> list[Any]:
+        first, second = (replica.ask(sql) for replica in self.both)
+        assert first == second
+        return first
+
+    def close(self) -> None:
+        for replica in self.both:
+            replica.app.close()
+
+
 def outcome_of(answer: bytes) -> list[Result] | str:
     """Decode an answer into results, or into the text of its error."""
     try:

@@ -12,7 +12,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from costly_nodes import IDS, NUMBERS, Nodes
+from costly_nodes import IDS, NUMBERS, rows_of, start_nodes, verdicts_in
+from opened_nodes import OpenedNodes
 from sql_replicas import Replica, outcome_of
 
 from geraft.errors import GeraftError, Refused
@@ -27,45 +28,45 @@ COSTLY = NUMBERS.format(100_000) + "INSERT INTO t SELECT count(*) FROM r"
 
 
 @pytest.fixture
-def nodes(tmp_path: Path) -> Iterator[Nodes]:
-    with contextlib.closing(Nodes(tmp_path)) as nodes:
+def nodes(tmp_path: Path) -> Iterator[OpenedNodes]:
+    with contextlib.closing(start_nodes(tmp_path)) as nodes:
         yield nodes
 
 
 @pytest.mark.slow
-def test_endless_call_is_refused_on_all_nodes(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_endless_call_is_refused_on_all_nodes(nodes: OpenedNodes, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(writer, "ATTEMPT_SECONDS", 0.5)
     with pytest.raises(Refused, match="do it in parts"):
-        nodes.open["n2"].execute(ENDLESS)
+        nodes["n2"].execute(ENDLESS)
     monkeypatch.setattr(writer, "ATTEMPT_SECONDS", 1000.0)  # from here on only the verdict can end the call
     for id in IDS:
-        nodes.open[id].execute("insert into t values (?)", [id])
-    assert nodes.rows() == [["n1", "n2", "n3"]] * 3
+        nodes[id].execute("insert into t values (?)", [id])
+    assert rows_of(nodes) == [["n1", "n2", "n3"]] * 3
     nodes.stop(*IDS)
-    assert [one.accepted for one in nodes.verdicts("n3")].count(False) == 1
+    assert [one.accepted for one in verdicts_in(nodes.directory / "n3")].count(False) == 1
     for id in IDS:
         (nodes.directory / id / "data.db").unlink()  # the nodes execute the whole log again
     nodes.start(*IDS)
-    nodes.open["n1"].execute("insert into t values (4)")
-    assert nodes.rows() == [["n1", "n2", "n3", 4]] * 3
+    nodes["n1"].execute("insert into t values (4)")
+    assert rows_of(nodes) == [["n1", "n2", "n3", 4]] * 3
 
 
 @pytest.mark.slow
-def test_costly_call_has_its_effect_on_all_nodes(nodes: Nodes) -> None:
+def test_costly_call_has_its_effect_on_all_nodes(nodes: OpenedNodes) -> None:
     for id in IDS:
-        assert nodes.open[id].execute(COSTLY + " RETURNING a").fetchone() == (100_000,)
+        assert nodes[id].execute(COSTLY + " RETURNING a").fetchone() == (100_000,)
     for id in IDS:
         with pytest.raises(sqlite3.OperationalError, match="integer overflow"):
-            nodes.open[id].execute(NUMBERS.format(100_000) + "INSERT INTO t SELECT sum(i << 46) FROM r")
-    assert nodes.rows() == [[100_000] * 3] * 3
+            nodes[id].execute(NUMBERS.format(100_000) + "INSERT INTO t SELECT sum(i << 46) FROM r")
+    assert rows_of(nodes) == [[100_000] * 3] * 3
     nodes.stop(*IDS)
-    assert [one.accepted for one in nodes.verdicts("n1")][-6:] == [True] * 6
+    assert [one.accepted for one in verdicts_in(nodes.directory / "n1")][-6:] == [True] * 6
 
 
 @pytest.mark.slow
-def test_next_leader_decides_if_the_first_one_stops(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_next_leader_decides_if_the_first_one_stops(nodes: OpenedNodes, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(writer, "ATTEMPT_SECONDS", 1.5)
-    first = nodes.leader_id
+    first = nodes.leader()
     other = next(id for id in IDS if id != first)
     attempts: list[str] = []
     attempt = writer.StatementWriter.attempt
@@ -79,7 +80,7 @@ def test_next_leader_decides_if_the_first_one_stops(nodes: Nodes, monkeypatch: p
 
     def call() -> None:
         try:
-            nodes.open[other].with_options(exactly_once=False).execute(ENDLESS)
+            nodes[other].with_options(exactly_once=False).execute(ENDLESS)
         except GeraftError as error:
             outcomes.append(error)
 
@@ -87,13 +88,13 @@ def test_next_leader_decides_if_the_first_one_stops(nodes: Nodes, monkeypatch: p
     caller.start()
     wait_until("the attempt of the first leader", lambda: attempts)
     nodes.stop(first)
-    nodes.open[other].execute("insert into t values (1)")
+    nodes[other].execute("insert into t values (1)")
     caller.join(60)
     assert len(outcomes) == 1
     assert len(set(attempts)) == 2
     nodes.start(first)
-    nodes.open[first].execute("insert into t values (2)")
-    assert nodes.rows() == [[1, 2]] * 3
+    nodes[first].execute("insert into t values (2)")
+    assert rows_of(nodes) == [[1, 2]] * 3
 
 
 LITTLE_MEMORY = """
@@ -102,16 +103,16 @@ from pathlib import Path
 from geraft.errors import Refused
 from geraft.sql import limits
 limits.memory_bytes = lambda: 400_000_000
-from costly_nodes import NUMBERS, Nodes
+from costly_nodes import NUMBERS, rows_of, start_nodes
 
-nodes = Nodes(Path(sys.argv[1]))
+nodes = start_nodes(Path(sys.argv[1]))
 try:
     rows = "SELECT zeroblob(10000000) || i AS a FROM r ORDER BY a"
-    nodes.open["n1"].execute(NUMBERS.format(200) + f"INSERT INTO t SELECT count(a) FROM ({rows})")
+    nodes["n1"].execute(NUMBERS.format(200) + f"INSERT INTO t SELECT count(a) FROM ({rows})")
 except Refused as error:
     print(error)
-nodes.open["n2"].execute("insert into t values (1)")
-print(nodes.rows())
+nodes["n2"].execute("insert into t values (1)")
+print(rows_of(nodes))
 nodes.close()
 """
 

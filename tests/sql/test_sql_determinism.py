@@ -8,10 +8,9 @@ import resource
 import sqlite3
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
-from sql_replicas import WALL_ZERO, Replica, outcome_of
+from sql_replicas import WALL_ZERO, Replica, ReplicaPair, outcome_of
 
 from geraft import ReplicatedObject
 from geraft.errors import ArgumentRefused, Refused, StorageCorrupt, StorageFailed
@@ -33,40 +32,17 @@ from geraft.testing.determinism import assert_deterministic
 from geraft.testing.memory import MemoryCluster
 
 
-class Nodes:
-    """Two replicas that apply the same log."""
-
-    def __init__(self, directory: Path, level: int = 1) -> None:
-        self.log: list[bytes] = []
-        self.both = [Replica(directory / name, self.log, level=level) for name in ("n1", "n2")]
-
-    def write(self, *statements: str) -> Any:
-        """Apply the statements on both replicas, and return their common results or error text."""
-        self.log.append(pack_statements(map(Statement, statements)))
-        first, second = (outcome_of(node.apply()) for node in self.both)
-        assert str(first) == str(second)
-        for node in self.both:
-            node.commit()
-        return first
-
-    def rows(self, sql: str) -> list[Any]:
-        first, second = (node.ask(sql) for node in self.both)
-        assert first == second
-        return first
-
-
 @pytest.fixture(params=[1, 2, 3], ids=["level1", "level2", "level3"])
-def nodes(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Nodes]:
-    nodes = Nodes(tmp_path, request.param)
+def nodes(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[ReplicaPair]:
+    nodes = ReplicaPair(tmp_path, request.param)
     yield nodes
-    for node in nodes.both:
-        node.app.close()
+    nodes.close()
 
 
 NOW = "2027-01-15 08:00:0"  # WALL_ZERO, and a second for each entry
 
 
-def test_time_and_random_numbers_come_from_the_log(nodes: Nodes) -> None:
+def test_time_and_random_numbers_come_from_the_log(nodes: ReplicaPair) -> None:
     nodes.write(
         "CREATE TABLE t (id INTEGER PRIMARY KEY, at TEXT DEFAULT CURRENT_TIMESTAMP, day DEFAULT (date('now')),"
         " chance INT DEFAULT (random()))",
@@ -99,7 +75,7 @@ VALUES = [
 ]
 
 
-def test_time_functions_return_the_results_of_sqlite(nodes: Nodes) -> None:
+def test_time_functions_return_the_results_of_sqlite(nodes: ReplicaPair) -> None:
     (result,) = nodes.write(f"SELECT {', '.join(expression for expression, _ in VALUES)}")
     assert list(result.rows[0]) == [value for _, value in VALUES]
 
@@ -130,7 +106,7 @@ REFUSED = [
 ]
 
 
-def test_statements_that_can_not_be_replicated_are_refused(nodes: Nodes) -> None:
+def test_statements_that_can_not_be_replicated_are_refused(nodes: ReplicaPair) -> None:
     nodes.write("CREATE TABLE t (a)", "INSERT INTO t VALUES (1)")
     for statement, name in REFUSED:
         refused = nodes.write("INSERT INTO t VALUES (2)", statement)
@@ -150,13 +126,13 @@ ALLOWED = [
 ]
 
 
-def test_replicable_statements_are_allowed(nodes: Nodes) -> None:
+def test_replicable_statements_are_allowed(nodes: ReplicaPair) -> None:
     nodes.write("CREATE TABLE t (a)")
     for statement in ALLOWED:
         assert not isinstance(outcome := nodes.write(statement), str), (statement, outcome)
 
 
-def test_queries_may_read_the_state_of_a_node(nodes: Nodes) -> None:
+def test_queries_may_read_the_state_of_a_node(nodes: ReplicaPair) -> None:
     nodes.write("CREATE TABLE t (a)")
     for name, answer in (("integrity_check", "ok"), ("foreign_keys", 1), ("encoding", "UTF-8")):
         assert list(map(list, nodes.rows(f"PRAGMA {name}"))) == [[answer]]
@@ -170,7 +146,7 @@ def test_queries_may_read_the_state_of_a_node(nodes: Nodes) -> None:
             nodes.rows(statement)
 
 
-def test_full_text_search_and_reused_ids(nodes: Nodes) -> None:
+def test_full_text_search_and_reused_ids(nodes: ReplicaPair) -> None:
     nodes.write("CREATE VIRTUAL TABLE search USING fts5 (body)", "CREATE TABLE t (id INTEGER PRIMARY KEY)")
     nodes.write("INSERT INTO search VALUES ('a dog'), ('a cat')", "INSERT INTO t VALUES (1), (2)")
     assert list(map(list, nodes.rows("SELECT body FROM search WHERE search MATCH 'dog'"))) == [["a dog"]]
@@ -178,13 +154,13 @@ def test_full_text_search_and_reused_ids(nodes: Nodes) -> None:
     assert nodes.write("INSERT INTO t DEFAULT VALUES")[0].lastrowid == 2
 
 
-def test_exhausted_ids_are_a_result_and_a_full_disk_is_retried(nodes: Nodes) -> None:
+def test_exhausted_ids_are_a_result_and_a_full_disk_is_retried(nodes: ReplicaPair) -> None:
     """SQLite raises the same error for both."""
     nodes.write("CREATE TABLE t (id INTEGER PRIMARY KEY AUTOINCREMENT, a)")
     all_drawn = "INSERT INTO sqlite_sequence VALUES ('t', 9223372036854775807)"
     answer = nodes.write(all_drawn, "INSERT INTO t VALUES (NULL, 2)")
     assert answer.startswith("OperationalError: database or disk is full")
-    node = nodes.both[0]
+    node = nodes.one
     nodes.log += [pack_statements([Statement(f"INSERT INTO t (a) VALUES ({number})")]) for number in range(3)]
     node.apply()
     node.apply()
@@ -198,7 +174,7 @@ def test_exhausted_ids_are_a_result_and_a_full_disk_is_retried(nodes: Nodes) -> 
         resource.setrlimit(resource.RLIMIT_FSIZE, limits)
     node.apply()
     node.commit()
-    nodes.both[1].catch_up()
+    nodes.other.catch_up()
     assert list(map(list, nodes.rows("SELECT * FROM t"))) == [[1, 0], [2, 1], [3, 2]]
 
 
@@ -258,7 +234,7 @@ def test_other_sqlite_version_is_logged(tmp_path: Path, caplog: pytest.LogCaptur
     assert len([one for one in caplog.messages if "another node has SQLite 3.99" in one]) == len(caplog.messages) == 1
 
 
-def test_undecodable_text_leaves_no_locked_table(nodes: Nodes) -> None:
+def test_undecodable_text_leaves_no_locked_table(nodes: ReplicaPair) -> None:
     """The traceback of the error references the statement, which must not stay open."""
     nodes.write("CREATE TABLE t (a)", "INSERT INTO t VALUES (CAST(x'ff' AS TEXT)), (1)")
     gc.disable()
@@ -271,7 +247,7 @@ def test_undecodable_text_leaves_no_locked_table(nodes: Nodes) -> None:
 
 
 @pytest.mark.slow
-def test_answers_are_limited_in_rows_and_time(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_answers_are_limited_in_rows_and_time(nodes: ReplicaPair, monkeypatch: pytest.MonkeyPatch) -> None:
     nodes.write("CREATE TABLE t (a)")
     numbers = "WITH RECURSIVE r(i) AS (VALUES (1) UNION ALL SELECT i + 1 FROM r LIMIT 100001)"
     answer = nodes.write(f"{numbers} INSERT INTO t SELECT i FROM r RETURNING a")
@@ -291,7 +267,7 @@ def test_endless_statement_is_refused_at_the_same_step_on_all_nodes(
     """
     monkeypatch.setattr("geraft.sql.writer.STEPS_PER_CHECK", 1000)
     monkeypatch.setattr("geraft.sql.writer.CHECKS_MAX", 3)
-    nodes = Nodes(tmp_path)
+    nodes = ReplicaPair(tmp_path)
     count_to = "INSERT INTO t WITH RECURSIVE r(i) AS (VALUES (1) UNION ALL SELECT i + 1 FROM r LIMIT ?) SELECT i FROM r"
     nodes.write("CREATE TABLE t (a)")
     outcomes = set()
@@ -299,7 +275,7 @@ def test_endless_statement_is_refused_at_the_same_step_on_all_nodes(
         nodes.log.append(pack_statements([Statement("INSERT INTO t VALUES ('before')")]))
         nodes.log.append(pack_statements([Statement(count_to, [number])]))
         if number % 3 == 0:
-            nodes.both[1].restart(commit=True)
+            nodes.other.restart(commit=True)
         for _ in range(2):
             first, second = (str(outcome_of(node.apply())) for node in nodes.both)
             assert first == second, number
@@ -311,8 +287,7 @@ def test_endless_statement_is_refused_at_the_same_step_on_all_nodes(
     assert before == 80, "earlier entries of the same transaction are kept"
     endless = "INSERT INTO t WITH RECURSIVE r(i) AS (VALUES (1) UNION ALL SELECT i + 1 FROM r) SELECT i FROM r"
     assert "steps" in nodes.write(endless)
-    for node in nodes.both:
-        node.app.close()
+    nodes.close()
 
 
 def test_removed_damaged_file_is_created_again(tmp_path: Path) -> None:
@@ -392,7 +367,7 @@ def test_script_is_split_into_statements() -> None:
         split_script("insert into t values ('a")
 
 
-def test_dump_with_forward_references_is_imported(nodes: Nodes) -> None:
+def test_dump_with_forward_references_is_imported(nodes: ReplicaPair) -> None:
     """A dump lists the tables by name, for a database that does not check foreign keys meanwhile."""
     with contextlib.closing(sqlite3.connect(":memory:")) as plain:
         plain.executescript(
@@ -442,9 +417,9 @@ def test_names_like_those_of_virtual_tables_are_imported() -> None:
     assert split_script(f"BEGIN;{''.join(reported)}COMMIT;") == reported
 
 
-def test_dump_of_another_cluster_loses_the_internal_table(nodes: Nodes) -> None:
+def test_dump_of_another_cluster_loses_the_internal_table(nodes: ReplicaPair) -> None:
     nodes.write("CREATE TABLE t (a)", "INSERT INTO t VALUES ('x')")
-    with contextlib.closing(sqlite3.connect(nodes.both[0].app.path)) as file:
+    with contextlib.closing(sqlite3.connect(nodes.one.app.path)) as file:
         dump = "\n".join(file.iterdump())
     assert "_geraft" in dump
     assert split_script(dump) == ["CREATE TABLE t (a);", "INSERT INTO \"t\" VALUES('x');"]

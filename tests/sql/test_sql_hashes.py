@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from sql_replicas import Replica
+from sql_replicas import Replica, ReplicaPair
 
 from geraft.sql.statements import Statement, pack_statements
 
@@ -26,63 +26,59 @@ WRITES = [
 ]
 
 
-class Nodes:
-    def __init__(self, directory: Path) -> None:
-        self.log = [pack_statements(map(Statement, SCHEMA))]
-        self.log += [pack_statements([Statement(WRITES[n % len(WRITES)], [n])]) for n in range(120)]
-        self.one, self.other = (Replica(directory / name, self.log) for name in ("n1", "n2"))
-
-    def hashes(self, node: Replica, *, full: bool = False, entries: int = 10) -> bytes | None:
-        """Apply the next entries and return the state hash."""
-        for _ in range(entries):
-            node.apply()
-        if full:
-            node.commit()
-        made = node.app.state_hash(node.applied, full)
-        return made() if callable(made) else made
-
-
 @pytest.fixture
-def nodes(tmp_path: Path) -> Iterator[Nodes]:
-    nodes = Nodes(tmp_path)
+def nodes(tmp_path: Path) -> Iterator[ReplicaPair]:
+    """Two replicas that have not applied their log yet."""
+    nodes = ReplicaPair(tmp_path)
+    nodes.log.append(pack_statements(map(Statement, SCHEMA)))
+    nodes.log.extend(pack_statements([Statement(WRITES[n % len(WRITES)], [n])]) for n in range(120))
     yield nodes
-    nodes.one.app.close()
-    nodes.other.app.close()
+    nodes.close()
 
 
-def test_equal_databases_have_equal_hashes(nodes: Nodes) -> None:
-    assert nodes.hashes(nodes.one) is nodes.hashes(nodes.other) is None, "there was no check before"
+def next_hash(node: Replica, *, full: bool = False, entries: int = 10) -> bytes | None:
+    """Apply the next entries and return the state hash."""
+    for _ in range(entries):
+        node.apply()
+    if full:
+        node.commit()
+    made = node.app.state_hash(node.applied, full)
+    return made() if callable(made) else made
+
+
+def test_equal_databases_have_equal_hashes(nodes: ReplicaPair) -> None:
+    assert next_hash(nodes.one) is next_hash(nodes.other) is None, "there was no check before"
     seen = set()
     for _ in range(6):
-        one, other = nodes.hashes(nodes.one), nodes.hashes(nodes.other)
+        one, other = next_hash(nodes.one), next_hash(nodes.other)
         assert one == other is not None
         seen.add(one)
     assert len(seen) == 6
     nodes.other.restart(commit=True)
-    assert nodes.hashes(nodes.one) is not None
-    assert nodes.hashes(nodes.other) is None
-    assert nodes.hashes(nodes.one, full=True) == nodes.hashes(nodes.other, full=True) is not None
+    assert next_hash(nodes.one) is not None
+    assert next_hash(nodes.other) is None
+    assert next_hash(nodes.one, full=True) == next_hash(nodes.other, full=True) is not None
     nodes.one.send_snapshot_to(nodes.other)
-    assert nodes.hashes(nodes.one, full=True) == nodes.hashes(nodes.other, full=True)
+    assert next_hash(nodes.one, full=True) == next_hash(nodes.other, full=True)
 
 
-def test_hash_includes_entries_that_are_executed_again(nodes: Nodes) -> None:
+def test_hash_includes_entries_that_are_executed_again(nodes: ReplicaPair) -> None:
     """SQLite has rolled back the whole transaction on one node, with the entries since its last commit."""
     nodes.log.insert(19, pack_statements([Statement("INSERT OR ROLLBACK INTO t (id) VALUES (0), (0)")]))
-    nodes.hashes(nodes.one), nodes.hashes(nodes.other)
+    next_hash(nodes.one), next_hash(nodes.other)
     for _ in range(9):
         nodes.other.apply()
     nodes.other.commit()
-    assert nodes.hashes(nodes.one) == nodes.hashes(nodes.other, entries=1) is not None
+    assert next_hash(nodes.one) == next_hash(nodes.other, entries=1) is not None
 
 
-def test_hash_finds_a_change_on_one_node(nodes: Nodes) -> None:
-    nodes.hashes(nodes.one), nodes.hashes(nodes.other)
+def test_hash_finds_a_change_on_one_node(nodes: ReplicaPair) -> None:
+    next_hash(nodes.one), next_hash(nodes.other)
     writer = nodes.other.app._writer.connection
     writer.execute("UPDATE t SET name = 'another' WHERE id = (SELECT max(id) FROM t)")
-    found = [nodes.hashes(nodes.one, entries=3) != nodes.hashes(nodes.other, entries=3) for _ in range(30)]
+    found = [next_hash(nodes.one, entries=3) != next_hash(nodes.other, entries=3) for _ in range(30)]
     assert any(found), "the samples cover all tables in time"
-    assert nodes.hashes(nodes.one, full=True) != nodes.hashes(nodes.other, full=True)
+    assert next_hash(nodes.one, full=True) != next_hash(nodes.other, full=True)
 
 
 def test_table_with_a_failing_generated_column_is_hashed(tmp_path: Path) -> None:

@@ -6,7 +6,7 @@ import sqlite3
 from pathlib import Path
 
 import pytest
-from sql_replicas import Replica, outcome_of
+from sql_replicas import Replica, ReplicaPair, outcome_of
 
 from geraft.errors import ArgumentRefused
 from geraft.sql import Database
@@ -46,29 +46,16 @@ def test_line_of_a_repeated_statement() -> None:
     assert line_of(script, ["insert into t values (1),(2)"], 0) == 0
 
 
-class Cluster:
-    """Applies each request to a single replica."""
-
-    def __init__(self, directory: Path) -> None:
-        self.log: list[bytes] = []
-        self.replica = Replica(directory, self.log, level=2)
-
-    def apply(self, request: bytes) -> bytes:
-        self.log.append(request)
-        return self.replica.apply()
-
-
 def test_failed_statement_is_reported_with_its_line(tmp_path: Path) -> None:
-    cluster = Cluster(tmp_path)
+    cluster = ReplicaPair(tmp_path, level=2)
     database = Database(cluster, "")  # type: ignore[arg-type]
     database.executescript("create table dogs (name unique);\ninsert into dogs values ('old')")
     for script, line in (("delete from dogs;\n\ninsert into cats values (1)", 3), ("insert into dogs valuse (1)", 1)):
         with pytest.raises(sqlite3.OperationalError) as raised:
             database.executescript(script)
         assert f"on line {line} of the script" in raised.value.__notes__[0]
-    cluster.replica.commit()
-    assert cluster.replica.ask("select name from dogs") == [("old",)]
-    cluster.replica.app.close()
+    assert cluster.rows("select name from dogs") == [("old",)]
+    cluster.close()
 
 
 MISREAD = [";commit", "/**/ ; rollback", "\ufeffcommit", "\ufeffsavepoint x", ";analyze"]

@@ -19,6 +19,7 @@ from celery import Celery, chain, chord, group, signals
 from celery.contrib.testing.worker import start_worker
 from celery.exceptions import ChordError, TimeoutError
 from geraft_jobs import mail, places, receiving
+from geraft_jobs.immediate import WatchedCluster
 from geraft_jobs.transport import place_of_client
 from kombu import Connection, Consumer, Exchange, Producer, Queue
 from kombu.asynchronous.hub import Hub
@@ -29,21 +30,15 @@ from geraft.errors import AddressInUse, CommandTooLarge, ConfigError, NoLeader, 
 from geraft.security.secret import new_secret
 from geraft.structures import Structures
 from geraft.testing.cluster import wait_until
-from geraft.testing.memory import MemoryCluster
-
-
-class OneCluster(MemoryCluster[Structures]):
-    def wait_until_applied(self, index: int, timeout_seconds: float = 0.0) -> int:
-        return self.index
 
 
 @pytest.fixture
-def cluster() -> OneCluster:
-    return OneCluster(Structures)
+def cluster() -> WatchedCluster:
+    return WatchedCluster(Structures)
 
 
 @pytest.fixture
-def connect(cluster: OneCluster) -> Iterator[Callable[..., Connection]]:
+def connect(cluster: WatchedCluster) -> Iterator[Callable[..., Connection]]:
     """Return a function that makes a new connection, as from another process."""
     made: list[Connection] = []
 
@@ -77,7 +72,7 @@ def consume(connection: Connection, count: int, queue: Queue = TASKS, **options:
     return messages
 
 
-def test_what_is_not_acknowledged_comes_again(cluster: OneCluster, connect: Callable[..., Connection]) -> None:
+def test_what_is_not_acknowledged_comes_again(cluster: WatchedCluster, connect: Callable[..., Connection]) -> None:
     first, second = connect(), connect()
     put(first, "done", "requeued", "rejected", "lost")
     done, requeued, rejected, _ = consume(first, 4)
@@ -96,7 +91,7 @@ def test_what_is_not_acknowledged_comes_again(cluster: OneCluster, connect: Call
     assert cluster.object().queue("kombu queue tasks").sizes() == (0, 0, 0, 0)
 
 
-def test_prefetch_priority_expiration_and_purge(cluster: OneCluster, connect: Callable[..., Connection]) -> None:
+def test_prefetch_priority_expiration_and_purge(cluster: WatchedCluster, connect: Callable[..., Connection]) -> None:
     connection = connect()
     put(connection, "low", priority=1)
     put(connection, "high", "higher", priority=5)
@@ -107,7 +102,7 @@ def test_prefetch_priority_expiration_and_purge(cluster: OneCluster, connect: Ca
 
 
 def test_a_message_that_is_never_acknowledged_is_a_dead_letter(
-    cluster: OneCluster, connect: Callable[..., Connection]
+    cluster: WatchedCluster, connect: Callable[..., Connection]
 ) -> None:
     put(connect(), "deadly")
     for _ in range(2):
@@ -119,7 +114,7 @@ def test_a_message_that_is_never_acknowledged_is_a_dead_letter(
 
 @pytest.mark.parametrize("kind", ["fanout", "topic"])
 def test_a_broadcast_is_one_write_and_reaches_whoever_is_there(
-    cluster: OneCluster, connect: Callable[..., Connection], kind: str
+    cluster: WatchedCluster, connect: Callable[..., Connection], kind: str
 ) -> None:
     news = Exchange("news", kind)
     readers = [connect() for _ in range(3)]
@@ -141,7 +136,7 @@ def test_a_broadcast_is_one_write_and_reaches_whoever_is_there(
 
 
 def test_the_queue_of_a_consumer_that_died_is_forgotten(
-    cluster: OneCluster, connect: Callable[..., Connection], monkeypatch: pytest.MonkeyPatch
+    cluster: WatchedCluster, connect: Callable[..., Connection], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     replies = Exchange("replies", "direct")
     Queue("of a dead one", replies, "a", auto_delete=True)(connect()).declare()
@@ -152,7 +147,9 @@ def test_the_queue_of_a_consumer_that_died_is_forgotten(
     assert [*cluster.object().names()] == ["kombu bindings"]
 
 
-def test_an_event_loop_gets_messages_as_there_is_room(cluster: OneCluster, connect: Callable[..., Connection]) -> None:
+def test_an_event_loop_gets_messages_as_there_is_room(
+    cluster: WatchedCluster, connect: Callable[..., Connection]
+) -> None:
     connection, hub, messages = connect(), Hub(), []
     put(connect(), *range(5))
     with Consumer(connection, [TASKS], on_message=messages.append, prefetch_count=2):
@@ -171,7 +168,7 @@ def test_an_event_loop_gets_messages_as_there_is_room(cluster: OneCluster, conne
 
 
 def test_a_cluster_that_can_not_be_reached_is_a_connection_error(
-    cluster: OneCluster, connect: Callable[..., Connection]
+    cluster: WatchedCluster, connect: Callable[..., Connection]
 ) -> None:
     cluster.unreachable = NoLeader("nobody leads")
     connection = connect()
@@ -219,12 +216,12 @@ def run_until(hub: Hub, what: str, condition: Callable[[], object]) -> None:
     wait_until(what, lambda: condition() or hub.run_once())
 
 
-def sizes(cluster: OneCluster) -> tuple[int, ...]:
+def sizes(cluster: WatchedCluster) -> tuple[int, ...]:
     return cluster.object().queue("kombu queue tasks").sizes()
 
 
 def test_closed_connection_returns_its_messages_in_one_write_without_an_attempt(
-    cluster: OneCluster, connect: Callable[..., Connection]
+    cluster: WatchedCluster, connect: Callable[..., Connection]
 ) -> None:
     put(connect(), *range(20))
     for _ in range(3):
@@ -248,7 +245,7 @@ def test_requeued_message_goes_to_the_end_without_an_attempt(connect: Callable[.
 
 
 def test_cancelled_consumer_returns_undelivered_messages_without_an_attempt(
-    hub: Hub, cluster: OneCluster, connect: Callable[..., Connection]
+    hub: Hub, cluster: WatchedCluster, connect: Callable[..., Connection]
 ) -> None:
     connection = connect(attempts_max=1)
     put(connect(), *range(3))
@@ -260,7 +257,7 @@ def test_cancelled_consumer_returns_undelivered_messages_without_an_attempt(
 
 @pytest.mark.parametrize("in_loop", [False, True])
 def test_malformed_messages_block_nothing_and_end_as_dead_letters(
-    hub: Hub, cluster: OneCluster, connect: Callable[..., Connection], in_loop: bool
+    hub: Hub, cluster: WatchedCluster, connect: Callable[..., Connection], in_loop: bool
 ) -> None:
     queue = cluster.object().queue("kombu queue tasks")
     queue.put_many([5, "{", "[]", "{}", '{"body": "a", "properties": {"body_encoding": "base64"}}'])
@@ -277,7 +274,7 @@ def test_malformed_messages_block_nothing_and_end_as_dead_letters(
 
 
 def test_publish_with_an_unknown_outcome_is_not_repeated(
-    cluster: OneCluster, connect: Callable[..., Connection], monkeypatch: pytest.MonkeyPatch
+    cluster: WatchedCluster, connect: Callable[..., Connection], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     apply = cluster.apply
 
@@ -295,7 +292,7 @@ def test_publish_with_an_unknown_outcome_is_not_repeated(
 
 @pytest.mark.parametrize("error", [NoLeader("no"), OutcomeUnknown("no"), AddressInUse("no"), CommandTooLarge("no")])
 def test_errors_of_the_cluster_reach_callers_as_operational_error(
-    cluster: OneCluster, connect: Callable[..., Connection], error: Exception
+    cluster: WatchedCluster, connect: Callable[..., Connection], error: Exception
 ) -> None:
     connection = connect()
     put(connection, "declares the queue")
@@ -305,7 +302,7 @@ def test_errors_of_the_cluster_reach_callers_as_operational_error(
 
 
 def test_binding_that_failed_is_written_by_the_next_attempt(
-    cluster: OneCluster, connect: Callable[..., Connection]
+    cluster: WatchedCluster, connect: Callable[..., Connection]
 ) -> None:
     queue = TASKS(connect())
     queue.exchange.declare()
@@ -320,7 +317,7 @@ def test_binding_that_failed_is_written_by_the_next_attempt(
 @pytest.mark.parametrize("error", [NoLeader("no leader"), RuntimeError("a fault")])
 def test_threads_log_errors_and_go_on(
     hub: Hub,
-    cluster: OneCluster,
+    cluster: WatchedCluster,
     connect: Callable[..., Connection],
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
@@ -347,7 +344,7 @@ def test_threads_log_errors_and_go_on(
 
 
 def test_event_loop_does_not_wait_for_events_and_replies(
-    hub: Hub, cluster: OneCluster, connect: Callable[..., Connection], monkeypatch: pytest.MonkeyPatch
+    hub: Hub, cluster: WatchedCluster, connect: Callable[..., Connection], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     is_back, read = threading.Event(), cluster.read
 
@@ -394,7 +391,7 @@ def test_queues_are_served_in_the_configured_order(
 
 
 def test_acknowledgement_shares_an_entry_with_the_next_take(
-    hub: Hub, cluster: OneCluster, connect: Callable[..., Connection]
+    hub: Hub, cluster: WatchedCluster, connect: Callable[..., Connection]
 ) -> None:
     connection, messages = connect(lease_seconds=600), []
     put(connection, *range(21))
@@ -409,7 +406,7 @@ def test_acknowledgement_shares_an_entry_with_the_next_take(
 
 
 def test_takes_are_spaced_out_only_while_the_pool_has_enough_tasks(
-    hub: Hub, cluster: OneCluster, connect: Callable[..., Connection], monkeypatch: pytest.MonkeyPatch
+    hub: Hub, cluster: WatchedCluster, connect: Callable[..., Connection], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(receiving, "TAKE_INTERVAL_SECONDS", 600)
     monkeypatch.setattr(receiving, "count_waiting_tasks", lambda: 4)
@@ -430,7 +427,7 @@ def test_takes_are_spaced_out_only_while_the_pool_has_enough_tasks(
 
 
 def test_event_loop_delivers_one_message_in_each_round(
-    hub: Hub, cluster: OneCluster, connect: Callable[..., Connection]
+    hub: Hub, cluster: WatchedCluster, connect: Callable[..., Connection]
 ) -> None:
     connection, messages = connect(), []
     put(connection, *range(3))
@@ -466,7 +463,7 @@ def test_global_keyprefix_keeps_applications_apart(
         ({"name": ["a"]}, "must be text"),
     ],
 )
-def test_wrong_option_is_refused_with_the_remedy(cluster: OneCluster, options: dict[str, Any], remedy: str) -> None:
+def test_wrong_option_is_refused_with_the_remedy(cluster: WatchedCluster, options: dict[str, Any], remedy: str) -> None:
     with pytest.raises(ConfigError, match=remedy):
         put(Connection("geraft://", transport_options={"store": cluster.object, **options}), "never")
     assert not cluster.object().names()
@@ -505,7 +502,7 @@ def test_url_with_a_host_never_names_a_directory() -> None:
 
 
 @pytest.fixture
-def app(cluster: OneCluster) -> Iterator[Celery]:
+def app(cluster: WatchedCluster) -> Iterator[Celery]:
     options = {"store": cluster.object}
     app = Celery("site", broker="geraft:///x", backend="geraft:///x", set_as_current=False)
     app.conf.update(broker_transport_options=options, result_backend_transport_options=options)
@@ -531,7 +528,7 @@ def app(cluster: OneCluster) -> Iterator[Celery]:
     signals.setup_logging.disconnect(keep_logging)
 
 
-def test_results_groups_and_chords(cluster: OneCluster, app: Celery) -> None:
+def test_results_groups_and_chords(cluster: WatchedCluster, app: Celery) -> None:
     add, total, fail = (app.tasks[name] for name in ("add", "total", "fail"))
     assert add.delay(2, 3).get(timeout=30) == 5
     assert group(add.s(n, n) for n in range(5))().get(timeout=30) == [0, 2, 4, 6, 8]
@@ -558,7 +555,9 @@ def test_results_groups_and_chords(cluster: OneCluster, app: Celery) -> None:
 
 
 @pytest.mark.parametrize("level", [1, 2])
-def test_a_chord_sends_its_body_once_whatever_its_parts_do_again(cluster: OneCluster, app: Celery, level: int) -> None:
+def test_a_chord_sends_its_body_once_whatever_its_parts_do_again(
+    cluster: WatchedCluster, app: Celery, level: int
+) -> None:
     """A part runs again if its worker died before it was acknowledged."""
     cluster.app.feature_level_raised(level)
     backend, total = app.backend, app.tasks["total"]

@@ -4,12 +4,9 @@ from __future__ import annotations
 
 import os
 import signal
-import subprocess
-import sys
 import time
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -20,19 +17,14 @@ pytest.importorskip("celery")
 import geraft_jobs.celery  # noqa: F401
 from celery import Celery, chord, group
 from celery.exceptions import TimeoutError
+from job_processes import Processes
 
-from geraft.testing.cluster import free_addresses, wait_until
+from geraft.testing.cluster import wait_until
 
 OUTAGE_SECONDS = float(os.environ.get("OUTAGE_SECONDS", "9"))
 LIMIT_SECONDS = 8
 """The time limit of one task, which ends within the outage."""
 
-NODE = """
-import sys, geraft
-from geraft.structures import Structures
-with geraft.open(sys.argv[1], Structures, id=sys.argv[1], members=dict(one.split("=") for one in sys.argv[2:])):
-    sys.stdin.read()
-"""
 SITE = """
 import os, time
 from celery import Celery
@@ -73,68 +65,43 @@ def work(self, *given, name, waits=True):
 """
 
 
-class Site:
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
-        self.members = [f"n{number}={address}" for number, address in enumerate(free_addresses(3), 1)]
-        self.processes: dict[str, subprocess.Popen[bytes]] = {}
-        self.app = Celery("site", broker=f"geraft://{folder}/n1", backend=f"geraft://{folder}/n1", set_as_current=False)
-        (folder / "site_of_outages.py").write_text(SITE)
-        (folder / "ran").touch()
-
-    def start(self, name: str, *arguments: str) -> None:
-        with (self.folder / f"{name}.log").open("ab") as log:
-            self.processes[name] = subprocess.Popen(
-                [sys.executable, *arguments],
-                cwd=self.folder,
-                stdin=subprocess.PIPE,
-                stdout=log,
-                stderr=log,
-                start_new_session=True,
-            )
-
-    def start_node(self, id: str) -> None:
-        self.start(id, "-c", NODE, id, *self.members)
-
-    def start_worker(self, queue: str, pool: str, concurrency: int) -> None:
-        options = f"-Q {queue} -n {queue} -P {pool} -c {concurrency} --without-mingle --without-gossip"
-        self.start(queue, "-m", "celery", "-A", "site_of_outages", "worker", *options.split())
-
-    def kill(self, name: str) -> None:
-        process = self.processes.pop(name)
-        with suppress(ProcessLookupError):
-            os.killpg(process.pid, signal.SIGKILL)
-        process.communicate()
-
-    def ran(self) -> Counter[str]:
-        return Counter((self.folder / "ran").read_text().split())
+@pytest.fixture
+def processes(tmp_path: Path) -> Iterator[Processes]:
+    (tmp_path / "site_of_outages.py").write_text(SITE)
+    (tmp_path / "ran").touch()
+    with Processes(tmp_path) as processes:
+        yield processes
 
 
 @pytest.fixture
-def site(tmp_path: Path) -> Iterator[Site]:
-    site = Site(tmp_path)
-    try:
-        yield site
-    finally:
-        for name in [*site.processes]:
-            site.kill(name)
+def app(processes: Processes) -> Celery:
+    """The app that sends the tasks, attached to n1."""
+    url = f"geraft://{processes.folder}/n1"
+    return Celery("site", broker=url, backend=url, set_as_current=False)
+
+
+def start_worker(processes: Processes, queue: str, pool: str, concurrency: int) -> None:
+    options = f"-Q {queue} -n {queue} -P {pool} -c {concurrency} --without-mingle --without-gossip"
+    processes.start(queue, "-m", "celery", "-A", "site_of_outages", "worker", *options.split())
+
+
+def runs(processes: Processes) -> Counter[str]:
+    """Return how often each task has begun."""
+    return Counter((processes.folder / "ran").read_text().split())
 
 
 @pytest.mark.slow  # starts processes
 @pytest.mark.parametrize(
     "pool", ["prefork", pytest.param("threads", marks=pytest.mark.long), pytest.param("gevent", marks=pytest.mark.long)]
 )
-def test_outage_does_not_change_how_tasks_end(site: Site, pool: str) -> None:
-    app = site.app
-
+def test_outage_does_not_change_how_tasks_end(processes: Processes, app: Celery, pool: str) -> None:
     def work(name: str, waits: bool = True, queue: str = "celery", **options: object) -> object:
         return app.signature("work", kwargs={"name": name, "waits": waits}, queue=queue, **options)
 
-    for id in ("n1", "n2"):  # n3 stays away, so n2 makes the majority
-        site.start_node(id)
-    site.start_worker("celery", pool, 9)
-    site.start_worker("ending", pool, 1)
-    wait_until("the node runs", lambda: any(site.folder.glob("n1/*")), 60)
+    processes.start_nodes("n1", "n2")  # n3 stays away, so n2 makes the majority
+    start_worker(processes, "celery", pool, 9)
+    start_worker(processes, "ending", pool, 1)
+    wait_until("the node runs", lambda: any(processes.folder.glob("n1/*")), 60)
     app.connection_for_write().ensure_connection(max_retries=30, interval_start=0.5, interval_step=0).release()
     results = {
         "success": work("success").delay(),
@@ -146,22 +113,22 @@ def test_outage_does_not_change_how_tasks_end(site: Site, pool: str) -> None:
     }
     failure = work("failure", link_error=work("errback", False)).delay()
     work("ending", queue="ending").delay()
-    wait_until("the tasks run", lambda: site.ran().total() == 9, 90)
+    wait_until("the tasks run", lambda: runs(processes).total() == 9, 90)
     # With gevent the limit also covers the acknowledgement, which blocks in an outage: the task then runs again.
     limit_seconds = None if pool == "gevent" else LIMIT_SECONDS
     results["limited"] = (work("limited", time_limit=limit_seconds) | work("after", False)).delay()
-    wait_until("the task with a time limit runs", lambda: site.ran()["limited"], 60)
+    wait_until("the task with a time limit runs", lambda: runs(processes)["limited"], 60)
 
-    site.kill("n2")
-    (site.folder / "away").touch()
+    processes.kill("n2")
+    (processes.folder / "away").touch()
     back_at = time.monotonic() + OUTAGE_SECONDS
-    site.processes["ending"].terminate()
+    processes.running["ending"].terminate()
     for name in ("success", "chain"):
         with pytest.raises(TimeoutError):
             results[name].get(timeout=0.5)
-    site.processes["ending"].wait(90)
+    processes.running["ending"].wait(90)
     time.sleep(max(back_at - time.monotonic(), 0))  # longer than all time limits of calls and tasks
-    site.start_node("n2")
+    processes.start_nodes("n2")
 
     assert {name: result.get(timeout=90) for name, result in results.items()} == {
         "success": ["success"],
@@ -175,26 +142,24 @@ def test_outage_does_not_change_how_tasks_end(site: Site, pool: str) -> None:
     with pytest.raises(LookupError, match="a fault"):
         failure.get(timeout=90)
     queue = app.backend.store.queue("kombu queue celery")
-    wait_until("all is acknowledged", lambda: site.ran()["errback"] and not any(queue.sizes()), 90)
-    assert {name: count for name, count in site.ran().items() if count > 1} == {"part": 2, "retry": 2}
+    wait_until("all is acknowledged", lambda: runs(processes)["errback"] and not any(queue.sizes()), 90)
+    assert {name: count for name, count in runs(processes).items() if count > 1} == {"part": 2, "retry": 2}
     assert sum(app.backend.store.queue("kombu queue ending").sizes()) == 1, "a task without a result is not lost"
 
 
 @pytest.mark.slow  # starts processes
-def test_task_runs_again_if_its_process_dies_with_unfinished_writes(site: Site) -> None:
-    app = site.app
-    for id in ("n1", "n2"):
-        site.start_node(id)
-    site.start_worker("celery", "prefork", 1)
-    wait_until("the node runs", lambda: any(site.folder.glob("n1/*")), 60)
+def test_task_runs_again_if_its_process_dies_with_unfinished_writes(processes: Processes, app: Celery) -> None:
+    processes.start_nodes("n1", "n2")
+    start_worker(processes, "celery", "prefork", 1)
+    wait_until("the node runs", lambda: any(processes.folder.glob("n1/*")), 60)
     app.connection_for_write().ensure_connection(max_retries=30, interval_start=0.5, interval_step=0).release()
     first = app.signature("work", kwargs={"name": "lost"}, time_limit=LIMIT_SECONDS)
     result = (first | app.signature("work", kwargs={"name": "next"})).delay()
-    wait_until("the task runs", lambda: site.ran()["lost"], 90)
-    site.kill("n2")
-    (site.folder / "away").touch()
-    wait_until("the worker has seen the task's end", (site.folder / "acknowledged").exists, 60)
-    os.kill(int((site.folder / "pid").read_text()), signal.SIGKILL)
-    site.start_node("n2")
+    wait_until("the task runs", lambda: runs(processes)["lost"], 90)
+    processes.kill("n2")
+    (processes.folder / "away").touch()
+    wait_until("the worker has seen the task's end", (processes.folder / "acknowledged").exists, 60)
+    os.kill(int((processes.folder / "pid").read_text()), signal.SIGKILL)
+    processes.start_nodes("n2")
     assert result.get(timeout=60) == [["lost"], "next"]
-    assert site.ran()["lost"] == 2
+    assert runs(processes)["lost"] == 2

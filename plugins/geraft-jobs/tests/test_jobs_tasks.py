@@ -23,6 +23,7 @@ import pytest
 pytest.importorskip("geraft_jobs", reason="make .venv/dev installs it")
 
 from geraft_jobs import Run, TaskCancelled, TaskFailed, Tasks
+from geraft_jobs.immediate import WatchedCluster
 from geraft_jobs.overview import Overview
 from geraft_jobs.records import new_call
 
@@ -30,7 +31,6 @@ from geraft.errors import ArgumentRefused, ConfigError, NoLeader, Refused
 from geraft.structures import Structures, Worker
 from geraft.structures.queueing import task_support
 from geraft.testing.cluster import free_addresses, wait_until
-from geraft.testing.memory import MemoryCluster
 
 SHOP = """
 import os
@@ -47,18 +47,13 @@ def whoami(kill: bool = False) -> int:
 """
 
 
-class OneCluster(MemoryCluster[Structures]):
-    def wait_until_applied(self, index: int, timeout_seconds: float = 0.0) -> int:
-        return self.index
+@pytest.fixture
+def cluster() -> WatchedCluster:
+    return WatchedCluster(Structures)
 
 
 @pytest.fixture
-def cluster() -> OneCluster:
-    return OneCluster(Structures)
-
-
-@pytest.fixture
-def tasks(cluster: OneCluster) -> Iterator[Tasks]:
+def tasks(cluster: WatchedCluster) -> Iterator[Tasks]:
     yield Tasks(cluster.object)
 
 
@@ -77,7 +72,7 @@ def running(*workers: Worker[Any]) -> Iterator[None]:
     assert not any(thread.is_alive() for thread in threads)
 
 
-def test_a_task_runs_here_or_later(cluster: OneCluster, tasks: Tasks) -> None:
+def test_a_task_runs_here_or_later(cluster: WatchedCluster, tasks: Tasks) -> None:
     ran: list[Any] = []
 
     @tasks.task
@@ -104,7 +99,7 @@ def test_a_task_runs_here_or_later(cluster: OneCluster, tasks: Tasks) -> None:
     assert add.run(delayed.id).get() == 6
 
 
-def test_what_a_function_does_not_take_is_refused_at_once(cluster: OneCluster, tasks: Tasks) -> None:
+def test_what_a_function_does_not_take_is_refused_at_once(cluster: WatchedCluster, tasks: Tasks) -> None:
     @tasks.task
     def add(a: int) -> None: ...
 
@@ -127,7 +122,7 @@ def test_what_a_function_does_not_take_is_refused_at_once(cluster: OneCluster, t
     assert cluster.object().names() == {}
 
 
-def test_a_task_that_fails_is_tried_again_and_its_error_kept(cluster: OneCluster, tasks: Tasks) -> None:
+def test_a_task_that_fails_is_tried_again_and_its_error_kept(cluster: WatchedCluster, tasks: Tasks) -> None:
     faults: list[type[BaseException]] = [ValueError, SystemExit, KeyboardInterrupt]
 
     @tasks.task(retries=2)
@@ -152,7 +147,7 @@ def test_a_task_that_fails_is_tried_again_and_its_error_kept(cluster: OneCluster
     assert cluster.object().queue("tasks default").sizes() == (0, 0, 0, 0)
 
 
-def test_task_that_kills_its_workers_fails(cluster: OneCluster, tasks: Tasks) -> None:
+def test_task_that_kills_its_workers_fails(cluster: WatchedCluster, tasks: Tasks) -> None:
     run = tasks.task(print).later("deadly")
     for _ in range(3):
         assert tasks.queue("default").take(block=False)
@@ -162,7 +157,7 @@ def test_task_that_kills_its_workers_fails(cluster: OneCluster, tasks: Tasks) ->
         run.get()
 
 
-def test_task_is_reported_as_failed_however_many_workers_die(cluster: OneCluster, tasks: Tasks) -> None:
+def test_task_is_reported_as_failed_however_many_workers_die(cluster: WatchedCluster, tasks: Tasks) -> None:
     run = tasks.task(print).later("deadly")
     for _ in range(6):
         assert tasks.queue("default").take(block=False).value
@@ -186,7 +181,7 @@ class BrokenZone(tzinfo):
 
 @pytest.mark.parametrize("make", [lambda: "\ud800", object, cycle, lambda: datetime(2020, 1, 1, tzinfo=BrokenZone())])
 def test_task_whose_result_cannot_be_stored_runs_once(
-    cluster: OneCluster, tasks: Tasks, make: Callable[[], Any]
+    cluster: WatchedCluster, tasks: Tasks, make: Callable[[], Any]
 ) -> None:
     ran: list[int] = []
 
@@ -206,7 +201,7 @@ def test_task_whose_result_cannot_be_stored_runs_once(
 
 @pytest.mark.parametrize("feature_level", [1, 2, 3])
 def test_unknown_task_waits_for_a_worker_that_knows_it(feature_level: int, caplog: pytest.LogCaptureFixture) -> None:
-    cluster = OneCluster(Structures, feature_level=feature_level)
+    cluster = WatchedCluster(Structures, feature_level=feature_level)
     old, new = Tasks(cluster.object), Tasks(cluster.object)
     run = new.task(name=f"invoice {feature_level}")(lambda order: order).later(17)
     worker = old.worker()
@@ -221,7 +216,7 @@ def test_unknown_task_waits_for_a_worker_that_knows_it(feature_level: int, caplo
 
 
 def test_backlog_of_unknown_tasks_starves_no_other_task(
-    cluster: OneCluster, tasks: Tasks, monkeypatch: pytest.MonkeyPatch
+    cluster: WatchedCluster, tasks: Tasks, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(task_support, "UNKNOWN_SECONDS", 0.01)  # less than the worker needs for the backlog
     cluster.run_by()
@@ -231,7 +226,7 @@ def test_backlog_of_unknown_tasks_starves_no_other_task(
         assert run.get(20) == "known"
 
 
-def test_retry_keeps_its_priority(cluster: OneCluster, tasks: Tasks) -> None:
+def test_retry_keeps_its_priority(cluster: WatchedCluster, tasks: Tasks) -> None:
     ran: list[str] = []
 
     @tasks.task(retries=1)
@@ -247,7 +242,7 @@ def test_retry_keeps_its_priority(cluster: OneCluster, tasks: Tasks) -> None:
     assert ran == ["urgent", "urgent", "usual"]
 
 
-def test_task_costs_one_entry_for_the_caller_and_one_for_the_worker(cluster: OneCluster, tasks: Tasks) -> None:
+def test_task_costs_one_entry_for_the_caller_and_one_for_the_worker(cluster: WatchedCluster, tasks: Tasks) -> None:
     divide = tasks.task(retries=1)(lambda number: 1 / number)
     for number in (0, 1) * 5:
         divide.later(number)
@@ -257,7 +252,7 @@ def test_task_costs_one_entry_for_the_caller_and_one_for_the_worker(cluster: One
 
 
 def test_task_that_ends_during_an_outage_keeps_its_result(
-    cluster: OneCluster, tasks: Tasks, caplog: pytest.LogCaptureFixture
+    cluster: WatchedCluster, tasks: Tasks, caplog: pytest.LogCaptureFixture
 ) -> None:
     ran: list[int] = []
 
@@ -274,7 +269,7 @@ def test_task_that_ends_during_an_outage_keeps_its_result(
         assert (run.get(60), ran) == ("sent", [1])
 
 
-def test_task_that_outlasts_its_lease_keeps_its_result(cluster: OneCluster, tasks: Tasks) -> None:
+def test_task_that_outlasts_its_lease_keeps_its_result(cluster: WatchedCluster, tasks: Tasks) -> None:
     ran: list[int] = []
 
     @tasks.task
@@ -301,7 +296,7 @@ def test_named_queues_keep_their_order_and_others_take_turns(tasks: Tasks, optio
 
 
 def test_each_attempt_is_logged_with_escaped_text(
-    cluster: OneCluster, tasks: Tasks, caplog: pytest.LogCaptureFixture
+    cluster: WatchedCluster, tasks: Tasks, caplog: pytest.LogCaptureFixture
 ) -> None:
     @tasks.task(name="check", retries=1)
     def check(text: str) -> None:
@@ -322,7 +317,7 @@ def test_each_attempt_is_logged_with_escaped_text(
     assert lines[-1].endswith("\n  ValueError: \\x1b[2J\n  forged")
 
 
-def test_status_tells_waiting_runs_from_unknown_and_expired_ones(cluster: OneCluster, tasks: Tasks) -> None:
+def test_status_tells_waiting_runs_from_unknown_and_expired_ones(cluster: WatchedCluster, tasks: Tasks) -> None:
     divide = tasks.task(lambda number: 1 / number)
     runs = [divide.later(1), divide.later(0), divide.later(1, delay_seconds=timedelta(days=30)), divide.run("other")]
     assert [run.status for run in runs] == ["pending", "pending", "pending", "unknown"]
@@ -334,7 +329,7 @@ def test_status_tells_waiting_runs_from_unknown_and_expired_ones(cluster: OneClu
     assert sorted(cluster.object().names()) == ["tasks default", "tasks:pending-runs"]
 
 
-def test_cancelled_task_does_not_run_even_after_its_result_has_expired(cluster: OneCluster, tasks: Tasks) -> None:
+def test_cancelled_task_does_not_run_even_after_its_result_has_expired(cluster: WatchedCluster, tasks: Tasks) -> None:
     ran: list[int] = []
     run = tasks.task(name="note")(ran.append).later(1, delay_seconds=timedelta(days=30))
     assert (run.cancel(), run.cancel(), run.status) == (True, True, "cancelled")
@@ -361,7 +356,7 @@ def test_task_that_is_cancelled_while_it_runs_is_not_retried(tasks: Tasks) -> No
     assert (run.status, tasks.queue("default").sizes()) == ("cancelled", (0, 0, 0, 0))
 
 
-def test_call_of_the_first_release_runs_and_is_retried(cluster: OneCluster, tasks: Tasks) -> None:
+def test_call_of_the_first_release_runs_and_is_retried(cluster: WatchedCluster, tasks: Tasks) -> None:
     numbers = [1, 0]
     divide = tasks.task(name="divide", retries=1)(lambda delay: delay / numbers.pop())
     tasks.queue("default").put({"id": "old", "task": "divide", "args": [], "kwargs": {"delay": 4}, "failures": 0})
@@ -371,7 +366,7 @@ def test_call_of_the_first_release_runs_and_is_retried(cluster: OneCluster, task
     assert (divide.run("old").get(1), tasks.results["old"]) == (4, [4, ""])
 
 
-def test_only_the_latest_failed_runs_are_kept(cluster: OneCluster) -> None:
+def test_only_the_latest_failed_runs_are_kept(cluster: WatchedCluster) -> None:
     tasks = Tasks(cluster.object, failed_max=2)
     runs = [tasks.task(lambda: 1 / 0).later() for _ in range(4)]
     tasks.worker().run(until_empty=True)
@@ -409,7 +404,7 @@ def test_time_limit_ends_the_task_and_not_the_worker(
     assert (quick.get(1), signal.getsignal(signal.SIGALRM)) == ("in time", handler)
 
 
-def test_each_slot_of_a_schedule_queues_the_task_once(cluster: OneCluster, tasks: Tasks) -> None:
+def test_each_slot_of_a_schedule_queues_the_task_once(cluster: WatchedCluster, tasks: Tasks) -> None:
     cluster.wall_clock = time.time
     ran: list[int] = []
     tasks.task(name="tick", schedule=timedelta(seconds=0.1))(lambda: ran.append(1))
@@ -448,13 +443,13 @@ def test_tasks_run_immediately_without_a_cluster(monkeypatch: pytest.MonkeyPatch
         inner.later()
 
 
-def drain(cluster: OneCluster, tasks: Tasks, rounds: int) -> None:
+def drain(cluster: WatchedCluster, tasks: Tasks, rounds: int) -> None:
     for _ in range(rounds):
         tasks.worker().run(until_empty=True)
         cluster.pass_time(3600)
 
 
-def test_retries_and_requeues_get_the_original_arguments(cluster: OneCluster, tasks: Tasks) -> None:
+def test_retries_and_requeues_get_the_original_arguments(cluster: WatchedCluster, tasks: Tasks) -> None:
     seen: list[int] = []
     run = tasks.task(retries=1)(lambda numbers: seen.append(numbers.pop()) or 1 / 0).later([1, 2, 3])
     drain(cluster, tasks, 2)
@@ -474,7 +469,7 @@ def test_decorator_refuses_invalid_options(tasks: Tasks, options: dict[str, Any]
 @pytest.mark.parametrize(
     ("queue", "result_seconds"), [("results", 0), ("pending runs", 60), ("failed runs", 60), ("default", math.inf)]
 )
-def test_unusual_queue_names_and_result_times_work(cluster: OneCluster, queue: str, result_seconds: float) -> None:
+def test_unusual_queue_names_and_result_times_work(cluster: WatchedCluster, queue: str, result_seconds: float) -> None:
     tasks, ran = Tasks(cluster.object, result_seconds=result_seconds), []
     note = tasks.task(queue=queue, name="note")(lambda number: ran.append(number) or 1 / number)
     tasks.queue(queue).put(new_call("note", [1], {}))  # without a mark, as release 0.2.0 does
@@ -483,7 +478,7 @@ def test_unusual_queue_names_and_result_times_work(cluster: OneCluster, queue: s
     assert (ran, len(tasks.records.failed), tasks.queue(queue).sizes()) == ([1, 0], 1, (0, 0, 0, 0))
 
 
-def test_task_is_listed_as_failed_if_the_name_of_the_results_is_taken(cluster: OneCluster, tasks: Tasks) -> None:
+def test_task_is_listed_as_failed_if_the_name_of_the_results_is_taken(cluster: WatchedCluster, tasks: Tasks) -> None:
     ran: list[int] = []
     tasks.queue("results").put(1)
     run = tasks.task(name="note")(ran.append).later(1)
@@ -491,7 +486,7 @@ def test_task_is_listed_as_failed_if_the_name_of_the_results_is_taken(cluster: O
     assert (ran, [one.id for one in Overview(cluster.object()).failed()]) == ([1], [run.id])
 
 
-def test_messages_that_the_worker_cannot_handle_become_dead_letters(cluster: OneCluster, tasks: Tasks) -> None:
+def test_messages_that_the_worker_cannot_handle_become_dead_letters(cluster: WatchedCluster, tasks: Tasks) -> None:
     call = new_call("note", (), {})
     tasks.queue("default").put_many(["no task", {**call, "failures": None}, call])
     cluster.object().queue(tasks.records.pending.name).put(1)  # so that each read of a mark raises
@@ -500,7 +495,7 @@ def test_messages_that_the_worker_cannot_handle_become_dead_letters(cluster: One
     assert [one.task for one in Overview(cluster.object()).failed()] == ["", "", "note"]
 
 
-def test_overview_leaves_other_structures_alone(cluster: OneCluster) -> None:
+def test_overview_leaves_other_structures_alone(cluster: WatchedCluster) -> None:
     store = cluster.object()
     for name in ("exam results", "ci failed runs", "ci:failed-runs"):
         store.dict(name)["ann"] = 3
@@ -530,7 +525,7 @@ def test_time_limit_leaves_no_lock_of_logging_held(tasks: Tasks, threads: int) -
     assert state.startswith("<unlocked")
 
 
-def test_schedule_queues_the_latest_missed_time(cluster: OneCluster, tasks: Tasks) -> None:
+def test_schedule_queues_the_latest_missed_time(cluster: WatchedCluster, tasks: Tasks) -> None:
     ran: list[int] = []
     period_seconds = time.time() - 3600  # its latest multiple was an hour ago
     cluster.wall_clock = lambda: period_seconds - 3600
