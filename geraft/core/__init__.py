@@ -18,7 +18,8 @@ This package uses no gevent, gRPC, disk, clock or global random state: time arri
     progress            a leader's record of one follower
 
     leadership          state that only a leader has
-    state               RaftState: term, vote, log and indexes, and the effects of the current step
+    parts               the other state of a server, as small classes that each own one topic
+    state               RaftState: term, vote, log, indexes and the parts, and the effects of the current step
     roles               entering a role
     invariants          checks after every step, for tests
 

@@ -17,10 +17,6 @@ if TYPE_CHECKING:
     from geraft.core.events import RivalMet
     from geraft.core.state import RaftState
 
-RIVAL_SECONDS = 5.0
-"""How long the only voter of a cluster stays without leadership after another leader has contacted it. That leader
-connects again within a second."""
-
 
 class Contact(Enum):
     """What the sender wants from this server."""
@@ -44,7 +40,9 @@ def refusal_of(
         if own_birth != sender_birth:
             return PeerRefusal.FOREIGN_CLUSTER
         if contact is not Contact.REPLY:
-            return None  # the sender's name may have been given to its store while this server was away
+            # The sender belongs to our cluster. Our configuration may have another store for its id, but the cluster
+            # may have replaced that store while this server was down.
+            return None
     refusal = raft.refusal_of(sender, sender_store)
     if refusal is None and own_birth and contact is Contact.REQUEST:
         # Only while our entry with the birth is uncommitted can a leader lack it. The members are then unchanged.
@@ -57,5 +55,5 @@ def refusal_of(
 def meet_rival(raft: RaftState, event: RivalMet) -> None:
     """Stop leading for a while if we are the only voter, as the leader of another cluster takes us for its member."""
     if raft.is_only_voter:
-        raft.rival_id, raft.rival_until_seconds = event.leader, raft.now + RIVAL_SECONDS
+        raft.standing.meet_rival(event.leader, raft.now)
         roles.become_follower(raft, raft.term, "")

@@ -28,11 +28,11 @@ def due_check(raft: RaftState, leader: Leadership) -> StateCheck | None:
     A check is needed if the log has grown since the last check, or if a member has connected since, because that member
     may have restarted.
     """
-    tally, connected = leader.tally, raft.connected & leader.progress.keys()
+    tally, connected = leader.tally, raft.peers.connected & leader.progress.keys()
     tally.checked_ids &= connected
-    is_outdated = raft.log.last_entry.index > raft.last_check_index or connected != tally.checked_ids
+    is_outdated = raft.log.last_entry.index > raft.checks.last_index or connected != tally.checked_ids
     timeout_seconds = raft.settings.election_timeout_seconds
-    pause_seconds = max(INTERVAL_TIMEOUTS * timeout_seconds, COST_FACTOR * raft.hash_seconds)
+    pause_seconds = max(INTERVAL_TIMEOUTS * timeout_seconds, COST_FACTOR * raft.checks.hash_seconds)
     due_seconds = tally.checked_at_seconds + (pause_seconds if tally.full_check_index else timeout_seconds)
     if not (connected and is_outdated) or raft.now < due_seconds:
         return None

@@ -23,7 +23,7 @@ def handle_append_reply(raft: RaftState, leader: Leadership, reply: AppendEntrie
         return  # the entry that removed us was committed, so we no longer lead
     if progress.next_index <= raft.log.last_entry.index:
         replication.send_entries(raft, leader, reply.sender)
-    if raft.diverged and leader.transfer is None:
+    if raft.app.diverged and leader.transfer is None:
         transfer.hand_over_diverged(raft, leader)
     if leader.transfer is not None:
         transfer.request_election_when_ready(raft, leader)
@@ -40,7 +40,7 @@ def advance_commit_index(raft: RaftState, leader: Leadership) -> None:
     """
     if raft.commit_index == raft.log.last_entry.index:
         return  # all is committed already: this is the reply of a slower follower
-    index = replication.agreed_index(raft, leader, raft.durable_index)
+    index = replication.agreed_index(raft, leader, raft.writes.durable_index)
     if index <= raft.commit_index or raft.log.term_at(index) != raft.term:
         return
     raft.commit_to(index)

@@ -48,7 +48,7 @@ def describe_created(raft: RaftState, made: SnapshotCreated) -> Snapshot | None:
     """
     term = raft.log.term_at(made.index)
     outdated = raft.snapshot is not None and made.index < raft.snapshot.index
-    if term is None or made.index > raft.handed_to_app or outdated:
+    if term is None or made.index > raft.app.handed_index or outdated:
         return None
     configuration_index, configuration = raft.log.configuration_at(made.index)
     return Snapshot(
@@ -67,11 +67,7 @@ def note_recorded(raft: RaftState, recorded: SnapshotRecorded) -> None:
 
     Neither is allowed earlier, because until then a restart could restore these entries only from the log.
     """
-    snapshot = recorded.snapshot
-    others = [each for each in raft.snapshots if each.index != snapshot.index]
-    raft.snapshots = sorted([*others, snapshot], key=lambda each: each.index)[-2:]
-    if raft.damaged is not None and raft.damaged.index <= snapshot.index:
-        raft.damaged = None
+    raft.snapshots.record(recorded.snapshot)
 
 
 def note_damaged(raft: RaftState, damaged: SnapshotDamaged) -> None:
@@ -80,12 +76,7 @@ def note_damaged(raft: RaftState, damaged: SnapshotDamaged) -> None:
     If no readable snapshot is left, the damaged one is still offered, so that the follower's fetch fails with the
     reason.
     """
-    for snapshot in raft.snapshots:
-        if snapshot.last_entry == damaged.last_entry:
-            raft.snapshots.remove(snapshot)
-            if raft.damaged is None or raft.damaged.index < snapshot.index:
-                raft.damaged = snapshot
-            break
+    raft.snapshots.mark_damaged(damaged.last_entry)
 
 
 # Cutting the log -----------------------------------------------------------------------------------------------------
@@ -94,21 +85,18 @@ def note_damaged(raft: RaftState, damaged: SnapshotDamaged) -> None:
 def tick(raft: RaftState) -> None:
     """Start the next step of compaction if one is due. Only one step runs at a time, so writes proceed between
     steps."""
-    if raft.compacting:
+    cut = raft.cut
+    if cut.step_index:
         return
     base = raft.log.base.index
-    if raft.compact_to <= base:
+    if cut.target_index <= base:
         target = cut_index(raft)
         frees_much = target > base + raft.settings.trailing_entries // 8 or base < target <= raft.log.evicted_to
-        if not frees_much or target <= raft.futile_cut_index:
+        if not frees_much or target <= cut.futile_index:
             return  # a step for a few entries would cost more than it frees
-        raft.compact_to = target
-    index = min(raft.compact_to, cut_index(raft))
-    if index <= base:
-        raft.compact_to = base
-        return
-    raft.compacting = index
-    raft.emit(CompactLog(index=index, bytes_max=raft.settings.compact_bytes_max))
+        cut.target_index = target
+    if cut.start_step(cut_index(raft), base):
+        raft.emit(CompactLog(index=cut.step_index, bytes_max=raft.settings.compact_bytes_max))
 
 
 def cut_index(raft: RaftState) -> int:
@@ -124,11 +112,11 @@ def cut_index(raft: RaftState) -> int:
       Otherwise the follower would be offered one snapshot after another.
     - Entries that feeds need, up to a limit.
     """
-    if len(raft.snapshots) < 2:
+    if len(raft.snapshots.readable) < 2:
         return raft.log.base.index
-    older, newest = raft.snapshots
+    older, newest = raft.snapshots.readable
     trailing_from = max(newest.index - raft.settings.trailing_entries, raft.log.evicted_to)
-    for_feeds = max(raft.feeds_need_after, raft.last_applied - raft.feed_entries_max)
+    for_feeds = raft.cut.limit_for_feeds(raft.last_applied)
     index = min(older.index, trailing_from, raft.last_applied, for_feeds)
     oldest = raft.now - raft.settings.election_timeout_seconds
     for progress in raft.leadership.progress.values() if raft.leadership is not None else ():
@@ -139,13 +127,11 @@ def cut_index(raft: RaftState) -> int:
 
 def note_retention(raft: RaftState, needed: LogRetentionChanged) -> None:
     """Store which entries feeds need."""
-    raft.feeds_need_after, raft.feed_entries_max = needed.after, needed.entries_max
+    raft.cut.keep_for_feeds(needed)
 
 
 def note_compacted(raft: RaftState, compacted: LogCompacted) -> None:
     """Record that the store has cut the log up to base."""
-    index, raft.compacting = raft.compacting, 0
+    raft.cut.end_step(raft.log.base.index, compacted.base.index)
     if compacted.base.index > raft.log.base.index:
         raft.log.compact_to(compacted.base.index)
-    else:
-        raft.compact_to, raft.futile_cut_index = raft.log.base.index, index

@@ -9,7 +9,6 @@ from geraft.core.effects import Role
 from geraft.core.entries import INDEX_MAX
 from geraft.core.messages import RequestVote, RequestVoteReply, TimeoutNow
 from geraft.core.quorum import is_quorum
-from geraft.core.state import EXITS_MAX
 
 if TYPE_CHECKING:
     from geraft.core.events import PeerExited
@@ -29,17 +28,18 @@ def tick(raft: RaftState) -> None:
     """
     if not may_campaign(raft) or raft.has_rival:
         return
-    if raft.campaign_at_seconds is None:
-        if raft.role is Role.FOLLOWER and (raft.withholds_votes or not raft.detector.suspects(raft.now)):
+    if raft.campaign.at_seconds is None:
+        if raft.role is Role.FOLLOWER and (raft.withholds_votes or not raft.watch.detector.suspects(raft.now)):
             return
-        settings, gone = raft.settings, raft.detector.has_exited
+        settings = raft.settings
+        gone = raft.watch.detector.has_exited
         pause = settings.heartbeat_interval_seconds if gone else settings.election_timeout_seconds / 2
         unapplied = raft.commit_index - raft.last_applied
         catch_up = min(unapplied // 1000 * CATCH_UP_SECONDS, settings.election_timeout_seconds / 2)
-        if raft.diverged:
+        if raft.app.diverged:
             catch_up = settings.election_timeout_seconds
-        raft.campaign_at_seconds = raft.now + catch_up + raft.rng.uniform(0, pause)
-    if raft.now >= raft.campaign_at_seconds:
+        raft.campaign.at_seconds = raft.now + catch_up + raft.rng.uniform(0, pause)
+    if raft.now >= raft.campaign.at_seconds:
         start_pre_vote(raft)
 
 
@@ -49,14 +49,8 @@ def peer_exited(raft: RaftState, event: PeerExited) -> None:
     A lease that we have granted stays valid. The exit may be a false alarm, if only our own connection to the leader is
     blocked. That is harmless: the followers that still receive the leader's messages refuse to vote for us.
     """
-    if event.peer != raft.last_leader_id or raft.detector.has_exited:
-        return
-    since = raft.now - 10 * raft.settings.election_timeout_seconds
-    if sum(id == event.peer and at > since for id, at in raft.recent_exits) < EXITS_MAX:
-        raft.recent_exits.append((event.peer, raft.now))
-        raft.detector.has_exited = True
-        raft.leader_alive_until_seconds = raft.now
-        raft.campaign_at_exit = raft.campaign
+    if raft.watch.note_exit(event.peer, raft.now, raft.settings.election_timeout_seconds):
+        raft.campaign.number_at_exit = raft.campaign.number
 
 
 def may_campaign(raft: RaftState) -> bool:
@@ -102,11 +96,11 @@ def _has_log_of_lost_only_voter(raft: RaftState) -> bool:
 def start_pre_vote(raft: RaftState) -> None:
     """Ask whether an election could be won, before disturbing the cluster with a new term (9.6)."""
     roles.become_pre_candidate(raft)
-    raft.campaign += 1
+    raft.campaign.number += 1
     if _own_vote_counts(raft):
-        raft.votes.add(raft.id)
+        raft.campaign.votes.add(raft.id)
     _schedule_retry(raft)
-    if is_quorum(raft.votes, raft.configuration.quorum_groups):
+    if is_quorum(raft.campaign.votes, raft.configuration.quorum_groups):
         start_vote(raft)
         return
     for id in sorted(raft.configuration.voter_ids - {raft.id}):
@@ -118,7 +112,7 @@ def start_pre_vote(raft: RaftState) -> None:
                 term=raft.term + 1,
                 last_entry=raft.log.last_entry,
                 pre_vote=True,
-                campaign=raft.campaign,
+                campaign=raft.campaign.number,
             ),
         )
 
@@ -134,8 +128,8 @@ def start_vote(raft: RaftState, *, forced_by: str = "") -> None:
     """
     roles.become_candidate(raft, forced_by=forced_by)
     _schedule_retry(raft)
-    forced = bool(raft.forced_by)
-    asked = raft.configuration.voter_ids | ({raft.forced_by} if forced else set())
+    forced = bool(raft.campaign.forced_by)
+    asked = raft.configuration.voter_ids | ({raft.campaign.forced_by} if forced else set())
     for id in sorted(asked - {raft.id}):
         raft.send_when_durable(id, raft.message(RequestVote, last_entry=raft.log.last_entry, forced=forced))
 
@@ -148,10 +142,10 @@ def _schedule_retry(raft: RaftState) -> None:
     """
     settings = raft.settings
     timeout = settings.election_timeout_seconds
-    if raft.detector.has_exited:
-        campaigns = min(raft.campaign - raft.campaign_at_exit, 10)
+    if raft.watch.detector.has_exited:
+        campaigns = min(raft.campaign.number - raft.campaign.number_at_exit, 10)
         timeout = min(timeout, settings.heartbeat_interval_seconds * 2**campaigns)
-    raft.campaign_at_seconds = raft.now + raft.rng.uniform(timeout / 2, timeout)
+    raft.campaign.at_seconds = raft.now + raft.rng.uniform(timeout / 2, timeout)
 
 
 def _own_vote_counts(raft: RaftState) -> bool:
@@ -160,7 +154,7 @@ def _own_vote_counts(raft: RaftState) -> bool:
 
 def count_own_vote(raft: RaftState) -> None:
     if _own_vote_counts(raft):
-        raft.votes.add(raft.id)
+        raft.campaign.votes.add(raft.id)
     _lead_if_elected(raft)
 
 
@@ -183,15 +177,15 @@ def answer_vote_request(raft: RaftState, request: RequestVote) -> None:
         _answer(raft, request, granted=False)
         return
     up_to_date = request.last_entry >= raft.log.last_entry and not raft.lost_data
-    if raft.is_newcomer and not raft.was_member:
+    if raft.standing.is_newcomer and not raft.was_member:
         up_to_date = False  # the candidate mistakes us for a lost server, whose votes and entries we lack
     if request.pre_vote:
         granted = up_to_date and request.term > raft.term
         if granted:
             _defer_to(raft, request)
-        elif not up_to_date and raft.role is Role.FOLLOWER and raft.campaign_at_seconds is not None:
+        elif not up_to_date and raft.role is Role.FOLLOWER:
             # The candidate may need our vote to win, and cannot have it.
-            raft.campaign_at_seconds = min(raft.campaign_at_seconds, raft.now)
+            raft.campaign.start_by(raft.now)
         _answer(raft, request, granted=granted)
         return
     if request.term > raft.term:
@@ -205,9 +199,8 @@ def answer_vote_request(raft: RaftState, request: RequestVote) -> None:
             roles.become_follower(raft, raft.term, "")
         if not raft.voted_for:
             raft.vote_for(candidate)
-        raft.detector.restart(raft.now)  # a granted vote delays our campaign (figure 3.1), but is no heartbeat sample
-        raft.campaign_at_seconds = None
-        raft.last_leader_id = ""  # its exit is no reason to campaign against the new candidate
+        raft.watch.voted(raft.now)
+        raft.campaign.at_seconds = None
     _answer(raft, request, granted=granted)
 
 
@@ -218,13 +211,13 @@ def _defer_to(raft: RaftState, request: RequestVote) -> None:
     If two servers request each other's votes, the server with the longer log continues. With equal logs, the server
     with the lower id continues.
     """
-    campaign_at_seconds = raft.campaign_at_seconds
+    campaign_at_seconds = raft.campaign.at_seconds
     if raft.role is Role.PRE_CANDIDATE:
-        if request.last_entry == raft.log.last_entry and raft.id < request.sender and not raft.diverged:
+        if request.last_entry == raft.log.last_entry and raft.id < request.sender and not raft.app.diverged:
             return
         roles.become_follower(raft, raft.term, "")
     if campaign_at_seconds is not None:
-        raft.campaign_at_seconds = max(campaign_at_seconds, raft.now + raft.settings.heartbeat_interval_seconds)
+        raft.campaign.at_seconds = max(campaign_at_seconds, raft.now + raft.settings.heartbeat_interval_seconds)
 
 
 def refuse_vote(raft: RaftState, request: RequestVote) -> None:
@@ -267,13 +260,13 @@ def _answer(raft: RaftState, request: RequestVote, *, granted: bool) -> None:
 
 
 def count_pre_vote(raft: RaftState, reply: RequestVoteReply) -> None:
-    if not reply.pre_vote or reply.campaign not in (0, raft.campaign):
+    if not reply.pre_vote or reply.campaign not in (0, raft.campaign.number):
         return  # of an earlier campaign
     if reply.granted and reply.term != raft.term + 1:
         return  # the same
     if reply.granted:
-        raft.votes.add(reply.sender)
-    if is_quorum(raft.votes, raft.configuration.quorum_groups):
+        raft.campaign.votes.add(reply.sender)
+    if is_quorum(raft.campaign.votes, raft.configuration.quorum_groups):
         start_vote(raft)
 
 
@@ -282,12 +275,12 @@ def count_vote(raft: RaftState, reply: RequestVoteReply) -> None:
         return  # of an earlier campaign
     raft.clock.record_wall_clock(reply.sender, reply.wall_us, raft.now)
     if reply.granted:
-        raft.votes.add(reply.sender)
+        raft.campaign.votes.add(reply.sender)
     _lead_if_elected(raft)
 
 
 def _lead_if_elected(raft: RaftState) -> None:
-    if is_quorum(raft.votes, raft.configuration.quorum_groups):
+    if is_quorum(raft.campaign.votes, raft.configuration.quorum_groups):
         _start_leading(raft)
 
 
@@ -304,5 +297,5 @@ def answer_timeout_now(raft: RaftState, request: TimeoutNow) -> None:
 
     A server in quarantine starts no election, as it would only have to transfer leadership again.
     """
-    if request.sender == raft.leader_id and may_campaign(raft) and not raft.diverged:
+    if request.sender == raft.leader_id and may_campaign(raft) and not raft.app.diverged:
         start_vote(raft, forced_by=request.sender)

@@ -39,7 +39,7 @@ def update_exclusive_lease(raft: RaftState, leader: Leadership, event: Event, ef
     leader: the server's Leadership as it was before the step.
     """
     configuration_index = raft.log.configuration_index
-    if raft.leadership is not leader or leader.transfer is not None or leader.is_leaving or raft.diverged:
+    if raft.leadership is not leader or leader.transfer is not None or leader.is_leaving or raft.app.diverged:
         _end(raft, leader, effects)
         return
     if type(event) is not Tick and leader.exclusive_configuration_index in (0, configuration_index):
@@ -56,7 +56,7 @@ def update_exclusive_lease(raft: RaftState, leader: Leadership, event: Event, ef
         if not leader.exclusive_configuration_index:
             effects.append(LeaderConfirmed(term=leader.term))
         leader.exclusive_configuration_index, leader.exclusive_until_seconds = configuration_index, until
-    if raft.needs_exclusive_lease or leader.exclusive_lease_in_use:
+    if raft.process.needs_exclusive_lease or leader.exclusive_lease_in_use:
         leader.guaranteed_until_seconds = max(leader.guaranteed_until_seconds, leader.exclusive_until_seconds)
         leader.exclusive_lease_in_use = True  # set last: a thread that reads True then reads a guaranteed time
 

@@ -228,9 +228,10 @@ def found(raft: RaftState, event: Found) -> None:
     """Append the first entry to the empty log, and campaign soon."""
     if raft.term or raft.log.last_entry.index:
         return
-    raft.term = raft.durable_term = 1  # a term without votes, so it needs no ballot
+    raft.term = 1
+    raft.writes.durable_term = 1  # a term without votes, so it needs no ballot
     raft.append(first_entry(event.configuration))
-    raft.campaign_at_seconds = raft.now + raft.rng.uniform(0, raft.settings.heartbeat_interval_seconds)
+    raft.campaign.at_seconds = raft.now + raft.rng.uniform(0, raft.settings.heartbeat_interval_seconds)
 
 
 def record_birth(raft: RaftState, event: Born) -> None:

@@ -30,24 +30,27 @@ def check_server(raft: RaftState) -> None:
     leader's current term must be the term in which it was elected.
     """
     log = raft.log
-    base_index, last_index = log.base.index, log.last_entry.index
+    base_index = log.base.index
+    last_index = log.last_entry.index
+    pending = raft.app.pending
     if not (
-        base_index <= raft.handed_to_app
-        and raft.last_applied <= raft.handed_to_app <= raft.commit_index <= last_index
-        and (base_index <= raft.last_applied or (bool(raft.applying) and raft.applying[0][0] == base_index))
+        base_index <= raft.app.handed_index
+        and raft.last_applied <= raft.app.handed_index <= raft.commit_index <= last_index
+        and (base_index <= raft.last_applied or (bool(pending) and pending[0][0] == base_index))
     ):
         raise InvariantBroken(
-            f"{raft.id}: expected base {base_index} <= applied {raft.last_applied} <= handed {raft.handed_to_app}"
+            f"{raft.id}: expected base {base_index} <= applied {raft.last_applied} <= handed {raft.app.handed_index}"
             f" <= committed {raft.commit_index} <= last {last_index}"
         )
-    snapshots = raft.snapshots
+    snapshots = raft.snapshots.readable
     if 0 < base_index <= raft.durable_index and not (snapshots and snapshots[-1].index >= base_index):
-        recorded = max([each.index for each in (*raft.snapshots, raft.damaged) if each is not None], default=0)
+        recorded = max([each.index for each in (*snapshots, raft.snapshots.damaged) if each is not None], default=0)
         if recorded < base_index:
             raise InvariantBroken(
                 f"{raft.id}: the log starts after {base_index}, but the newest durable snapshot is of {recorded}"
             )
-    if raft.fetching is not None and raft.fetching.last_entry.index <= raft.commit_index and not raft.diverged:
+    fetching = raft.snapshots.fetching
+    if fetching is not None and fetching.last_entry.index <= raft.commit_index and not raft.app.diverged:
         raise InvariantBroken(f"{raft.id}: fetches a snapshot of committed entries")
     if base_index > 0 and not log.configurations:
         raise InvariantBroken(f"{raft.id}: the configuration in force was cut off with the log")

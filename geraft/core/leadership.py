@@ -167,6 +167,36 @@ class StateHashTally:
         return True
 
 
+PREFERENCE_PAUSE_TIMEOUTS = 10
+"""The shortest time between two transfers to a preferred voter, in election timeouts."""
+
+
+class TransferPauses:
+    """The earliest times of the next transfers that a leader starts by itself.
+
+    This state outlives a Leadership on purpose. A voter that fails whenever it leads would otherwise be handed
+    leadership again and again. In all methods, timeout_seconds is the election timeout.
+    """
+
+    __slots__ = ("_unreachable_pause_seconds", "preferred_at_seconds", "unreachable_at_seconds")
+
+    def __init__(self) -> None:
+        self.preferred_at_seconds = 0.0  # for a transfer to a preferred voter
+        self.unreachable_at_seconds = 0.0  # for a transfer because followers can't call us
+        self._unreachable_pause_seconds = 0.0  # length of the pause that ends at unreachable_at_seconds
+
+    def pause_preferred(self, now_seconds: float, timeout_seconds: float) -> None:
+        """Start the pause after a transfer to a preferred voter."""
+        self.preferred_at_seconds = now_seconds + PREFERENCE_PAUSE_TIMEOUTS * timeout_seconds
+
+    def pause_unreachable(self, now_seconds: float, timeout_seconds: float) -> None:
+        """Start the pause after a transfer because followers can't call us. It doubles while the problem persists."""
+        persists = now_seconds < self.unreachable_at_seconds + self._unreachable_pause_seconds
+        shortest_seconds = PREFERENCE_PAUSE_TIMEOUTS * timeout_seconds
+        self._unreachable_pause_seconds = 2 * self._unreachable_pause_seconds if persists else shortest_seconds
+        self.unreachable_at_seconds = now_seconds + self._unreachable_pause_seconds
+
+
 class Leadership:
     """State of a leader in one term.
 

@@ -33,9 +33,10 @@ def is_settled(raft: RaftState) -> bool:
 
     A leader also waits until its connected followers have applied the committed entries that they hold.
     """
-    leader, is_applied = raft.leadership, raft.handed_to_app >= raft.log.last_entry.index
+    leader = raft.leadership
+    is_applied = raft.app.handed_index >= raft.log.last_entry.index
     if leader is None:
         return is_applied or not raft.leader_id
-    followers = [progress for id, progress in leader.progress.items() if id in raft.connected]
+    followers = [progress for id, progress in leader.progress.items() if id in raft.peers.connected]
     are_informed = all(one.applied_index >= min(raft.commit_index, one.match_index) for one in followers)
     return not followers or (is_applied and are_informed)

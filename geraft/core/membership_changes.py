@@ -92,7 +92,7 @@ def advance(raft: RaftState, leader: Leadership) -> None:
         except ChangeRefused as refused:
             _end(raft, leader, ChangeOutcome.REFUSED, str(refused))
             return
-    if lossy := sorted(raft.members_with_lost_data & (change.target.voter_ids - raft.configuration.voter_ids)):
+    if lossy := sorted(raft.peers.with_lost_data & (change.target.voter_ids - raft.configuration.voter_ids)):
         id = lossy[0]
         message = f"{id} has lost data that it had acknowledged, and may never vote with its store: "
         _roll_back(raft, leader, change, message + advice_after_data_loss(id), id)
@@ -132,7 +132,7 @@ def _demote_lossy_voter(raft: RaftState, leader: Leadership) -> bool:
     server that lacks any of them (docs/hazards.md).
     """
     configuration = raft.configuration
-    lossy = sorted(raft.members_with_lost_data & configuration.voter_ids)
+    lossy = sorted(raft.peers.with_lost_data & configuration.voter_ids)
     if not lossy or not is_quorum(replication.recently_heard(raft, leader), configuration.quorum_groups):
         return False
     step = configuration_after(configuration, DemoteServer(id=lossy[0]))
@@ -149,10 +149,10 @@ def _append(raft: RaftState, leader: Leadership, configuration: Configuration) -
         member.store_id
         for member in configuration.learners
         if member.store_id in before.lossy_stores
-        or (before.birth is not None and member.id in raft.members_with_lost_data & before.voter_ids)
+        or (before.birth is not None and member.id in raft.peers.with_lost_data & before.voter_ids)
     )
     configuration = replace(configuration, birth=before.birth, lossy_stores=lossy_stores)
-    raft.append_own(EntryKind.CONFIGURATION, (b"",), configuration.with_store_ids(raft.store_ids))
+    raft.append_own(EntryKind.CONFIGURATION, (b"",), configuration.with_store_ids(raft.peers.store_ids))
     for id in leader.progress:
         if id in newcomers:
             replication.send_probe(raft, leader, id)
@@ -234,7 +234,7 @@ def tick(raft: RaftState, leader: Leadership) -> None:
         change is not None
         or configuration.outgoing
         or raft.id not in configuration.voter_ids
-        or raft.members_with_lost_data
+        or raft.peers.with_lost_data
     ):
         advance(raft, leader)
     if leader.departing and raft.leadership is leader:

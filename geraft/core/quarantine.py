@@ -22,13 +22,11 @@ if TYPE_CHECKING:
 
 def begin(raft: RaftState, diverged: AppStateDiverged) -> None:
     """Stop applying entries, as the app's state is wrong. A leader hands over as soon as another voter can lead."""
-    if diverged.index < raft.installed_index:
+    if diverged.index < raft.app.installed_index:
         return  # a snapshot that replaces the wrong state is being installed
-    raft.diverged = True
-    raft.state_hashes = ()
-    raft.applying.clear()
-    raft.applying_bytes = 0
-    raft.handed_to_app = raft.last_applied = max(raft.last_applied, diverged.index)
+    raft.last_applied = max(raft.last_applied, diverged.index)
+    raft.app.diverge(raft.last_applied)
+    raft.checks.drop_hashes()
     leader = raft.leadership
     if leader is not None and leader.transfer is None:
         transfer.hand_over_diverged(raft, leader)
@@ -37,4 +35,4 @@ def begin(raft: RaftState, diverged: AppStateDiverged) -> None:
 
 def renew(raft: RaftState, _: ReplaceDivergedState) -> None:
     """Request the state of another server in every heartbeat reply from now on."""
-    raft.wants_replacement_state = raft.diverged
+    raft.app.request_replacement()

@@ -42,13 +42,13 @@ def is_idle(raft: RaftState) -> bool:
     """Return whether nothing is under way: the whole log is committed, applied and durable, and no call waits."""
     last_index = raft.log.last_entry.index
     return (
-        raft.commit_index == raft.last_applied == raft.handed_to_app == last_index
+        raft.commit_index == raft.last_applied == raft.app.handed_index == last_index
         and raft.is_durable
         and not raft.configuration.outgoing
-        and not raft.compacting
-        and raft.compact_to <= raft.log.base.index
-        and raft.fetching is None
-        and raft.fetched_snapshot is None
+        and not raft.cut.step_index
+        and raft.cut.target_index <= raft.log.base.index
+        and raft.snapshots.fetching is None
+        and raft.snapshots.fetched is None
         and (raft.leadership is None or _is_leader_idle(raft.leadership, raft.settings.leader_priority))
         and (raft.leadership is None or raft.now >= raft.leadership.tally.settled_at_seconds)
     )
@@ -80,12 +80,12 @@ def quiescent_followers(raft: RaftState) -> list[str] | None:
     if leader is None:
         return None
     last_index = raft.log.last_entry.index
-    reached = [id for id in leader.progress if id in raft.connected]
+    reached = [id for id in leader.progress if id in raft.peers.connected]
     for id in reached:
         progress = leader.progress[id]
         if progress.match_index < last_index or progress.state is not ReplicationState.PIPELINE:
             return None
-    answering = {raft.id, *reached} - raft.members_with_lost_data
+    answering = {raft.id, *reached} - raft.peers.with_lost_data
     return reached if is_quorum(answering, raft.configuration.quorum_groups) else None
 
 
@@ -101,7 +101,7 @@ def implied_heartbeat_reply(raft: RaftState, id: str) -> HeartbeatReply | None:
         return None
     return HeartbeatReply(
         sender=id,
-        sender_store=raft.store_ids.get(id, ""),
+        sender_store=raft.peers.store_ids.get(id, ""),
         term=raft.term,
         round=progress.acked_round,
         last_applied=progress.applied_index,
@@ -117,7 +117,7 @@ def implied_heartbeat(raft: RaftState) -> Heartbeat:
     assert raft.role is not Role.LEADER and raft.leader_id, "only a follower receives heartbeats"
     return Heartbeat(
         sender=raft.leader_id,
-        sender_store=raft.store_ids.get(raft.leader_id, ""),
+        sender_store=raft.peers.store_ids.get(raft.leader_id, ""),
         term=raft.term,
         commit_index=raft.commit_index,
         round=0,

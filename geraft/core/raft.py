@@ -122,9 +122,9 @@ class Raft(RaftState):
                 election.refuse_vote(self, message)
             return False
         if message.sender in members or not members:
-            self.store_ids.setdefault(message.sender, message.sender_store)
-            if message.lost_data and message.sender not in self.members_with_lost_data:
-                self.members_with_lost_data.add(message.sender)
+            self.peers.store_ids.setdefault(message.sender, message.sender_store)
+            if message.lost_data and message.sender not in self.peers.with_lost_data:
+                self.peers.with_lost_data.add(message.sender)
                 self.alarm(
                     f"{message.sender} has lost entries or a vote that it had acknowledged, so no majority may include"
                     f" it: {advice_after_data_loss(message.sender)}",
@@ -178,15 +178,14 @@ class Raft(RaftState):
         leader = self.leadership
         self.now = event.now_seconds
         self.clock.read_clocks(event.now_seconds, event.wall_us)
-        if self.pending_grant_seconds:
-            self.granted_until_seconds = max(self.granted_until_seconds, self.now + self.pending_grant_seconds)
-            self.pending_grant_seconds = 0.0
+        if self.granted_lease.pending_seconds:
+            self.granted_lease.start_counting(self.now)
         paused = passed - self.longest_step_seconds
         if paused > 0:
             # This process did not run, so it could not receive messages: the pause does not count as silence of the
             # others. One normal step of it counts, or a server that stalls again and again would never notice a dead
             # leader.
-            self.detector.exclude_pause(paused)
+            self.watch.detector.exclude_pause(paused)
             if leader is not None:
                 for progress in leader.progress.values():
                     progress.heard_at_seconds += paused
@@ -203,19 +202,8 @@ class Raft(RaftState):
     def persisted(self, event: Persisted) -> None:
         """Record that a write is durable. This may commit a leader's entries, or complete a candidate's votes
         (10.2.1)."""
-        self._persists_done = max(self._persists_done, event.sequence)
-        while len(self.restart_silences) > 1 and self.restart_silences[1][0] <= event.sequence:
-            self.restart_silences.popleft()
-        if event.ballot is not None:
-            self.durable_term = max(self.durable_term, event.ballot.term)
-        if (
-            event.last_entry is not None
-            and event.sequence >= self.first_valid_persist
-            and self.log.term_at(event.last_entry.index) == event.last_entry.term
-        ):
-            # If the last entry is equal, so are all before it. Batches handed over before a truncation do not count,
-            # even if the same entries are in the log again: the disk may still drop them first.
-            self.durable_index = max(self.durable_index, event.last_entry.index)
+        self.granted_lease.persisted(event.sequence)
+        if self.writes.persisted(event, self.log):
             self.evict_cached_entries()
         if self.leadership is not None:
             commit.advance_commit_index(self, self.leadership)
@@ -225,40 +213,31 @@ class Raft(RaftState):
     def settings_changed(self, event: SettingsChanged) -> None:
         """Apply new settings. Leases that we have granted keep their length."""
         settings = self.settings = event.settings
-        self.detector.tune(**settings.detector)
+        self.watch.detector.tune(**settings.detector)
         self.clock.tune(settings)
         if (leader := self.leadership) is not None:
             next_at_seconds = self.now + settings.heartbeat_interval_seconds
             leader.heartbeat_at_seconds = min(leader.heartbeat_at_seconds, next_at_seconds)
-        if self.campaign_at_seconds is not None:
-            self.campaign_at_seconds = min(self.campaign_at_seconds, self.now + settings.election_timeout_seconds)
+        self.campaign.start_by(self.now + settings.election_timeout_seconds)
 
     def process_health_changed(self, event: ProcessHealth) -> None:
-        self.needs_exclusive_lease = event.needs_exclusive_lease
-        self.unreachable_leader = event.unreachable_leader
-        self.disk_space = event.disk_space
-        if not event.starved:
-            self.starved_since_seconds = None
-        elif self.starved_since_seconds is None:
-            self.starved_since_seconds = self.now
+        self.process.update(event, self.now)
 
     def applied(self, event: Applied) -> None:
         self.last_applied = max(self.last_applied, event.index)
-        applying = self.applying
-        while applying and applying[0][0] <= event.index:
-            self.applying_bytes -= applying.popleft()[1]
-        if self.fetched_snapshot is not None:
+        self.app.applied(event.index)
+        if self.snapshots.fetched is not None:
             snapshot_fetching.install_fetched(self)
         self.hand_to_app()
 
     def peer_connected(self, event: PeerConnected) -> None:
-        self.connected.add(event.peer)
+        self.peers.connected.add(event.peer)
         if self.leadership is not None:
             replication.peer_connected(self, self.leadership, event.peer)
             transfer.peer_connected(self, self.leadership, event.peer)
 
     def peer_disconnected(self, event: PeerDisconnected) -> None:
-        self.connected.discard(event.peer)
+        self.peers.connected.discard(event.peer)
         if self.leadership is not None:
             replication.peer_disconnected(self.leadership, event.peer)
             reads.peer_disconnected(self, self.leadership)

@@ -52,7 +52,9 @@ def start_read_round(raft: RaftState, leader: Leadership) -> None:
     The round goes only to as many followers as a quorum needs. They are the followers that answered fastest the last
     time that all followers got a heartbeat.
     """
-    if not leader.reads_waiting or leader.reads_confirming or raft.commit_index < leader.noop_index or raft.diverged:
+    if not leader.reads_waiting or leader.reads_confirming:
+        return
+    if raft.commit_index < leader.noop_index or raft.app.diverged:
         return
     if leader.fastest_quorum:
         replication.send_round(raft, leader, leader.fastest_quorum)
@@ -95,7 +97,7 @@ def _update_fastest_quorum(raft: RaftState, leader: Leadership) -> None:
 
     Later rounds for reads go only to these followers.
     """
-    voter_ids = raft.configuration.voter_ids - raft.members_with_lost_data
+    voter_ids = raft.configuration.voter_ids - raft.peers.with_lost_data
     answered = [id for id, each in leader.progress.items() if each.acked_round >= leader.full_round and id in voter_ids]
     if is_quorum({raft.id, *answered}, raft.configuration.quorum_groups):
         leader.fastest_quorum, leader.full_round = tuple(answered), 0
@@ -149,7 +151,7 @@ def confirming_term(raft: RaftState) -> int:
     thread may call it.
     """
     term, leader_id = raft.term, raft.leader_id
-    if raft.heartbeat_term != term or raft.lost_data:
+    if raft.standing.heartbeat_term != term or raft.lost_data:
         return 0  # our store may have lost a vote in a later term
     return term if leader_id not in ("", raft.id) and _is_quorum_with(raft, leader_id) else 0
 
@@ -167,8 +169,8 @@ def answer_follower(raft: RaftState, sender: str, sender_store: str, term: int) 
         return ReadIndexAnswer(term)
     is_confirmed = (
         leader.noop_index <= raft.commit_index
-        and not raft.diverged
-        and raft.store_ids.get(sender) == sender_store
+        and not raft.app.diverged
+        and raft.peers.store_ids.get(sender) == sender_store
         and replication.progress_for_quorum(raft, leader, sender) is not None
         and _is_quorum_with(raft, sender)
     )
@@ -207,7 +209,7 @@ def lease_until(raft: RaftState, leader: Leadership) -> float:
     - A removed leader has no lease, because a single remaining voter could restart and elect itself at once.
     - Even the lease of a cluster's only voter has an end, because other voters may be added.
     """
-    if raft.diverged or leader.lease_broken or raft.id not in raft.configuration.voter_ids:
+    if raft.app.diverged or leader.lease_broken or raft.id not in raft.configuration.voter_ids:
         return -math.inf
     return agreed_value(lambda id: lease_granted_until(raft, leader, id), raft.configuration.quorum_groups)
 

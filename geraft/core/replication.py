@@ -34,10 +34,10 @@ ROUNDS_REMEMBERED = 256
 def append_proposal(raft: RaftState, leader: Leadership, proposal: Propose) -> None:
     """Append the commands as one batch, and send it while our own disk writes it (10.2.1)."""
     transfer = leader.transfer
-    if raft.diverged or (transfer is not None and raft.now >= transfer.not_before_seconds):
+    if raft.app.diverged or (transfer is not None and raft.now >= transfer.not_before_seconds):
         raft.emit(ProposalRefused(token=proposal.token, reason=RefusalReason.TRANSFERRING))
         return
-    if raft.is_leaving and transfer is None:  # a transfer takes writes while it waits for a lease to end
+    if raft.process.is_leaving and transfer is None:  # a transfer takes writes while it waits for a lease to end
         raft.emit(ProposalRefused(token=proposal.token, reason=RefusalReason.TRANSFERRING))
         return
     if leader.uncommitted_bytes > raft.settings.uncommitted_bytes_max:
@@ -94,12 +94,12 @@ def recently_heard(raft: RaftState, leader: Leadership, patience_seconds: float 
     oldest = raft.now - raft.settings.election_timeout_seconds - patience_seconds
     heard = {id for id, progress in leader.progress.items() if progress.heard_at_seconds >= oldest}
     heard.add(raft.id)
-    return heard - raft.members_with_lost_data
+    return heard - raft.peers.with_lost_data
 
 
 def progress_for_quorum(raft: RaftState, leader: Leadership, id: str) -> FollowerProgress | None:
     """Return a follower's progress, for counting a majority; None if its store has lost acknowledged data."""
-    return None if id in raft.members_with_lost_data else leader.progress.get(id)
+    return None if id in raft.peers.with_lost_data else leader.progress.get(id)
 
 
 def send_heartbeats(raft: RaftState, leader: Leadership) -> None:
@@ -143,12 +143,12 @@ def acknowledged_by(
     if not (match_index or progress.acked_round or id in leader.elected_by):
         return None
     entry = EntryId(raft.log.term_at(match_index) or 0, match_index)
-    return AcknowledgedState(raft.store_ids.get(id, ""), entry, raft.log.votes_since(raft.commit_index, id))
+    return AcknowledgedState(raft.peers.store_ids.get(id, ""), entry, raft.log.votes_since(raft.commit_index, id))
 
 
 def restart_replication(raft: RaftState, leader: Leadership, id: str) -> None:
     """Probe a follower that has lost acknowledged entries, as if we had never heard from it."""
-    if id not in raft.members_with_lost_data:
+    if id not in raft.peers.with_lost_data:
         raft.alarm(
             f"{id} has lost entries that it had acknowledged; it does not vote, so it receives them again",
             AlarmCause.LOST_DATA,
@@ -336,7 +336,8 @@ def agreed_index(raft: RaftState, leader: Leadership, own_index: int) -> int:
         known = progress.get(id)
         return known.match_index if known is not None and id not in lossy else 0
 
-    progress, lossy = leader.progress, raft.members_with_lost_data
+    progress = leader.progress
+    lossy = raft.peers.with_lost_data
     return int(agreed_value(match_index, raft.configuration.quorum_groups))
 
 
@@ -347,7 +348,7 @@ def record_store_ids(raft: RaftState, leader: Leadership) -> None:
     The voters stay the same, so every old quorum overlaps every new one.
     """
     configuration = raft.configuration
-    if not configuration.unidentified_ids & raft.store_ids.keys() and leader.birth is None:
+    if not configuration.unidentified_ids & raft.peers.store_ids.keys() and leader.birth is None:
         return
     awaited_index = max(leader.noop_index, leader.birth_index, raft.log.configuration_index)
     if raft.commit_index < awaited_index or leader.transfer is not None:
@@ -355,7 +356,7 @@ def record_store_ids(raft: RaftState, leader: Leadership) -> None:
     if raft.id not in configuration.voter_ids:
         return  # we are about to hand over
     configuration, leader.birth = replace(configuration, birth=leader.birth or configuration.birth), None
-    raft.append_own(EntryKind.CONFIGURATION, (b"",), configuration.with_store_ids(raft.store_ids))
+    raft.append_own(EntryKind.CONFIGURATION, (b"",), configuration.with_store_ids(raft.peers.store_ids))
     for id in leader.progress:
         send_entries(raft, leader, id)
 
@@ -393,7 +394,7 @@ def offer_snapshot(raft: RaftState, leader: Leadership, id: str) -> None:
     have been wrong long before that was detected.
     """
     progress = leader.progress[id]
-    if raft.diverged:
+    if raft.app.diverged:
         progress.probe_from(progress.next_index)
         progress.moved_at_seconds = raft.now
         return
@@ -401,7 +402,7 @@ def offer_snapshot(raft: RaftState, leader: Leadership, id: str) -> None:
     if snapshot is None or snapshot.index < raft.sendable_after:
         snapshot = raft.snapshot
     if snapshot is None or snapshot.index < raft.log.base.index:
-        snapshot = raft.damaged
+        snapshot = raft.snapshots.damaged
     assert snapshot is not None and snapshot.index >= raft.log.base.index, "a log is cut behind a snapshot only"
     progress.await_snapshot_install(snapshot, raft.now)
     acknowledged = acknowledged_by(raft, leader, id, progress)
@@ -431,11 +432,11 @@ def repeat_offer(raft: RaftState, leader: Leadership, id: str) -> None:
 def answer_append(raft: RaftState, request: AppendEntries) -> None:
     """Append the entries if the logs agree before them. Remove conflicting entries, but never committed ones (3.5)."""
     roles.hear_leader(raft, request.sender)
-    if raft.catch_up_term != request.term:
-        raft.catch_up_term, raft.catch_up_index = request.term, max(request.commit_index, request.prev.index)
+    if raft.standing.catch_up_term != request.term:
+        raft.standing.catch_up_to(request.term, max(request.commit_index, request.prev.index))
     if detect_lost_entries(raft, request.acknowledged):
         return  # the leader probes again once a heartbeat reply reports the loss
-    if raft.is_leaving and leaving.ignores(raft, request):
+    if raft.process.is_leaving and leaving.ignores(raft, request):
         return
     log = raft.log
     prev = request.prev
@@ -490,8 +491,7 @@ def _contradicts_base(raft: RaftState, request: AppendEntries) -> bool:
 def _truncate_to(raft: RaftState, index: int) -> None:
     configuration_index = raft.log.configuration_index
     raft.log.truncate_to(index)
-    raft.durable_index = min(raft.durable_index, index)
-    raft.first_valid_persist = raft.next_persist
+    raft.writes.truncate_to(index)
     raft.emit(LogTruncated(last=raft.log.last_entry))
     if raft.log.configuration_index != configuration_index:
         raft.configuration_changed()  # rolled back with its entry (4.1)
@@ -506,13 +506,14 @@ def answer_heartbeat(raft: RaftState, request: Heartbeat) -> None:
     roles.hear_leader(raft, request.sender)
     acknowledged = request.acknowledged
     lacks_acknowledged = detect_lost_entries(raft, acknowledged)
-    raft.heartbeat_term = request.term  # after the check, as other threads read both results
+    raft.standing.heartbeat_term = request.term  # after the check, as other threads read both results
     if acknowledged is not None:
-        if raft.catch_up_term != request.term:  # if we have acknowledged nothing, an append will follow
-            raft.catch_up_index = acknowledged.entry.index or raft.log.last_entry.index + 1
-        raft.is_counted = acknowledged.store_id == raft.store_id  # last, as other threads may then find us ready
+        if raft.standing.catch_up_term != request.term:  # if we have acknowledged nothing, an append will follow
+            raft.standing.catch_up_index = acknowledged.entry.index or raft.log.last_entry.index + 1
+        # This is set last, as other threads may then find us ready.
+        raft.standing.is_counted = acknowledged.store_id == raft.store_id
     elif request.lease_seconds is None and not request.elapsed_us:
-        raft.is_counted = True  # a leader of a release before 0.1.0 names no stores
+        raft.standing.is_counted = True  # a leader of a release before 0.1.0 names no stores
     if acknowledged is None or (acknowledged.entry.term and not lacks_acknowledged):
         raft.commit_to(request.commit_index)
     if raft.clock.has_leapt(request.term, request.elapsed_us, raft.now):
@@ -529,11 +530,11 @@ def answer_heartbeat(raft: RaftState, request: Heartbeat) -> None:
         lacks_acknowledged=lacks_acknowledged,
         elapsed_us=raft.clock.follow_leader(request.term, request.elapsed_us, raft.now),
         wall_us=raft.clock.wall_now_us(raft.now),
-        starved=raft.starved_since_seconds is not None or raft.diverged,
-        cannot_call=raft.unreachable_leader == request.sender,
-        disk_space=raft.disk_space,
-        state_hashes=raft.state_hashes,
-        state_wanted_from=raft.last_applied + 1 if raft.wants_replacement_state else 0,
+        starved=raft.process.starved_since_seconds is not None or raft.app.diverged,
+        cannot_call=raft.process.unreachable_leader == request.sender,
+        disk_space=raft.process.disk_space,
+        state_hashes=raft.checks.hashes,
+        state_wanted_from=raft.last_applied + 1 if raft.app.wants_replacement else 0,
     )
     if lacks_acknowledged:
         raft.send_when_durable(request.sender, reply)  # the leader restarts replication with this reply

@@ -14,17 +14,18 @@ from geraft.core.state import RaftState
 def become_follower(raft: RaftState, term: int, leader_id: str) -> None:
     """Follow leader_id ("" if unknown) in `term`, which is at least ours."""
     assert term >= raft.term, "a term never falls"
-    leadership, raft.leadership = raft.leadership, None
+    leadership = raft.leadership
+    raft.leadership = None
     old_term = raft.term
     if term > raft.term:
         raft.enter_term(term)
     raft.change_role(Role.FOLLOWER)
     if leadership is not None:
         # Work under the exclusive lease may continue until then, so we help no other server to lead earlier.
-        raft.granted_until_seconds = max(raft.granted_until_seconds, leadership.guaranteed_until_seconds)
+        raft.granted_lease.extend_to(leadership.guaranteed_until_seconds)
         for effect in leadership.ended(by_later_term=term > old_term):
             raft.emit(effect)
-        raft.detector.restart(raft.now)
+        raft.watch.detector.restart(raft.now)
         raft.update_peers()
     follow(raft, leader_id)
 
@@ -35,11 +36,11 @@ def follow(raft: RaftState, leader_id: str) -> None:
         return
     raft.leader_id = leader_id
     if leader_id:
-        raft.last_leader_id = leader_id
+        raft.watch.last_leader_id = leader_id
     if leader_id and leader_id != raft.id:
-        raft.detector.restart(raft.now)
-        raft.campaign_at_seconds = None
-    if leader_id and raft.fetching is not None and raft.fetching.leader != leader_id:
+        raft.watch.detector.restart(raft.now)
+        raft.campaign.at_seconds = None
+    if leader_id and raft.snapshots.fetching is not None and raft.snapshots.fetching.leader != leader_id:
         raft.cancel_fetch()  # snapshots are fetched from the present leader only
     raft.emit(LeaderChanged(leader=leader_id, term=raft.term))
     raft.update_peers()
@@ -55,7 +56,7 @@ def become_candidate(raft: RaftState, *, forced_by: str = "") -> None:
     """Enter the next term and request votes (3.4). forced_by: the leader, if it requested the election (3.10)."""
     raft.enter_term(raft.term + 1)
     raft.change_role(Role.CANDIDATE)
-    raft.forced_by = forced_by
+    raft.campaign.forced_by = forced_by
     follow(raft, "")
     raft.vote_for(raft.id)
 
@@ -66,7 +67,7 @@ def become_leader(raft: RaftState) -> Leadership:
     assert raft.role is Role.CANDIDATE, "only a candidate wins an election"
     leader = raft.leadership = Leadership(
         term=raft.term,
-        elected_by=raft.votes,
+        elected_by=raft.campaign.votes,
         peers=raft.peer_ids,
         next_index=raft.log.last_entry.index + 1,
         now_seconds=raft.now,
@@ -74,8 +75,9 @@ def become_leader(raft: RaftState) -> Leadership:
     raft.clock.start_leading(raft.now)
     raft.change_role(Role.LEADER)
     follow(raft, raft.id)
-    raft.catch_up_term, raft.catch_up_index = raft.term, raft.append_own(EntryKind.NOOP, (b"",))
-    raft.is_counted = True  # last, as other threads may then find us ready
+    noop_index = raft.append_own(EntryKind.NOOP, (b"",))
+    raft.standing.catch_up_to(raft.term, noop_index)
+    raft.standing.is_counted = True  # last, as other threads may then find us ready
     return leader
 
 
@@ -85,6 +87,5 @@ def hear_leader(raft: RaftState, leader_id: str) -> None:
         become_follower(raft, raft.term, leader_id)
     else:
         follow(raft, leader_id)
-    raft.detector.heard(raft.now)
-    raft.leader_alive_until_seconds = raft.now + raft.settings.election_timeout_seconds
-    raft.campaign_at_seconds = None
+    raft.watch.heard(raft.now, raft.settings.election_timeout_seconds)
+    raft.campaign.at_seconds = None

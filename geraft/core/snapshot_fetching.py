@@ -40,16 +40,14 @@ def answer_offer(raft: RaftState, message: OfferSnapshot) -> None:
     if replication.detect_lost_entries(raft, message.acknowledged):
         return  # the leader probes again once a heartbeat reply reports the loss
     wanted = message.last_entry
-    renews = raft.wants_replacement_state and wanted.index > raft.last_applied
-    if renews and raft.fetching is not None and raft.fetching.leader == message.sender:
+    renews = raft.app.wants_replacement and wanted.index > raft.last_applied
+    if renews and raft.snapshots.fetching is not None and raft.snapshots.fetching.leader == message.sender:
         return  # a newer one would do as well, but the fetch might never end if more follow
     if raft.agrees(wanted) and not renews:
         raft.commit_to(wanted.index)  # a snapshot contains committed entries only
         raft.send_when_durable(message.sender, raft.append_reply(match_index=wanted.index))
         return
-    fetch = Fetch(message.sender, wanted)
-    if raft.fetched_snapshot is None and raft.fetching != fetch:
-        raft.fetching = fetch
+    if raft.snapshots.start_fetch(Fetch(message.sender, wanted)):
         raft.emit(FetchSnapshot(leader=message.sender, last_entry=wanted))
 
 
@@ -58,20 +56,19 @@ def fetch_failed(raft: RaftState, failed: SnapshotFetchFailed) -> None:
 
     A fetch fails if the leader no longer has the snapshot, or if the bytes were damaged.
     """
-    if raft.fetching != Fetch(failed.leader, failed.last_entry):
+    if raft.snapshots.fetching != Fetch(failed.leader, failed.last_entry):
         return
-    raft.fetching = None
+    raft.snapshots.end_fetch()
     if raft.role is Role.FOLLOWER and raft.leader_id == failed.leader:
         raft.reply(failed.leader, raft.append_reply(rejected=failed.last_entry, hint=raft.log.last_entry))
 
 
 def take_fetched(raft: RaftState, fetched: SnapshotFetched) -> None:
     """Install the fetched snapshot, or discard it if it is no longer wanted."""
-    if raft.fetching != Fetch(fetched.leader, fetched.snapshot.last_entry):
+    if raft.snapshots.fetching != Fetch(fetched.leader, fetched.snapshot.last_entry):
         raft.emit(DiscardSnapshot(index=fetched.snapshot.index, fetched=True))
         return
-    raft.fetching = None
-    raft.fetched_snapshot = fetched.snapshot
+    raft.snapshots.end_fetch(fetched.snapshot)
     install_fetched(raft)
 
 
@@ -81,11 +78,11 @@ def install_fetched(raft: RaftState) -> None:
     An outdated snapshot is discarded. If our log agrees with the snapshot, the log is kept. Otherwise the whole log is
     replaced, which is safe because none of its entries beyond commit_index was committed (5.1).
     """
-    snapshot = raft.fetched_snapshot
-    if snapshot is None or raft.applying:
+    snapshot = raft.snapshots.fetched
+    if snapshot is None or raft.app.pending:
         return
-    raft.fetched_snapshot = None
-    renews = raft.diverged and snapshot.index > raft.last_applied and raft.agrees(snapshot.last_entry)
+    raft.snapshots.fetched = None
+    renews = raft.app.diverged and snapshot.index > raft.last_applied and raft.agrees(snapshot.last_entry)
     if (snapshot.index <= raft.commit_index and not renews) or raft.role is Role.LEADER:
         # A leader never removes entries from its log.
         raft.emit(DiscardSnapshot(index=snapshot.index, fetched=True))
@@ -106,24 +103,20 @@ def _replace_state(raft: RaftState, snapshot: Snapshot) -> None:
     applied."""
     raft.emit(RecordSnapshot(snapshot=snapshot))
     raft.commit_to(snapshot.index)
-    raft.handed_to_app = snapshot.index
     _install(raft, snapshot)
 
 
 def _install(raft: RaftState, snapshot: Snapshot) -> None:
-    raft.diverged = raft.wants_replacement_state = False
-    raft.state_hashes = ()
-    raft.installed_index = snapshot.index
-    raft.applying.append((snapshot.index, 0))
+    raft.app.install(snapshot.index)
+    raft.checks.drop_hashes()
     raft.emit(InstallSnapshot(snapshot=snapshot))
 
 
 def _replace_log(raft: RaftState, snapshot: Snapshot) -> None:
     first_index = raft.commit_index + 1
     raft.log.reset(snapshot)
-    raft.reset_to(snapshot)
-    raft.durable_index = min(raft.durable_index, raft.commit_index)
-    raft.commit_index = raft.handed_to_app = snapshot.index
+    raft.writes.reset_to(snapshot, raft.commit_index)
+    raft.commit_index = snapshot.index
     raft.configuration_changed()
     raft.emit(Committed(first_index=first_index, last_index=snapshot.index))
     _install(raft, snapshot)

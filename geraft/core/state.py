@@ -1,32 +1,29 @@
 """RaftState: the state of one server, and the effects of the current step. The other modules of the core work on it.
 
-Each step ends with at most one Persist effect. That effect writes every change of the log, the vote and the term. It
-also carries the messages that must not be sent before these changes are durable.
+The fields of the Raft algorithm (dissertation, figure 3.1) are attributes of RaftState itself. All other state belongs
+to one of the parts in geraft.core.parts, or to the Leadership. Code outside the core may read the state, but changes it
+only through Raft.step.
 """
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 from geraft.core.effects import (
     Alarm,
     AlarmCause,
-    Apply,
     CancelFetch,
     Committed,
     ConfigurationChanged,
     Effect,
     PeersChanged,
-    Persist,
     RemovedFromCluster,
     Role,
     RoleChanged,
     Send,
 )
 from geraft.core.entries import (
-    INDEX_MAX,
     NO_TIME,
     VOTING_DISABLED,
     Ballot,
@@ -35,27 +32,26 @@ from geraft.core.entries import (
     EntryKind,
     EntryTime,
     StateCheck,
-    StateHash,
-    total_bytes,
 )
-from geraft.core.failure_detector import FailureDetector
-from geraft.core.leadership import Leadership
+from geraft.core.leadership import Leadership, TransferPauses
 from geraft.core.log import Log
 from geraft.core.log_time import LogClock
 from geraft.core.membership import NO_MEMBERS, Configuration, PeerRefusal, advice_after_data_loss, refusal_of
 from geraft.core.messages import AppendEntriesReply, PeerMessage
+from geraft.core.parts.app import AppHandOver, OwnStateChecks, StateCheckMode
+from geraft.core.parts.disk_writes import DiskWrites
+from geraft.core.parts.elections import Campaign, LeaderWatch
+from geraft.core.parts.granted_lease import GrantedLease
+from geraft.core.parts.process import ProcessState
+from geraft.core.parts.snapshots import HeldSnapshots, LogCut
+from geraft.core.parts.stores import Peers, StoreStanding
 from geraft.core.progress import FollowerProgress
 from geraft.core.settings import Settings
-from geraft.core.snapshots import Fetch, Snapshot
+from geraft.core.snapshots import Snapshot
 
 if TYPE_CHECKING:
     import random
 
-EXITS_MAX = 2
-"""Maximum number of PeerExited events for one server that are trusted within ten election timeouts.
-
-More events mean that the server or the detection is faulty. The server is then suspected only if it stays silent.
-"""
 LEASE_HEARTBEATS = 10
 """The longest lease that a follower grants, in heartbeat intervals.
 
@@ -96,102 +92,41 @@ class RaftState:
         self.now = now_seconds
         self.clock = LogClock(id=id, latest=log_time, settings=settings)
 
-        # Durable state as it is in memory. The durable_ fields say how much of it is on disk.
+        # Durable state as it is in memory. `writes` records how much of it is on disk.
         self.term = max(ballot.term, log.last_entry.term)  # a bootstrapped log starts in a term without votes
         self.voted_for = ballot.voted_for if ballot.term == self.term or ballot.voted_for == VOTING_DISABLED else ""
         self.log = log
-        self.durable_term = self.term
-        self.durable_index = log.last_entry.index
-        # the first Persist after the last truncation: entries written by earlier ones may be gone
-        self.first_valid_persist = 0
+        self.writes = DiskWrites(term=self.term, last_index=log.last_entry.index)
 
         # Volatile state of every server.
-        self.role = Role.FOLLOWER
-        self.leader_id = ""
         applied = max(applied_index, snapshots[-1].index if snapshots else 0)
         assert log.base.index <= applied <= log.last_entry.index, "the log continues the state of the app"
-        self.commit_index = self.last_applied = self.handed_to_app = applied
-        self.applying: deque[tuple[int, int]] = deque()  # (last index, bytes) of each unanswered Apply
-        self.applying_bytes = 0
-        self.connected: set[str] = set()
-        self.store_ids: dict[str, str] = {id: store_id}  # by member: id of the store from which its first message came
-        # other members whose stores have lost votes or entries that they had acknowledged
-        self.members_with_lost_data: set[str] = set()
-        self.is_newcomer = False  # we are not a founder, and were added to the cluster with our store id
-        self.is_counted = False  # whether the last leader that named a store for our id named ours
-        self.catch_up_term = self.catch_up_index = 0  # the leader's progress when its first entries of that term came
-        self.rival_id, self.rival_until_seconds = "", 0.0  # see admission.meet_rival
-        self.removed_at = 0  # index of the last committed configuration known not to contain us
-        members = log.configuration.members
-        # peers that we need connections to
-        self.addresses = {peer: members[peer].address for peer in members if peer != id}
-        self.snapshots = list(snapshots[-2:])  # the two newest that are recorded and readable
-        self.damaged: Snapshot | None = None  # the newest recorded one while it is unreadable
-        self.compacting = 0  # up to where the store is cutting the log now; 0 if it is not
-        self.feeds_need_after = INDEX_MAX  # feeds need the entries after this one
-        self.feed_entries_max = 0  # the most entries that are kept for feeds
-        self.futile_cut_index = 0  # no whole batch ends up to there, so a cut frees nothing
-        self.compact_to = log.base.index  # target of the cut that is under way in steps
-        self.fetching: Fetch | None = None
-        self.fetched_snapshot: Snapshot | None = None  # installed once the app has applied its entries
-        self.hashes_state = False  # whether the app can compute a hash of its state
-        self.checks_are_advisory = False  # whether it has only a default hash (advisory_checks.py)
-        self.hash_seconds = 0.0  # duration of the last advisory hash
-        self.last_check_index = 0  # the last entry with a state check; 0 if there was none since the start
-        self.state_hashes: tuple[StateHash, ...] = ()  # of the last state checks
-        self.diverged = False  # the app's state differs from that of a majority, so it receives no entries
-        self.wants_replacement_state = False  # it is to be replaced by the state of another server
-        self.installed_index = 0  # index of the snapshot installed last
-        self.edited_index = 0  # earlier code of the app may have applied the log up to here
+        self.role = Role.FOLLOWER
+        self.leader_id = ""
+        self.commit_index = applied
+        self.last_applied = applied
+        self.app = AppHandOver(applied_index=applied, edited_index=0)
+        self.checks = OwnStateChecks(StateCheckMode.NONE)
+        self.snapshots = HeldSnapshots(snapshots)
+        self.cut = LogCut(log.base.index)
+        self.standing = StoreStanding(is_newcomer=False)
+        self.peers = Peers(id, store_id, log.configuration)
+        self.process = ProcessState()
 
         # State of followers and candidates.
-        self.detector = FailureDetector(**settings.detector, now_seconds=now_seconds)
-        # We neither vote nor campaign before both times have passed. The first protects a leader that we heard, or may
-        # have heard before a restart, from needless elections. The second is a granted lease, on which the leader's
-        # reads may rest.
-        self.leader_alive_until_seconds = now_seconds + (settings.election_timeout_seconds if ballot.term > 0 else 0)
-        self.last_leader_id = ""  # the last known leader; "" once we have voted for another server
-        self.heartbeat_term = 0  # the last term in which a heartbeat has checked our store for lost data
-        self.campaign = 0  # number of our latest campaign
-        self.campaign_at_exit = 0  # its value when we learned that the leader's process had ended
-        # servers whose process had ended, and when
-        self.recent_exits: deque[tuple[str, float]] = deque(maxlen=EXITS_MAX)
-        self.granted_until_seconds = now_seconds + ballot.silent_seconds
-        self.pending_grant_seconds = 0.0  # lease granted since the last tick; the next tick sets its end
-        # (number of the Persist, Ballot.silent_seconds) of the durable ballot and of those being written: a restart may
-        # find any of them.
-        self.restart_silences: deque[tuple[int, float]] = deque([(0, ballot.silent_seconds)])
-        self.campaign_at_seconds: float | None = None
-        self.votes: set[str] = set()  # voters that have voted for us in this campaign
-        self.forced_by = ""  # during an election that the leader requested: that leader
-
-        # State of this process, from ProcessHealth.
-        self.starved_since_seconds: float | None = None
-        self.needs_exclusive_lease = False
-        self.unreachable_leader = ""
-        self.disk_space = 0, 0
-        self.is_leaving = False  # the process stops, and first applies the commands in its log (leaving.py)
+        self.watch = LeaderWatch(settings, now_seconds, may_have_had_leader=ballot.term > 0)
+        self.granted_lease = GrantedLease(now_seconds, ballot.silent_seconds)
+        self.campaign = Campaign()
 
         # State of leaders.
-        self.leadership: Leadership | None = None
-        # The earliest next transfer to a preferred voter. It outlives our leadership: a voter that fails whenever it
-        # leads would otherwise be handed leadership again and again.
-        self.transfer_again_at_seconds = 0.0
-        # The same for transfers because followers can't call us, and the pause that ends then.
-        self.unreachable_again_at_seconds = self.unreachable_pause_seconds = 0.0
+        self.leadership: Leadership | None = None  # set exactly while the role is LEADER
+        self.transfer_pauses = TransferPauses()
 
-        # State of the current step.
-        self._effects: list[Effect] = []
-        self._unsaved_ballot = False
-        self._unsaved_reset: Snapshot | None = None
-        self._unsaved_batches: list[EntryBatch] = []
-        self._sends_after_persist: list[Send] = []
-        self._persists_sent = 0
-        self._persists_done = 0
+        self._effects: list[Effect] = []  # of the current step
 
         if log.configuration.voter_ids == {id} or ballot.term == 0:
             # There is no other leader to disturb, so campaign without waiting for a silence.
-            self.campaign_at_seconds = now_seconds + rng.uniform(0, settings.heartbeat_interval_seconds)
+            self.campaign.at_seconds = now_seconds + rng.uniform(0, settings.heartbeat_interval_seconds)
 
     # Queries ----------------------------------------------------------------------------------------------------------
 
@@ -221,7 +156,18 @@ class RaftState:
     @property
     def snapshot(self) -> Snapshot | None:
         """The newest readable snapshot, which followers can be offered."""
-        return self.snapshots[-1] if self.snapshots else None
+        readable = self.snapshots.readable
+        return readable[-1] if readable else None
+
+    @property
+    def durable_index(self) -> int:
+        """The last entry of the log that is on disk."""
+        return self.writes.durable_index
+
+    @property
+    def applying(self) -> bool:
+        """Whether the app has received entries or a snapshot that it has not applied yet."""
+        return bool(self.app.pending)
 
     @property
     def sendable_after(self) -> int:
@@ -232,8 +178,8 @@ class RaftState:
         sent if a snapshot has them, because the edited code could compute results that differ from the results that
         callers have received.
         """
-        if self.edited_index and not self.diverged and self.snapshots:
-            return max(self.log.base.index, min(self.edited_index, self.snapshots[-1].index))
+        if self.app.edited_index and not self.app.diverged and (snapshot := self.snapshot) is not None:
+            return max(self.log.base.index, min(self.app.edited_index, snapshot.index))
         return self.log.base.index
 
     @property
@@ -247,18 +193,11 @@ class RaftState:
         return [id for id in self.log.configuration.members if id != self.id]
 
     @property
-    def next_persist(self) -> int:
-        """Number of the Persist effect that ends this step, if it needs one."""
-        return self._persists_sent + 1
-
-    @property
     def is_durable(self) -> bool:
         """Whether the disk holds the whole log, the vote and the term."""
-        return (
-            self.durable_term == self.term
-            and self.durable_index == self.log.last_entry.index
-            and self._persists_done == self._persists_sent
-        )
+        writes = self.writes
+        has_all = writes.durable_term == self.term and writes.durable_index == self.log.last_entry.index
+        return has_all and not writes.is_writing
 
     @property
     def longest_step_seconds(self) -> float:
@@ -276,19 +215,20 @@ class RaftState:
     @property
     def withholds_votes(self) -> bool:
         """Whether we refuse votes and do not campaign: we heard a leader recently, or have granted it a lease."""
-        until = max(self.leader_alive_until_seconds, self.granted_until_seconds)
-        return self.pending_grant_seconds > 0 or self.now < until
+        return self.now < self.watch.alive_until_seconds or self.granted_lease.is_running(self.now)
 
     @property
     def wants_lease(self) -> bool:
         """Whether we lead and need leases from followers, for lease reads or for work that only the leader may do."""
         leader = self.leadership
-        return leader is not None and (self.needs_exclusive_lease or self.now < leader.leases_wanted_until_seconds)
+        if leader is None:
+            return False
+        return self.process.needs_exclusive_lease or self.now < leader.leases_wanted_until_seconds
 
     @property
     def is_removed(self) -> bool:
         """Whether this server has learned that it is no longer a member. A later configuration may add it again."""
-        return self.removed_at >= self.log.configuration_index > 0
+        return self.standing.removed_at >= self.log.configuration_index > 0
 
     @property
     def was_member(self) -> bool:
@@ -298,8 +238,8 @@ class RaftState:
         have had the same id. They may even name its store, as that of a founder that never got an entry. So a newcomer
         skips the first configurations of the log that have its id as a voter.
         """
-        stores = (self.store_id,) if self.is_newcomer else (self.store_id, "")
-        is_skipping = self.is_newcomer
+        stores = (self.store_id,) if self.standing.is_newcomer else (self.store_id, "")
+        is_skipping = self.standing.is_newcomer
         for index, configuration in list(self.log.configurations):
             is_skipping = is_skipping and self.id in configuration.voter_ids and index > self.log.base.index
             member = configuration.members.get(self.id)
@@ -308,9 +248,10 @@ class RaftState:
         return False
 
     def was_promoted_by(self, index: int) -> bool:
-        """Return whether our store has become a voter between its last admission and the entry at index. Any thread.
+        """Return whether a configuration up to the entry at index has made our store a voter. Any thread.
 
-        A founder that was removed before it got its first entry is admitted again with the same store.
+        Only the configurations since the store was last added count. A founder that was removed before it got its first
+        entry is added again with the same store, and its place in the first configuration is no promotion.
         """
         for at, configuration in reversed(list(self.log.configurations)):
             member = configuration.members.get(self.id)
@@ -327,12 +268,12 @@ class RaftState:
         if configuration.voter_ids != {self.id}:
             return False
         store_id = configuration.members[self.id].store_id
-        return store_id == self.store_id or (not store_id and not self.is_newcomer)
+        return store_id == self.store_id or (not store_id and not self.standing.is_newcomer)
 
     @property
     def has_rival(self) -> bool:
         """Whether we are the only voter, and the leader of another cluster has recently contacted us."""
-        return bool(self.rival_id) and self.now < self.rival_until_seconds
+        return bool(self.standing.rival_id) and self.now < self.standing.rival_until_seconds
 
     def refusal_of(self, sender: str, sender_store: str) -> PeerRefusal | None:
         """Return why this sender is not the member of its name; None if it may be.
@@ -340,9 +281,9 @@ class RaftState:
         All senders are accepted while our latest configuration is older than our own admission. The members in that
         configuration may have been replaced since.
         """
-        refusal = refusal_of(self.log.configuration, self.store_ids, sender, sender_store)
-        if refusal is not None and self.is_newcomer and not self.was_member:
-            return refusal_of(NO_MEMBERS, self.store_ids, sender, sender_store)
+        refusal = refusal_of(self.log.configuration, self.peers.store_ids, sender, sender_store)
+        if refusal is not None and self.standing.is_newcomer and not self.was_member:
+            return refusal_of(NO_MEMBERS, self.peers.store_ids, sender, sender_store)
         return refusal
 
     def agrees(self, entry: EntryId) -> bool:
@@ -367,11 +308,9 @@ class RaftState:
         seconds_max: the length that the leader asks for; None for the longest lease that we grant.
         """
         wanted = self.lease_seconds if seconds_max is None else min(seconds_max, self.lease_seconds)
-        if self.restart_silences[-1][1] < wanted:
-            self._unsaved_ballot = True  # once this is durable, we can grant more
-        granted = min(wanted, min(seconds for _, seconds in self.restart_silences))
-        self.pending_grant_seconds = max(self.pending_grant_seconds, granted)
-        return granted
+        if self.granted_lease.needs_new_ballot(wanted):
+            self.writes.save_ballot()  # once this is durable, we can grant more
+        return self.granted_lease.grant(wanted)
 
     # Effects of the current step --------------------------------------------------------------------------------------
 
@@ -397,11 +336,6 @@ class RaftState:
             lost_data=self.lost_data,
         )
 
-    @property
-    def _has_unsaved(self) -> bool:
-        """Whether this step ends with a Persist."""
-        return bool(self._unsaved_batches or self._sends_after_persist or self._unsaved_ballot or self._unsaved_reset)
-
     def emit(self, effect: Effect) -> None:
         self._effects.append(effect)
 
@@ -416,40 +350,28 @@ class RaftState:
     def reply(self, to: str, message: PeerMessage) -> None:
         """Send a message that depends only on our term. Send it at once if the term is durable, else after the Persist
         (3.8)."""
-        if self.durable_term == self.term:
+        if self.writes.durable_term == self.term:
             self.send(to, message)
         else:
-            self._sends_after_persist.append(Send(to=to, message=message))
+            self.writes.send_after_persist(Send(to=to, message=message))
 
     def send_when_durable(self, to: str, message: PeerMessage) -> None:
         """Send a message that depends on our vote or log: once all earlier Persists are durable (3.8)."""
-        if self._has_unsaved or self._persists_sent > self._persists_done:
-            self._sends_after_persist.append(Send(to=to, message=message))
+        if self.writes.has_unsaved or self.writes.is_writing:
+            self.writes.send_after_persist(Send(to=to, message=message))
         else:
             self.send(to, message)
 
     def finish_step(self) -> list[Effect]:
         """Return the effects of this step. All its durable changes go into one Persist."""
-        if self._has_unsaved:
-            self._persists_sent += 1
-            self._effects.append(
-                Persist(
-                    sequence=self._persists_sent,
-                    ballot=self._new_ballot() if self._unsaved_ballot else None,
-                    batches=tuple(self._unsaved_batches),
-                    then=tuple(self._sends_after_persist),
-                    reset=self._unsaved_reset,
-                )
-            )
-            self._unsaved_ballot = False
-            self._unsaved_reset = None
-            self._unsaved_batches.clear()
-            self._sends_after_persist.clear()
+        writes = self.writes
+        if writes.has_unsaved:
+            ballot = self._new_ballot() if writes.has_unsaved_ballot else None
+            self._effects.append(writes.take_persist(ballot))
         return self._effects
 
     def _new_ballot(self) -> Ballot:
-        silent_seconds = max(self.lease_seconds, self.pending_grant_seconds, self.granted_until_seconds - self.now)
-        self.restart_silences.append((self._persists_sent, silent_seconds))
+        silent_seconds = self.granted_lease.silence_for_ballot(self.writes.next_persist, self.lease_seconds, self.now)
         return Ballot(self.term, self.voted_for, silent_seconds)
 
     # Term, vote and log -----------------------------------------------------------------------------------------------
@@ -459,11 +381,11 @@ class RaftState:
         assert term > self.term, "a term never falls"
         self.term = term
         self.voted_for = VOTING_DISABLED if self.lost_data else ""
-        self._unsaved_ballot = True
+        self.writes.save_ballot()
 
     def vote_for(self, candidate: str) -> None:
         self.voted_for = candidate
-        self._unsaved_ballot = True
+        self.writes.save_ballot()
 
     def disable_voting(self, what_is_lost: str) -> None:
         """Disable voting permanently, because our store has lost data that we had acknowledged, and may have lost
@@ -477,21 +399,15 @@ class RaftState:
                 AlarmCause.LOST_DATA,
             )
 
-    def reset_to(self, snapshot: Snapshot) -> None:
-        """Replace the log on disk with the snapshot. Entries that were written earlier no longer count as durable."""
-        assert not self._unsaved_batches, "a log is replaced by an event of its own"
-        self._unsaved_reset = snapshot
-        self.first_valid_persist = self.next_persist
-
     def append(self, batch: EntryBatch) -> None:
         """Append the batch to the log and to this step's Persist. A configuration in it is in force from now on."""
         self.log.append(batch)
         self.clock.advance_to(batch.time)
-        self._unsaved_batches.append(batch)
+        self.writes.save_batch(batch)
         if batch.configuration is not None:
             self.configuration_changed()
         if batch.check is not None:
-            self.last_check_index = batch.first_index
+            self.checks.last_index = batch.first_index
 
     def append_own(
         self,
@@ -528,14 +444,10 @@ class RaftState:
         self.emit(ConfigurationChanged(configuration=configuration, index=self.log.configuration_index))
         if self.store_id in configuration.lossy_stores:
             self.disable_voting("entries in another copy of its directory")
-        for id, store_id in list(self.store_ids.items()):
-            member = configuration.members.get(id)
-            if id != self.id and (member is None or member.store_id not in ("", store_id)):
-                del self.store_ids[id]  # a removed member may be added again with another store
-                self.members_with_lost_data.discard(id)
-                self.votes.discard(id)
-                if self.leadership is not None:
-                    self.leadership.elected_by.discard(id)
+        for id in self.peers.drop_replaced_stores(configuration):
+            self.campaign.votes.discard(id)
+            if self.leadership is not None:
+                self.leadership.elected_by.discard(id)
         if self.leadership is not None:
             next_index = self.log.last_entry.index + 1
             self.leadership.configuration_changed(self.peer_ids, next_index=next_index, now_seconds=self.now)
@@ -546,23 +458,23 @@ class RaftState:
         leader = self.leadership
         addresses = {id: member.address for id, member in self.configuration.members.items() if id != self.id}
         for id in leader.departing if leader is not None else ():
-            addresses.setdefault(id, self.addresses.get(id, ""))
-        for id in (self.leader_id, self.forced_by):
+            addresses.setdefault(id, self.peers.addresses.get(id, ""))
+        for id in (self.leader_id, self.campaign.forced_by):
             # Also a leader that is being removed: we forward calls to it, and it needs to learn who takes over.
-            if id != self.id and self.addresses.get(id):
-                addresses.setdefault(id, self.addresses[id])
-        if addresses != self.addresses:
-            self.addresses = addresses
+            if id != self.id and self.peers.addresses.get(id):
+                addresses.setdefault(id, self.peers.addresses[id])
+        if addresses != self.peers.addresses:
+            self.peers.addresses = addresses
             self.emit(PeersChanged(addresses=addresses))
 
     def change_role(self, new: Role) -> None:
-        self.votes = set()
-        self.campaign_at_seconds = None
-        if self.forced_by:
-            self.forced_by = ""
+        was_forced = bool(self.campaign.forced_by)
+        self.campaign.end()
+        if was_forced:
             self.update_peers()
         if new is not self.role:
-            old, self.role = self.role, new
+            old = self.role
+            self.role = new
             self.emit(RoleChanged(old=old, new=new, term=self.term))
 
     # What is committed ------------------------------------------------------------------------------------------------
@@ -578,7 +490,8 @@ class RaftState:
             self.leadership.committed(index)
         self.emit(Committed(first_index=first_index, last_index=index))
         self._configuration_committed(first_index - 1)
-        if self.fetching is not None and self.fetching.last_entry.index <= index and not self.diverged:
+        fetching = self.snapshots.fetching
+        if fetching is not None and fetching.last_entry.index <= index and not self.app.diverged:
             self.cancel_fetch()
         self.hand_to_app()
 
@@ -600,38 +513,27 @@ class RaftState:
 
     def note_removal(self, index: int) -> None:
         """Record that the committed configuration at index does not contain us."""
-        if index > self.removed_at and index >= self.log.configuration_index > 0:
-            self.removed_at = index
+        if index > self.standing.removed_at and index >= self.log.configuration_index > 0:
+            self.standing.removed_at = index
             self.emit(RemovedFromCluster(index=index))
             if self.role in (Role.PRE_CANDIDATE, Role.CANDIDATE):
                 self.change_role(Role.FOLLOWER)
 
     def hand_to_app(self) -> None:
         """Emit Apply effects for committed entries, a bounded amount at a time."""
-        if self.fetched_snapshot is not None or self.diverged:
+        app = self.app
+        if self.snapshots.fetched is not None or app.diverged:
             return  # a snapshot is to be installed first, and includes the other entries
         bytes_max = self.settings.apply_bytes_max
-        while self.handed_to_app < self.commit_index and (not self.applying or self.applying_bytes < bytes_max):
-            first_index = self.handed_to_app + 1
-            batches = self.log.cached(first_index, self.commit_index, bytes_max)
-            if batches is None:
-                last_index = min(self.commit_index, self.log.cached_from - 1)
-                batches = ()
-                size_bytes = bytes_max
-            else:
-                last_index = batches[-1].last_index
-                size_bytes = total_bytes(batches)
-            self.handed_to_app = last_index
-            self.applying.append((last_index, size_bytes))
-            self.applying_bytes += size_bytes
-            self.emit(Apply(first_index=first_index, last_index=last_index, batches=batches))
+        while app.handed_index < self.commit_index and (not app.pending or app.pending_bytes < bytes_max):
+            self.emit(app.hand_next(self.log, self.commit_index, bytes_max))
             self.evict_cached_entries()
 
     def evict_cached_entries(self) -> None:
         """Keep the cache of the log within its limit."""
-        self.log.evict(self.durable_index, self.settings.cache_bytes_max, self.handed_to_app)
+        self.log.evict(self.writes.durable_index, self.settings.cache_bytes_max, self.app.handed_index)
 
     def cancel_fetch(self) -> None:
         """Cancel the snapshot fetch, because the leader has changed or our log has advanced beyond the snapshot."""
-        self.fetching = None
+        self.snapshots.end_fetch()
         self.emit(CancelFetch())

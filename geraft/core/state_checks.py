@@ -14,8 +14,9 @@ from typing import TYPE_CHECKING
 
 from geraft.core import advisory_checks, replication
 from geraft.core.effects import CreateSnapshot
-from geraft.core.entries import EntryKind, StateCheck, StateHash, append_state_hash
+from geraft.core.entries import EntryKind, StateCheck, StateHash
 from geraft.core.messages import OfferSnapshot
+from geraft.core.parts.app import StateCheckMode
 from geraft.core.quorum import is_quorum
 
 if TYPE_CHECKING:
@@ -30,8 +31,7 @@ FULL_CHECK_INTERVAL_SECONDS = 60.0
 
 def record_own_hash(raft: RaftState, hashed: StateHashed) -> None:
     """Store the hash of our own state."""
-    raft.state_hashes = append_state_hash(raft.state_hashes, hashed.made)
-    raft.hash_seconds = hashed.seconds
+    raft.checks.record(hashed.made, hashed.seconds)
     if raft.leadership is not None:
         _record(raft, raft.leadership, raft.id, (hashed.made,))
 
@@ -39,7 +39,7 @@ def record_own_hash(raft: RaftState, hashed: StateHashed) -> None:
 def handle_reply(raft: RaftState, leader: Leadership, reply: HeartbeatReply) -> None:
     """Store the hashes that a follower reports, and offer the follower a snapshot if its state is wrong."""
     if reply.state_hashes:
-        leader.tally.note(raft.id, raft.state_hashes)  # including those from before we led
+        leader.tally.note(raft.id, raft.checks.hashes)  # including those from before we led
         _record(raft, leader, reply.sender, reply.state_hashes)
     if reply.state_wanted_from:
         _offer_newer_snapshot(raft, leader, reply.sender, reply.state_wanted_from)
@@ -48,7 +48,7 @@ def handle_reply(raft: RaftState, leader: Leadership, reply: HeartbeatReply) -> 
 def _record(raft: RaftState, leader: Leadership, id: str, hashes: tuple[StateHash, ...]) -> None:
     if id == raft.id or id in leader.progress:
         for index in leader.tally.note(id, hashes):
-            if raft.checks_are_advisory:
+            if raft.checks.mode is StateCheckMode.ADVISORY:
                 advisory_checks.compare(raft, leader, index, is_complete=_all_answered(raft, leader, index))
             else:
                 _compare(raft, leader, index)
@@ -110,15 +110,17 @@ def _compare_full(
 
 def tick(raft: RaftState, leader: Leadership) -> None:
     """Append a check if one is due, at most one per heartbeat interval."""
-    tally, every = leader.tally, raft.settings.state_check_entries
-    if not (every and raft.hashes_state) or leader.transfer is not None or raft.now < tally.next_check_at_seconds:
+    tally = leader.tally
+    every = raft.settings.state_check_entries
+    is_enabled = every and raft.checks.mode is not StateCheckMode.NONE
+    if not is_enabled or leader.transfer is not None or raft.now < tally.next_check_at_seconds:
         return
     check, tally.wanted = tally.wanted, None
-    if raft.checks_are_advisory:
+    if raft.checks.mode is StateCheckMode.ADVISORY:
         if (check := advisory_checks.due_check(raft, leader)) is None:
             return
     elif check is None:
-        if raft.log.last_entry.index - raft.last_check_index < every:
+        if raft.log.last_entry.index - raft.checks.last_index < every:
             return
         check = StateCheck(agreed=tally.agreed)
     index = raft.append_own(EntryKind.NOOP, (b"",), check=check)
@@ -134,7 +136,7 @@ def tick(raft: RaftState, leader: Leadership) -> None:
 def _offer_newer_snapshot(raft: RaftState, leader: Leadership, id: str, wanted_from: int) -> None:
     """Offer a snapshot that is newer than the follower's app state. If there is none, ask our app to create one."""
     snapshot, progress = raft.snapshot, leader.progress.get(id)
-    if progress is None or raft.diverged:
+    if progress is None or raft.app.diverged:
         return
     if snapshot is not None and snapshot.index >= wanted_from:
         acknowledged = replication.acknowledged_by(raft, leader, id, progress)

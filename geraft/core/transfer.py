@@ -18,16 +18,12 @@ if TYPE_CHECKING:
     from geraft.core.state import RaftState
 
 
-PREFERENCE_PAUSE_TIMEOUTS = 10
-"""The shortest time between two transfers to a preferred voter, in election timeouts."""
-
-
 def start(raft: RaftState, leader: Leadership, request: TransferRequested) -> None:
     target = request.target or _best_target(raft, leader, request.applied_index)
     if target == raft.id and leader.transfer is None:
         raft.emit(TransferEnded(token=request.token, reason=None, target=target))
         return
-    able = raft.configuration.incoming_ids - raft.members_with_lost_data
+    able = raft.configuration.incoming_ids - raft.peers.with_lost_data
     if leader.transfer is not None or target not in leader.progress or target not in able:
         reason = RefusalReason.TRANSFERRING if leader.transfer is not None else RefusalReason.NO_TARGET
         raft.emit(TransferEnded(token=request.token, reason=reason, target=target))
@@ -115,9 +111,9 @@ def peer_connected(raft: RaftState, leader: Leadership, id: str) -> None:
 def tick(raft: RaftState, leader: Leadership) -> None:
     transfer = leader.transfer
     if transfer is None:
-        if raft.diverged:
+        if raft.app.diverged:
             hand_over_diverged(raft, leader)
-        elif leader.lease_broken and raft.needs_exclusive_lease:
+        elif leader.lease_broken and raft.process.needs_exclusive_lease:
             _start_new_term(raft)
         elif not _hand_over_unreachable(raft, leader):
             _hand_over_to_preferred(raft, leader)
@@ -150,17 +146,14 @@ def _hand_over_unreachable(raft: RaftState, leader: Leadership) -> bool:
     fault.
     """
     cut_off = {id for id, progress in leader.progress.items() if progress.cannot_call}
-    if not cut_off or raft.now < raft.unreachable_again_at_seconds:
+    if not cut_off or raft.now < raft.transfer_pauses.unreachable_at_seconds:
         return False
     if leader.change is not None or raft.commit_index < leader.noop_index:
         return False
     cut_off &= replication.recently_heard(raft, leader)
     if not is_quorum(cut_off, raft.configuration.quorum_groups):
         return False
-    persists = raft.now < raft.unreachable_again_at_seconds + raft.unreachable_pause_seconds
-    shortest_seconds = PREFERENCE_PAUSE_TIMEOUTS * raft.settings.election_timeout_seconds
-    raft.unreachable_pause_seconds = 2 * raft.unreachable_pause_seconds if persists else shortest_seconds
-    raft.unreachable_again_at_seconds = raft.now + raft.unreachable_pause_seconds
+    raft.transfer_pauses.pause_unreachable(raft.now, raft.settings.election_timeout_seconds)
     _begin(raft, leader, 0, _best_target(raft, leader, among=cut_off))
     return True
 
@@ -174,12 +167,14 @@ def _hand_over_to_preferred(raft: RaftState, leader: Leadership) -> None:
     election timeout to report that.
     """
     settings = raft.settings
-    since = raft.starved_since_seconds
+    since = raft.process.starved_since_seconds
     starved = since is not None and raft.now - since >= settings.election_timeout_seconds
     least = 0 if starved else settings.leader_priority + 1
     if not any(progress.priority >= least and not progress.starved for progress in leader.progress.values()):
         return
-    if raft.now < raft.transfer_again_at_seconds or leader.change is not None or raft.commit_index < leader.noop_index:
+    if raft.now < raft.transfer_pauses.preferred_at_seconds:
+        return
+    if leader.change is not None or raft.commit_index < leader.noop_index:
         return
     heard = replication.recently_heard(raft, leader)
     rivals = [
@@ -193,7 +188,7 @@ def _hand_over_to_preferred(raft: RaftState, leader: Leadership) -> None:
         and progress.is_ready(raft.commit_index)
     ]
     if rivals:
-        raft.transfer_again_at_seconds = raft.now + PREFERENCE_PAUSE_TIMEOUTS * raft.settings.election_timeout_seconds
+        raft.transfer_pauses.pause_preferred(raft.now, settings.election_timeout_seconds)
         _begin(raft, leader, 0, max(rivals)[1])
 
 

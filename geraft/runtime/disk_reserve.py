@@ -94,8 +94,10 @@ class DiskReserve:
         """Return the writes for which the cluster has room, and fail the others. For a leader's node loop."""
         assert raft.leadership is not None, "only a leader appends"
         followers = raft.leadership.progress
-        spaces = {id: followers[id].disk_space for id in raft.connected if id in followers} | {raft.id: self.space}
-        pending_bytes = raft.uncommitted_bytes + raft.applying_bytes
+        spaces = {id: followers[id].disk_space for id in raft.peers.connected if id in followers} | {
+            raft.id: self.space
+        }
+        pending_bytes = raft.uncommitted_bytes + raft.app.pending_bytes
         size_bytes = sum([len(call.message) for call in calls])
         wanted_bytes = COPIES * (pending_bytes + size_bytes)
         if size_bytes <= SMALL_BYTES and all(

@@ -231,7 +231,7 @@ class NodeRuntime:
         raft = parts.begin(state, snapshot, self.hub.inbox(), random.SystemRandom())
         for message in explain_lost(raft):
             log.error("%s: %s", spec.label, message)
-        raft.is_newcomer = self._is_newcomer
+        raft.standing.is_newcomer = self._is_newcomer
         member = raft.configuration.members.get(spec.id) if raft.was_member else None
         own_address = member.address if member is not None else (spec.bootstrap or {}).get(spec.id, "")
         listen = spec.listen or spec.advertise or own_address
@@ -300,12 +300,12 @@ class NodeRuntime:
 
     def _set_addresses(self, addresses: dict[str, str]) -> None:
         self._admission.addresses = addresses
-        self.transport.set_peers(self.parts.raft.addresses)
+        self.transport.set_peers(self.parts.raft.peers.addresses)
 
     def _enter(self, entry: ListedEntry) -> None:
         """Found or join a cluster by the list of members, then become a voter. Runs in its own greenlet."""
         entry.run()
-        self.transport.set_peers(self.parts.raft.addresses)
+        self.transport.set_peers(self.parts.raft.peers.addresses)
         self.hub.spawn(self._admission.complete_membership, self._mark)
 
     def _watch_standing(self) -> None:
@@ -319,12 +319,14 @@ class NodeRuntime:
     def _seek_moved(self) -> None:
         """Look for members that have moved. Runs in its own greenlet."""
         raft, transport = self.parts.raft, self.transport
-        self._moved.seek(lambda: raft.addresses, transport.connected_peers, lambda: transport.set_peers(raft.addresses))
+        self._moved.seek(
+            lambda: raft.peers.addresses, transport.connected_peers, lambda: transport.set_peers(raft.peers.addresses)
+        )
 
     def _run(self, workers: list[Callable[[], None]]) -> None:
         """Start the greenlets, including one for each of the workers. On the hub."""
         parts, life, transport = self.parts, self.life, self.transport
-        transport.set_peers(parts.raft.addresses)
+        transport.set_peers(parts.raft.peers.addresses)
         parts.raft_signals.restart_leaderless_time()  # not earlier, as a slow start is no outage
         workers = [parts.loop.run, parts.compactor.run, *workers]
         if self._shared is None:

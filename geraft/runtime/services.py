@@ -166,7 +166,7 @@ class NodeServices(Services):
             self._parts.events.put(RivalMet(leader=header.sender))
 
     def store_of(self, id: str) -> str:
-        return self._parts.raft.store_ids.get(id, "")
+        return self._parts.raft.peers.store_ids.get(id, "")
 
     def recorded_store_of(self, id: str) -> str:
         member = self._parts.raft.configuration.members.get(id)
@@ -209,7 +209,7 @@ class NodeServices(Services):
 
     def peer_gone(self, peer: str) -> bool:
         log.event("%s: the process of %s has ended", self._spec.label, peer)
-        led = peer == self._parts.raft.last_leader_id
+        led = peer == self._parts.raft.watch.last_leader_id
         if led:  # the end of other processes needs no reaction, and quiescent nodes may stay quiescent
             self._parts.events.put(PeerExited(peer=peer))
         return led

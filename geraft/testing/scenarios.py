@@ -433,7 +433,7 @@ class Story:
 
     def do_fetch(self, id: str, outcome: str = "done") -> None:
         """fetch ID [fails]: the server's current fetch of a snapshot completes, or fails."""
-        fetch = self._raft(id).fetching
+        fetch = self._raft(id).snapshots.fetching
         if fetch is None:
             raise ScenarioError(f"{id} fetches no snapshot")
         self.do_fetched(id, fetch.leader, f"{fetch.last_entry.term}.{fetch.last_entry.index}", outcome)

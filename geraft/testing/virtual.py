@@ -73,7 +73,7 @@ class VirtualServer:
         self.raft = raft_from(
             self.id, self.store_id, state, state.snapshots, settings, rng, self.clock_seconds, Raft, log_time
         )
-        self.raft.is_newcomer = self.is_newcomer
+        self.raft.standing.is_newcomer = self.is_newcomer
         return self.raft
 
     def put_back(self, image: Image) -> None:

@@ -38,7 +38,7 @@ def place(tmp_path: Path) -> Path:
 
         write_until("a state after entry 30 was compared", lambda: agreed_at() > 30)
         index = agreed_at()
-        write_until("an entry says what it was", lambda: raft.last_check_index > index)
+        write_until("an entry says what it was", lambda: raft.checks.last_index > index)
     return tmp_path
 
 

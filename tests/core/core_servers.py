@@ -83,7 +83,7 @@ def make_raft(
         snapshots=[snapshot] if snapshot is not None else [],
     )
     raft.now = now
-    raft.detector.restart(now)
+    raft.watch.detector.restart(now)
     return raft
 
 

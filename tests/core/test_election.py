@@ -168,7 +168,7 @@ def test_leader_refuses_votes_and_continues() -> None:
 def test_restarted_server_withholds_votes_for_an_election_timeout() -> None:
     """A leader may hold a lease that this server granted before."""
     raft = make_raft([2, 2])
-    raft.granted_until_seconds = raft.now + 1.0  # as __init__ sets it
+    raft.granted_lease.until_seconds = raft.now + 1.0  # as __init__ sets it
     assert sent(step(raft, request()), RequestVoteReply)[0].granted is False
     step(raft, Tick(now_seconds=raft.now + 1.0))
     assert only(step(raft, request()), Persist)[0].ballot == written(3, "2")
@@ -183,10 +183,10 @@ def test_granted_vote_delays_our_campaign_and_is_no_heartbeat_sample() -> None:
     """As a sample, the silence before it would make the detector slow to see the candidate fail."""
     raft = make_raft([2, 2])
     pass_time(raft, 1.1)
-    usual = raft.detector.suspect_after_seconds()
+    usual = raft.watch.detector.suspect_after_seconds()
     write(raft, step(raft, request()))
-    assert not raft.detector.suspects(raft.now + 0.9)
-    assert raft.detector.suspect_after_seconds() == usual
+    assert not raft.watch.detector.suspects(raft.now + 0.9)
+    assert raft.watch.detector.suspect_after_seconds() == usual
 
 
 def test_server_outside_the_configuration_may_grant_a_vote() -> None:
@@ -197,16 +197,16 @@ def test_server_outside_the_configuration_may_grant_a_vote() -> None:
 
 def campaign_in_seconds(raft: Raft) -> float:
     """How long until the server campaigns, which it is about to do."""
-    assert raft.campaign_at_seconds is not None
-    return raft.campaign_at_seconds - raft.now
+    assert raft.campaign.at_seconds is not None
+    return raft.campaign.at_seconds - raft.now
 
 
 def test_granted_pre_vote_delays_our_campaign_by_a_heartbeat() -> None:
     raft = make_raft([2, 2])
-    raft.campaign_at_seconds = raft.now + 0.01
+    raft.campaign.at_seconds = raft.now + 0.01
     step(raft, request(pre_vote=True))
     assert campaign_in_seconds(raft) == pytest.approx(raft.settings.heartbeat_interval_seconds)
-    raft.campaign_at_seconds = raft.now + 3.0
+    raft.campaign.at_seconds = raft.now + 3.0
     step(raft, request(pre_vote=True))
     assert campaign_in_seconds(raft) == pytest.approx(3.0)
 
@@ -225,24 +225,25 @@ def test_one_of_two_crossing_pre_candidates_defers(last_entry: EntryId, makes_wa
     step(raft, request(pre_vote=True, last_entry=last_entry))
     assert raft.role is (Role.FOLLOWER if makes_way else Role.PRE_CANDIDATE)
     assert campaign_in_seconds(raft) >= (raft.settings.heartbeat_interval_seconds if makes_way else 0)
-    effects = step(raft, from_peer(RequestVoteReply, "3", term=3, granted=True, pre_vote=True, campaign=raft.campaign))
+    number = raft.campaign.number
+    effects = step(raft, from_peer(RequestVoteReply, "3", term=3, granted=True, pre_vote=True, campaign=number))
     assert bool(sent(effects, RequestVote) or only(effects, Persist)) is not makes_way
 
 
 def test_server_that_refuses_a_pre_vote_for_its_longer_log_campaigns() -> None:
     raft = make_raft([2, 2])
     step(raft, request(pre_vote=True, last_entry=EntryId(2, 2)))
-    assert raft.campaign_at_seconds is None, "the leader may still be heard"
-    raft.campaign_at_seconds = raft.now + 3.0
+    assert raft.campaign.at_seconds is None, "the leader may still be heard"
+    raft.campaign.at_seconds = raft.now + 3.0
     step(raft, request(pre_vote=True, last_entry=EntryId(2, 2)))
     assert campaign_in_seconds(raft) == 0
 
 
 def test_running_election_is_not_restarted_for_a_candidate_with_a_shorter_log() -> None:
     raft = make_candidate([2, 2])
-    until = raft.campaign_at_seconds
+    until = raft.campaign.at_seconds
     step(raft, request(pre_vote=True, term=4, last_entry=EntryId(2, 2)))
-    assert raft.campaign_at_seconds == until
+    assert raft.campaign.at_seconds == until
 
 
 @pytest.mark.parametrize(("unapplied", "seconds"), [(900, 0.0), (4_000, 0.2), (400_000, 0.5)])
@@ -251,7 +252,7 @@ def test_server_whose_app_lags_campaigns_later(unapplied: int, seconds: float) -
     ready = make_raft(log=log_of([2] * 2))
     raft.commit_index, raft.last_applied = unapplied, 0
     for one in (raft, ready):
-        one.detector.has_exited = True
+        one.watch.detector.has_exited = True
         election.tick(one)
     assert campaign_in_seconds(raft) - campaign_in_seconds(ready) == pytest.approx(seconds)
 
@@ -261,7 +262,7 @@ def test_server_whose_app_lags_campaigns_later(unapplied: int, seconds: float) -
 
 def test_a_silence_leads_to_a_pre_vote_after_a_random_pause() -> None:
     raft = make_raft([2, 2])
-    effects = pass_time(raft, raft.detector.suspect_after_seconds() + 0.5)
+    effects = pass_time(raft, raft.watch.detector.suspect_after_seconds() + 0.5)
     ask = ours(RequestVote, term=3, last_entry=EntryId(2, 3), pre_vote=True, campaign=1)
     assert effects[:3] == [
         RoleChanged(old=Role.FOLLOWER, new=Role.PRE_CANDIDATE, term=2),

@@ -60,7 +60,7 @@ UNDER_WAY: dict[str, Callable[[Raft], Any]] = {
     "a transfer": lambda raft: setattr(raft.leadership, "transfer", LeadershipTransfer(1, "2", 1e9, 0.0)),
     "a change of members": lambda raft: setattr(raft.leadership, "change", PendingMembershipChange(1, None, 1e9)),  # type: ignore
     "a server that is being removed": lambda raft: raft.leadership.departing.update({"4": 1e9}),
-    "a cut of the log": lambda raft: setattr(raft, "compacting", 1),
+    "a cut of the log": lambda raft: setattr(raft.cut, "step_index", 1),
     "a follower that shall rather lead": lambda raft: setattr(raft.leadership.progress["2"], "priority", 1),
 }
 
@@ -145,19 +145,19 @@ def test_group_is_idle_again_after_its_work() -> None:
 def test_group_with_a_joint_configuration_is_not_idle() -> None:
     joint = Configuration(voters=members("12"), outgoing=members("123"))
     raft = make_raft(log=log_of(first=joint))
-    raft.commit_index = raft.last_applied = raft.handed_to_app = 1
+    raft.commit_index = raft.last_applied = raft.app.handed_index = 1
     assert not is_idle(raft)
     raft = make_raft(log=log_of())
-    raft.commit_index = raft.last_applied = raft.handed_to_app = 1
+    raft.commit_index = raft.last_applied = raft.app.handed_index = 1
     assert is_idle(raft)
 
 
 def test_all_connected_followers_become_quiescent_or_none() -> None:
     raft = idle_leader()
     assert quiescent_followers(raft) == ["2", "3"]
-    raft.connected.discard("3")
+    raft.peers.connected.discard("3")
     assert quiescent_followers(raft) == ["2"], "a follower that is down wakes the group when it is back"
-    raft.connected.discard("2")
+    raft.peers.connected.discard("2")
     assert quiescent_followers(raft) is None, "a leader alone is no quorum"
     assert quiescent_followers(make_raft()) is None, "only a leader has followers"
 
@@ -171,8 +171,8 @@ def test_follower_that_lacks_an_entry_keeps_all_heartbeats_running() -> None:
 
 def test_member_with_lost_data_does_not_count_for_the_quorum() -> None:
     raft = idle_leader()
-    raft.connected.discard("3")
-    raft.members_with_lost_data.add("2")
+    raft.peers.connected.discard("3")
+    raft.peers.with_lost_data.add("2")
     assert quiescent_followers(raft) is None
 
 
@@ -196,4 +196,4 @@ def test_keepalive_of_a_leader_delays_the_followers_campaign_and_commits_nothing
     heartbeat = implied_heartbeat(raft)
     assert isinstance(heartbeat, Heartbeat)
     step(raft, heartbeat)
-    assert (raft.detector.heard_at_seconds, raft.commit_index) == (raft.now, 1)
+    assert (raft.watch.detector.heard_at_seconds, raft.commit_index) == (raft.now, 1)

@@ -402,12 +402,12 @@ def a_local_event(rng: random.Random, raft: Raft) -> Event:
             return ReadRequested(token=2, lease=rng.random() < 0.5)
         case 2:
             return Persisted(
-                sequence=rng.randint(1, raft.next_persist),
+                sequence=rng.randint(1, raft.writes.next_persist),
                 last_entry=last if last.index and rng.random() < 0.5 else None,
                 ballot=None,
             )
         case 3:
-            return Applied(index=rng.randint(0, raft.handed_to_app))
+            return Applied(index=rng.randint(0, raft.app.handed_index))
         case 4:
             first_index = rng.randint(1, max(last.index, 1))
             part = batch(raft.log.term_at(first_index) or 1, first_index, *[b"x"] * rng.randint(1, 2))

@@ -42,7 +42,7 @@ from core_servers import (
 )
 
 from geraft.core import admission, election, leaving, reads, replication
-from geraft.core.admission import RIVAL_SECONDS, Contact
+from geraft.core.admission import Contact
 from geraft.core.effects import (
     Alarm,
     Apply,
@@ -142,6 +142,8 @@ from geraft.core.messages import (
     RequestVoteReply,
     TimeoutNow,
 )
+from geraft.core.parts.app import StateCheckMode
+from geraft.core.parts.stores import RIVAL_SECONDS, StoreStanding
 from geraft.core.raft import HANDLERS, IGNORED, Raft, Settings
 from geraft.core.snapshots import Snapshot
 from geraft.core.standing import Standing
@@ -993,7 +995,7 @@ def test_rule_08_entries_after_a_fetched_snapshot_stay() -> None:
     retune(raft, trailing_entries=0)
     step(raft, Propose(token=1, commands=(b"x",) * 10))
     acknowledge(raft, 19, "2")
-    write(raft, [Persist(sequence=raft.next_persist - 1, batches=(batch(3, 10, *(b"x",) * 10),))])
+    write(raft, [Persist(sequence=raft.writes.next_persist - 1, batches=(batch(3, 10, *(b"x",) * 10),))])
     step(raft, Applied(index=19))
     step(raft, SnapshotRecorded(snapshot=record(3, 18)))
     step(raft, SnapshotRecorded(snapshot=record(3, 19)))
@@ -1081,7 +1083,7 @@ def test_rule_08_log_that_agrees_with_the_snapshot_is_kept() -> None:
 def test_rule_08_snapshot_is_installed_after_the_entries_given_to_the_app() -> None:
     raft = following(2, 2, 2)
     write(raft, step(raft, from_peer(AppendEntries, term=3, prev=EntryId(2, 4), batches=(), commit_index=3)))
-    assert raft.handed_to_app == 3
+    assert raft.app.handed_index == 3
     step(raft, offer(3, 40))
     effects = step(raft, SnapshotFetched(leader="2", snapshot=record(3, 40)))
     assert not only(effects, InstallSnapshot)
@@ -1320,13 +1322,13 @@ def test_rule_07_removed_leader_learns_at_once_of_the_election_of_its_target() -
     effects = step(heir, from_peer(TimeoutNow, term=2))
     asked = {send.to for persist in only(effects, Persist) for send in persist.then}
     assert asked == {"2", "3"}
-    assert "2" in heir.addresses, "so it must stay reachable"
+    assert "2" in heir.peers.addresses, "so it must stay reachable"
     write(heir, effects)
     step(heir, from_peer(RequestVoteReply, term=3, granted=True))
     assert heir.role is Role.CANDIDATE, "its vote counts for nothing"
     step(heir, from_peer(RequestVoteReply, "3", term=3, granted=True))
     assert heir.role is Role.LEADER
-    assert heir.addresses.keys() == {"3"}
+    assert heir.peers.addresses.keys() == {"3"}
 
 
 def test_rule_07_removed_server_receives_its_removal() -> None:
@@ -1462,13 +1464,13 @@ def test_rule_09_restarted_server_withholds_votes() -> None:
 def test_rule_09_appends_heartbeats_and_granted_votes_delay_a_campaign(message: PeerMessage) -> None:
     """Each is a sign that a leader lives, or soon will."""
     raft = make_raft([2], Ballot(3))
-    wait = raft.detector.suspect_after_seconds()
+    wait = raft.watch.detector.suspect_after_seconds()
     if not isinstance(message, RequestVote):
         step(raft, message)  # it is known as the leader already
     pass_time(raft, wait - 0.1)
     write(raft, step(raft, message))
     pass_time(raft, wait - 0.1)
-    assert (raft.role, raft.campaign_at_seconds) == (Role.FOLLOWER, None)
+    assert (raft.role, raft.campaign.at_seconds) == (Role.FOLLOWER, None)
     pass_time(raft, 5.0)  # a real silence is detected
     assert raft.role is Role.PRE_CANDIDATE
 
@@ -1481,7 +1483,7 @@ def test_rule_09_regular_heartbeats_cause_no_suspicion() -> None:
         step(raft, from_peer(Heartbeat, term=3, commit_index=0, round=round))
     pass_time(raft, 1.1)  # beyond the granted lease
     assert raft.role is Role.FOLLOWER
-    assert raft.campaign_at_seconds is None
+    assert raft.campaign.at_seconds is None
 
 
 def receive_heartbeat(raft: Raft, round: int = 1, lease_seconds: float = 0.0) -> None:
@@ -1773,9 +1775,9 @@ def test_rule_21_heartbeat_before_the_first_append_leaves_the_log_to_catch_up_wi
     """A restarted voter has elected the leader, and would otherwise be ready with an empty state."""
     raft = make_raft([2, 2], Ballot(3))
     step(raft, heartbeat_with_acknowledged(NO_ENTRY))
-    assert (raft.is_counted, raft.catch_up_index > raft.log.last_entry.index) == (True, True)
+    assert (raft.standing.is_counted, raft.standing.catch_up_index > raft.log.last_entry.index) == (True, True)
     step(raft, from_peer(AppendEntries, term=3, prev=EntryId(2, 1), batches=(), commit_index=1))
-    assert raft.catch_up_index == 1
+    assert raft.standing.catch_up_index == 1
 
 
 @pytest.mark.parametrize("leads", [False, True])
@@ -1784,13 +1786,15 @@ def test_rule_21_store_is_confirmed_only_after_the_index_to_catch_up_with_is_kno
     raft = make_candidate([2, 2]) if leads else make_raft([2, 2], Ballot(3))
     seen: list[int] = []
 
-    class Watched(type(raft)):
+    class Watched(StoreStanding):
+        __slots__ = ()
+
         def __setattr__(self, name: str, value: object) -> None:
             super().__setattr__(name, value)
             if self.is_counted:
                 seen.append(self.catch_up_index)
 
-    raft.__class__ = Watched
+    raft.standing.__class__ = Watched
     if leads:
         step(raft, from_peer(RequestVoteReply, term=3, granted=True))
     else:
@@ -1930,7 +1934,7 @@ def test_rule_14_new_store_counts_again() -> None:
     raft = make_leader(matched="23")
     report_lost_data(raft)
     change(raft, RemoveServer(id="2"))
-    assert raft.members_with_lost_data == set()
+    assert raft.peers.with_lost_data == set()
 
 
 def stamps(effects: list[Effect]) -> list[EntryTime]:
@@ -2054,7 +2058,7 @@ def test_rule_15_reply_to_a_heartbeat_of_an_earlier_term_confirms_no_clock() -> 
     raft = make_leader()
     step(raft, Tick(now_seconds=raft.now + 0.01, wall_us=ZERO_US + 3_600_000_000))
     answer_round(raft, "2", wall_us=ZERO_US)
-    step(raft, HeartbeatReply(sender="3", sender_store=raft.store_ids.get("3", ""), term=raft.term, round=0))
+    step(raft, HeartbeatReply(sender="3", sender_store=raft.peers.store_ids.get("3", ""), term=raft.term, round=0))
     (time,) = stamps(step(raft, Propose(token=1, commands=(b"x",))))
     assert time.wall_us == ZERO_US
 
@@ -2147,7 +2151,7 @@ def report_hashes(raft: Raft, index: int, one: bytes, two: bytes, three: bytes, 
 def leader_after_state_check() -> tuple[Raft, int]:
     """A leader that has just appended a state check, and the index of that entry."""
     raft = make_leader(matched="23", state_check_entries=1)
-    raft.hashes_state = True
+    raft.checks.mode = StateCheckMode.BINDING
     ((index, check),) = checks(pass_time(raft, 0.05))
     assert check == StateCheck()
     return raft, index
@@ -2156,7 +2160,7 @@ def leader_after_state_check() -> tuple[Raft, int]:
 def test_rule_17_states_are_compared_after_the_configured_entries() -> None:
     raft = make_leader(matched="23", state_check_entries=2)
     assert not checks(pass_time(raft, 0.2)), "the app makes no hashes"
-    raft.hashes_state = True
+    raft.checks.mode = StateCheckMode.BINDING
     ((index, _),) = checks(pass_time(raft, 0.2))
     step(raft, Propose(token=1, commands=(b"x",)))
     assert not checks(pass_time(raft, 0.2))
@@ -2233,7 +2237,7 @@ def test_rule_17_diverged_server_campaigns_if_another_lacks_entries() -> None:
     raft = following(2, 2, 2)
     step(raft, AppStateDiverged(index=0))
     pass_time(raft, 1.7)
-    assert raft.campaign_at_seconds is not None
+    assert raft.campaign.at_seconds is not None
     (reply,) = sent(step(raft, vote_request(4, EntryId(2, 3), pre_vote=True)), RequestVoteReply)
     assert not reply.granted
     assert sent(pass_time(raft, 0.01, 0.01), RequestVote)
@@ -2356,7 +2360,7 @@ def test_rule_20_follower_gets_a_snapshot_instead_of_entries_that_earlier_code_a
         raft = cut_leader(matched="2")
         assert raft.snapshot is not None
         base = raft.log.base
-        raft.edited_index = raft.snapshot.index if is_edited else 0
+        raft.app.edited_index = raft.snapshot.index if is_edited else 0
         assert base.index < raft.snapshot.index
         effects = reject(raft, EntryId(2, 8), base, "3") + pass_time(raft, 0.5)
         entries = [message for message in sent(effects, AppendEntries, "3") if message.prev == base]
@@ -2365,8 +2369,8 @@ def test_rule_20_follower_gets_a_snapshot_instead_of_entries_that_earlier_code_a
 
 def advisory_leader() -> Raft:
     raft = make_leader(matched="23", state_check_entries=1000)
-    raft.hashes_state = raft.checks_are_advisory = True
-    raft.connected = {"2", "3"}
+    raft.checks.mode = StateCheckMode.ADVISORY
+    raft.peers.connected = {"2", "3"}
     return raft
 
 
@@ -2386,9 +2390,9 @@ def test_rule_20_advisory_checks_follow_writes_restarts_and_the_cost_of_a_hash()
     step(raft, Propose(token=1, commands=(b"x",)))
     assert not checks_within(raft, 14), "a hundred times the duration of the hash has not passed"
     assert len(checks_within(raft, 40)) == 1
-    raft.connected = {"2"}
+    raft.peers.connected = {"2"}
     assert not checks_within(raft, 1)
-    raft.connected = {"2", "3"}
+    raft.peers.connected = {"2", "3"}
     assert len(checks_within(raft, 1)) == 1
 
 
@@ -2408,7 +2412,7 @@ def test_rule_20_advisory_difference_is_reported_once_and_quarantines_no_server(
 def test_rule_20_leaving_follower_stores_no_command_and_learns_which_are_committed() -> None:
     raft = following(2, 2, 2)
     step(raft, from_peer(AppendEntries, term=3, prev=EntryId(2, 4), batches=(batch(3, 5, b"x"),), commit_index=4))
-    raft.is_leaving, raft.connected = True, {raft.leader_id}
+    raft.process.is_leaving, raft.peers.connected = True, {raft.leader_id}
     assert not leaving.is_settled(raft)
     step(raft, from_peer(AppendEntries, term=3, prev=EntryId(3, 5), batches=(batch(3, 6, b"y"),), commit_index=6))
     assert (raft.log.last_entry.index, raft.commit_index, leaving.is_settled(raft)) == (5, 5, True)
@@ -2416,7 +2420,7 @@ def test_rule_20_leaving_follower_stores_no_command_and_learns_which_are_committ
 
 def test_rule_20_leaving_follower_commits_no_entry_of_an_earlier_leader() -> None:
     raft = following(2, 2, 2)
-    raft.is_leaving, committed = True, raft.commit_index
+    raft.process.is_leaving, committed = True, raft.commit_index
     step(raft, from_peer(AppendEntries, term=3, prev=EntryId(2, 3), batches=(batch(3, 4, b"x"),), commit_index=4))
     assert raft.commit_index == committed < 4
 
@@ -2424,7 +2428,7 @@ def test_rule_20_leaving_follower_commits_no_entry_of_an_earlier_leader() -> Non
 def test_leaving_leader_takes_commands_while_its_transfer_waits_for_a_lease() -> None:
     raft = make_leader(matched="23")
     assert raft.leadership is not None
-    raft.is_leaving, raft.connected = True, {"2", "3"}
+    raft.process.is_leaving, raft.peers.connected = True, {"2", "3"}
     raft.leadership.guaranteed_until_seconds = raft.now + 0.8
     step(raft, TransferRequested(token=1, target="2"))
     assert not only(step(raft, Propose(token=2, commands=(b"x",))), ProposalRefused)
@@ -2432,7 +2436,7 @@ def test_leaving_leader_takes_commands_while_its_transfer_waits_for_a_lease() ->
 
 def test_rule_20_leaving_leader_takes_no_command_and_waits_for_its_followers() -> None:
     raft = make_leader(matched="23")
-    raft.is_leaving, raft.connected = True, {"2", "3"}
+    raft.process.is_leaving, raft.peers.connected = True, {"2", "3"}
     assert only(step(raft, Propose(token=1, commands=(b"x",))), ProposalRefused)
     answer_round(raft, "2", last_applied=raft.commit_index)
     assert not leaving.is_settled(raft)
@@ -2545,14 +2549,14 @@ def newcomer(*voters: Member) -> Raft:
         log = log_of(first=configuration("23", learners="1"))
         log.append(configuration_batch(1, 2, Configuration(voters=voters)))
     raft = make_raft(ballot=Ballot(1), log=log)
-    raft.is_newcomer = True
+    raft.standing.is_newcomer = True
     return raft
 
 
 def test_rule_21_newcomer_does_not_campaign_as_the_founder_that_it_replaces() -> None:
     for store_id, role in (("", Role.FOLLOWER), ("lost", Role.FOLLOWER), ("s1", Role.CANDIDATE)):
         raft = newcomer(Member("1", "1.test:1", store_id))
-        raft.campaign_at_seconds = raft.now
+        raft.campaign.at_seconds = raft.now
         pass_time(raft, 0.1)
         assert raft.role is role
 
@@ -2568,13 +2572,13 @@ def test_rule_21_newcomer_does_not_take_a_learner_without_a_store_id_for_itself(
     members = Configuration(voters=configuration("23").voters, learners=(Member("1", "1.test:1"),))
     raft = make_raft(ballot=Ballot(1), log=log_of(first=members))
     assert raft.was_member
-    raft.is_newcomer = True
+    raft.standing.is_newcomer = True
     assert not raft.was_member
 
 
 def test_rule_21_founder_that_is_admitted_again_does_not_take_the_first_entry_for_its_admission() -> None:
     raft = make_raft(ballot=Ballot(1))
-    raft.is_newcomer = True
+    raft.standing.is_newcomer = True
     assert not raft.was_member
     for index, members, is_member, is_promoted in (
         (2, configuration("23"), False, False),
@@ -2614,7 +2618,7 @@ def test_rule_21_joiner_that_is_no_newcomer_does_not_lead_as_the_founder_that_it
         log = log_of([2], first=Configuration(voters=(Member("1", "1.test:1"),)))
         log.append(configuration_batch(2, 3, Configuration(voters=(Member("1", "1.test:1", store_id),))))
         raft = make_raft(ballot=Ballot(5), log=log)
-        raft.campaign_at_seconds = raft.now
+        raft.campaign.at_seconds = raft.now
         pass_time(raft, 0.1)
         assert raft.role is Role.FOLLOWER
         step(raft, from_peer(Heartbeat, term=5, commit_index=0, round=1))
@@ -2785,7 +2789,7 @@ def test_rule_21_server_joins_neither_of_two_births_with_one_cluster_id() -> Non
 def test_only_voter_campaigns_before_and_after_its_store_is_recorded() -> None:
     for store_id, ballot in (("", Ballot(1)), ("", Ballot(2, "1")), ("s1", Ballot(5))):
         raft = make_raft(ballot=ballot, log=log_of(first=Configuration(voters=(Member("1", "1.test:1", store_id),))))
-        raft.campaign_at_seconds = raft.now
+        raft.campaign.at_seconds = raft.now
         pass_time(raft, 0.1)
         assert raft.role is Role.CANDIDATE
 
@@ -2793,7 +2797,7 @@ def test_only_voter_campaigns_before_and_after_its_store_is_recorded() -> None:
 def test_only_voter_campaigns_after_a_restore_that_kept_the_term_of_its_backup() -> None:
     """The first release restores a store that way."""
     raft = make_raft(ballot=Ballot(7), log=log_of([7], first=Configuration(voters=(Member("1", "1.test:1"),))))
-    raft.campaign_at_seconds = raft.now
+    raft.campaign.at_seconds = raft.now
     pass_time(raft, 0.1)
     assert raft.role is Role.CANDIDATE
 
@@ -2809,7 +2813,7 @@ def leader_of(members: Configuration) -> Raft:
     """A leader with a committed no-op that has heard from all members of this configuration."""
     raft = make_leader()
     raft.append_own(EntryKind.CONFIGURATION, (b"",), members)
-    raft.store_ids |= {id: f"s{id}" for id in members.members}
+    raft.peers.store_ids |= {id: f"s{id}" for id in members.members}
     return raft
 
 
@@ -2854,13 +2858,13 @@ def test_rule_23_question_of_another_store_confirms_nothing() -> None:
 
 def test_rule_23_question_of_a_member_with_lost_data_confirms_nothing() -> None:
     raft = make_leader()
-    raft.members_with_lost_data.add("2")
+    raft.peers.with_lost_data.add("2")
     assert (read_index_for(raft, "2"), read_index_for(raft, "3")) == (0, 2)
 
 
 def test_rule_23_leader_in_quarantine_confirms_no_question() -> None:
     raft = make_leader()
-    raft.diverged = True
+    raft.app.diverged = True
     assert read_index_for(raft) == 0
 
 

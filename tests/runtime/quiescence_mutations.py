@@ -16,7 +16,7 @@ MUTATIONS = (
     Mutation(
         "a node quiesces with an uncommitted entry",
         CORE,
-        "raft.commit_index == raft.last_applied == raft.handed_to_app == last_index",
+        "raft.commit_index == raft.last_applied == raft.app.handed_index == last_index",
         "True",
         ("test_leader_does_not_quiesce_while_anything_is_in_progress",),
     ),
@@ -107,7 +107,7 @@ MUTATIONS = (
     Mutation(
         "a disconnected follower keeps the group awake",
         CORE,
-        " if id in raft.connected]",
+        " if id in raft.peers.connected]",
         "]",
         ("test_unreachable_follower_does_not_keep_the_others_awake",),
     ),

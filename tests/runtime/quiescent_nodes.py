@@ -149,7 +149,7 @@ class Node:
         )
         self.raft.stepped = []
         if id != "1":
-            self.raft.campaign_at_seconds = None  # so that the first one leads
+            self.raft.campaign.at_seconds = None  # so that the first one leads
         self.sent: list[Any] = []
         self.ticking = True
         self.wake_at = math.inf

@@ -7,6 +7,7 @@ from typing import Any
 
 from geraft.calls.requests import Call, CallKind, Consistency
 from geraft.core.messages import ReadIndexAnswer
+from geraft.core.parts.stores import StoreStanding
 from geraft.runtime.loop.callers import WaitingCallers
 from geraft.runtime.loop.tick_schedule import COMMIT_NOTICE_SECONDS, SERIES_SECONDS, TickSchedule
 from geraft.runtime.reads.follower_reads import FollowerReads, ReadIndexReply
@@ -22,7 +23,12 @@ class Asked:
 
     def __init__(self) -> None:
         raft = SimpleNamespace(
-            id="2", leader_id="1", term=3, heartbeat_term=0, commit_index=COMMITTED, last_applied=APPLIED
+            id="2",
+            leader_id="1",
+            term=3,
+            standing=StoreStanding(is_newcomer=False),
+            commit_index=COMMITTED,
+            last_applied=APPLIED,
         )
         driver: Any = SimpleNamespace(raft=raft, tokens=iter(range(1, 10)))
         mail: Any = SimpleNamespace(forward=lambda leader_id, questions: self.questions.extend(questions))

@@ -278,7 +278,7 @@ def test_newcomer_becomes_a_voter_after_a_restart_and_a_demoted_member_does_not(
     machines.stop("n3")
     machines.start("n3")
     machines.write("n3")
-    assert not machines.nodes["n3"]._runtime.parts.raft.is_newcomer
+    assert not machines.nodes["n3"]._runtime.parts.raft.standing.is_newcomer
     assert machines.nodes["n3"].status().membership == "learner"
 
 

@@ -78,7 +78,7 @@ class Bench:
 
     def hear(self, *supports: MemberSupport) -> None:
         for support in supports:
-            self.raft.connected.add(support.sender)
+            self.raft.peers.connected.add(support.sender)
             self.levels.heard(support)
 
 
@@ -103,10 +103,10 @@ def test_rule_18_level_rises_once_when_all_members_are_connected_and_allow_it() 
     bench.levels.tick()
     assert bench.proposed == [], "n3 has not said anything"
     bench.hear(new("n3"))
-    bench.raft.connected.discard("n2")
+    bench.raft.peers.connected.discard("n2")
     bench.levels.tick()
     assert bench.proposed == [], "n2 may come back with an earlier release"
-    bench.raft.connected.add("n2")
+    bench.raft.peers.connected.add("n2")
     bench.levels.tick()
     bench.levels.tick()
     assert bench.proposed == [2]

@@ -124,15 +124,15 @@ UNDER_WAY: dict[str, Callable[[Node], Any]] = {
     "an entry that is not committed": lambda node: append(node, durable=False),
     "a durable entry that is not committed": lambda node: append(node, durable=True),
     "an entry that the app has not applied": lambda node: setattr(node.raft, "last_applied", 1),
-    "an entry that the app was not handed": lambda node: setattr(node.raft, "handed_to_app", 1),
-    "a write of the disk": lambda node: setattr(node.raft, "_persists_sent", node.raft._persists_sent + 1),
+    "an entry that the app was not handed": lambda node: setattr(node.raft.app, "handed_index", 1),
+    "a write of the disk": lambda node: node.raft.writes.take_persist(None),
     "a transfer": lambda node: setattr(node.raft.leadership, "transfer", object()),
     "a change of members": lambda node: setattr(node.raft.leadership, "change", object()),
     "one who leaves": lambda node: node.raft.leadership.departing.update({"9": 1.0}),
-    "a cut of the log": lambda node: setattr(node.raft, "compacting", True),
-    "a cut of the log that goes on": lambda node: setattr(node.raft, "compact_to", 1),
-    "a snapshot that is fetched": lambda node: setattr(node.raft, "fetching", object()),
-    "a snapshot that has arrived": lambda node: setattr(node.raft, "fetched_snapshot", object()),
+    "a cut of the log": lambda node: setattr(node.raft.cut, "step_index", True),
+    "a cut of the log that goes on": lambda node: setattr(node.raft.cut, "target_index", 1),
+    "a snapshot that is fetched": lambda node: setattr(node.raft.snapshots, "fetching", object()),
+    "a snapshot that has arrived": lambda node: setattr(node.raft.snapshots, "fetched", object()),
     "a read that waits": lambda node: node.raft.leadership.reads_waiting.append(9),
     "a read that is confirmed": lambda node: node.raft.leadership.reads_confirming.append((99, (9,), 2)),
     "a message in flight": lambda node: node.raft.leadership.progress["2"].inflight.append((2, 1)),
@@ -407,7 +407,7 @@ def test_follower_rejects_an_offer_if(why: str) -> None:
 def test_follower_rejects_an_offer_while_anything_is_in_progress() -> None:
     world = World()
     follower = world.nodes["2"]
-    follower.raft.compacting = True
+    follower.raft.cut.step_index = True
     follower.take(world.offer())
     assert (follower.quiescence.state, answers(follower)[0].quiescent) == (QuiescenceState.AWAKE, False)
 
@@ -642,8 +642,8 @@ def test_waking_follower_gets_one_heartbeat_with_the_time_of_the_last_keepalive(
         round=0,
         lease_seconds=0.0,
     )
-    assert follower.raft.detector.heard_at_seconds == approx(last_keepalive)
-    assert follower.raft.leader_alive_until_seconds == approx(last_keepalive + 1.0)
+    assert follower.raft.watch.detector.heard_at_seconds == approx(last_keepalive)
+    assert follower.raft.watch.alive_until_seconds == approx(last_keepalive + 1.0)
     assert follower.raft.now == world.now
 
 
@@ -653,10 +653,10 @@ def test_quiescent_follower_knows_when_its_granted_lease_ends() -> None:
     world.until_offered()
     follower = world.nodes["2"]
     follower.take(replace(implied_heartbeat(follower.raft), lease_seconds=None))
-    assert follower.raft.pending_grant_seconds > 0
+    assert follower.raft.granted_lease.pending_seconds > 0
     follower.take(world.offer())
-    assert follower.quiescence.quiescent and follower.raft.pending_grant_seconds == 0
-    assert follower.raft.granted_until_seconds > world.now
+    assert follower.quiescence.quiescent and follower.raft.granted_lease.pending_seconds == 0
+    assert follower.raft.granted_lease.until_seconds > world.now
 
 
 def test_waking_leader_gets_one_reply_per_follower_with_the_time_of_its_last_keepalive() -> None:
@@ -725,7 +725,7 @@ def test_dead_leader_of_a_quiescent_group_is_suspected_as_early_as_any_other() -
         died_at = world.now
         rafts = [follower.raft for follower in world.followers]
         world.pass_until(
-            lambda: any(raft.role is not Role.FOLLOWER or raft.campaign_at_seconds is not None for raft in rafts)
+            lambda: any(raft.role is not Role.FOLLOWER or raft.campaign.at_seconds is not None for raft in rafts)
         )
         return world.now - died_at
 
@@ -739,7 +739,7 @@ def test_pause_of_the_process_does_not_count_as_silence_of_others() -> None:
     world.halted = {"2"}
     world.now += 60.0
     follower.take(WAKE_UP)
-    assert (follower.raft.role, follower.raft.campaign_at_seconds) == (Role.FOLLOWER, None)
+    assert (follower.raft.role, follower.raft.campaign.at_seconds) == (Role.FOLLOWER, None)
     assert len(follower.stepped(Tick)) <= 3
     world = World().fall_asleep()
     world.now += 60.0

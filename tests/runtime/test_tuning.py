@@ -31,7 +31,7 @@ def test_changed_setting_is_in_force_when_the_call_returns(node: RaftNode) -> No
     assert (after, before) == (node.config, QUICK)
     runtime = node._runtime
     assert runtime.parts.raft.settings == core_settings(after)
-    assert runtime.parts.raft.detector.threshold == 9
+    assert runtime.parts.raft.watch.detector.threshold == 9
     assert (runtime.ticker.interval_seconds, runtime.ticker.stall_seconds) == (0.01, 7)
     assert runtime.parts.applier.retry_seconds == 0.5
 

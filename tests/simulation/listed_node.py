@@ -248,9 +248,9 @@ class Node:
 
     def _connect(self) -> None:
         for id, peer in list(self.links.items()):
-            if id not in self.raft.addresses or self.network.reach(self.address, peer.address) is not peer:
+            if id not in self.raft.peers.addresses or self.network.reach(self.address, peer.address) is not peer:
                 self._disconnect(id)
-        for id, address in self.raft.addresses.items():
+        for id, address in self.raft.peers.addresses.items():
             if (peer := self.network.reach(self.address, address)) is None:
                 continue
             if self.leads:

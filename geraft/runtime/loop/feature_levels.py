@@ -175,7 +175,7 @@ class FeatureLevels:
             return
         if self.awaits_birth and self._cluster_level() >= BIRTH_LEVEL:
             self._driver.step(Born(birth=self._applied_birth()))
-        if self.level < self.allowed and self._others <= self._raft.connected:
+        if self.level < self.allowed and self._others <= self._raft.peers.connected:
             self._raise_to(self._agreed(self._others), uuid.uuid4().hex)
 
     def _agreed(self, ids: set[str]) -> int:

@@ -161,7 +161,7 @@ class NodeLoop:
                 self._update_quiescence(self.quiescence)
             is_urgent = events.applied_is_urgent = (
                 callers.reads.waiting
-                or raft.handed_to_app < raft.commit_index
+                or raft.app.handed_index < raft.commit_index
                 or calls.holds_client_writes
                 or calls.levels.awaits_birth
                 or (calls.leases is not None and calls.leases.awaits_app)
@@ -186,7 +186,7 @@ class NodeLoop:
         self.calls.sweep_parked()
         self._admin_requests.take_parked()
         now = self._ticks.ticked_at = self.driver.clock()
-        campaign_at_seconds = self._raft.campaign_at_seconds
+        campaign_at_seconds = self._raft.campaign.at_seconds
         if campaign_at_seconds is not None and self._raft.now < campaign_at_seconds <= now:
             self.driver.update_time(now)
         if now - self._swept_at > SWEEP_SECONDS:

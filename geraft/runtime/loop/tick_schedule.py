@@ -68,12 +68,12 @@ class TickSchedule:
         raft, now = self._raft, self._driver.clock()
         leader = raft.leadership
         interval_seconds = raft.settings.heartbeat_interval_seconds
-        campaign_in_seconds = math.inf if raft.campaign_at_seconds is None else raft.campaign_at_seconds - now
+        campaign_in_seconds = math.inf if raft.campaign.at_seconds is None else raft.campaign.at_seconds - now
         if (
             self._inbox.items
             or self._callers.any_waiting
             or self._snapshots.fetch is not None
-            or (raft.detector.has_exited and raft.campaign_at_seconds is None)
+            or (raft.watch.detector.has_exited and raft.campaign.at_seconds is None)
             or (leader.transfer is not None if leader is not None else raft.role is not Role.FOLLOWER)
         ):
             return campaign_in_seconds if campaign_in_seconds < interval_seconds / 4 else 0.0
@@ -83,7 +83,7 @@ class TickSchedule:
             self.expected_at = due_at
             return due_at - now
         followed_until = self.ticked_at + FOLLOWER_TICK_HEARTBEATS * interval_seconds
-        suspected_from = raft.detector.heard_at_seconds + raft.detector.floor_seconds
+        suspected_from = raft.watch.detector.heard_at_seconds + raft.watch.detector.floor_seconds
         return min(followed_until - now, suspected_from - now, campaign_in_seconds)
 
     def sleep(self, seconds: float) -> None:

@@ -79,12 +79,12 @@ class RaftSignals:
         if effect.new is Role.PRE_CANDIDATE:
             if effect.old is Role.CANDIDATE:
                 self._why_campaign = "undecided"
-            elif self._driver.raft.detector.has_exited:
+            elif self._driver.raft.watch.detector.has_exited:
                 self._why_campaign = "leader_gone"
             else:
                 self._why_campaign = "leader_silent" if self._leader_id else "no_leader"
         elif effect.new is Role.CANDIDATE:
-            self.elections["handed_over" if self._driver.raft.forced_by else self._why_campaign] += 1
+            self.elections["handed_over" if self._driver.raft.campaign.forced_by else self._why_campaign] += 1
         self._dispatcher.send(
             signals.role_changed, old_role=effect.old.value, new_role=effect.new.value, term=effect.term
         )

@@ -68,15 +68,15 @@ class Readiness:
         raft = self._raft
         if raft.lost_data:
             return "this node has lost data that it had acknowledged, and has no vote"
-        if self.is_meant_to_vote and raft.is_newcomer and not self._was_promoted():
+        if self.is_meant_to_vote and raft.standing.is_newcomer and not self._was_promoted():
             return "this node is joining, and has no vote yet"
-        if raft.leader_id and not raft.is_counted:
+        if raft.leader_id and not raft.standing.is_counted:
             return "the leader has not confirmed the store of this node"
         return ""
 
     def _was_promoted(self) -> bool:
         raft = self._raft
-        if raft.commit_index >= raft.catch_up_index and raft.was_promoted_by(raft.commit_index):
+        if raft.commit_index >= raft.standing.catch_up_index and raft.was_promoted_by(raft.commit_index):
             self.is_meant_to_vote = False
         return not self.is_meant_to_vote
 
@@ -98,15 +98,15 @@ class Readiness:
             return "the state of this node is in quarantine"
         if self._watchdog.apply_error:
             return "the app does not apply writes"
-        if raft.fetching is not None:
+        if raft.snapshots.fetching is not None:
             return "this node fetches a snapshot"
         applied_index = max(raft.last_applied, self._applier.done_index)
-        if raft.fetched_snapshot is not None or applied_index < raft.installed_index:
+        if raft.snapshots.fetched is not None or applied_index < raft.app.installed_index:
             return "this node installs a snapshot"
         if reason := self.vote_error:
             return reason
         if not self._has_caught_up:
-            if applied_index < raft.catch_up_index:
+            if applied_index < raft.standing.catch_up_index:
                 return "this node has not applied the log yet"
             self._has_caught_up = True
         return self._lasting_reason
@@ -151,7 +151,7 @@ class Readiness:
         """
         raft = self._raft
         if raft.leadership is not None:
-            connected = {raft.id, *raft.connected} - raft.members_with_lost_data
+            connected = {raft.id, *raft.peers.connected} - raft.peers.with_lost_data
             return not is_quorum(connected, raft.configuration.quorum_groups)
         follows = bool(raft.leader_id) and raft.id in raft.configuration.members and not raft.is_removed
         return follows and not self._transport.keep_connected(raft.leader_id)
@@ -169,7 +169,7 @@ class Readiness:
         if raft.leadership is not None:
             if self._unreachable_seconds >= NO_QUORUM_SECONDS:
                 return "this leader is connected to no quorum"
-        elif raft.detector.suspects(raft.now):  # a learner keeps its leader, as it never campaigns
+        elif raft.watch.detector.suspects(raft.now):  # a learner keeps its leader, as it never campaigns
             return f"the leader {raft.leader_id} is silent"
         elif self._unreachable_seconds >= UNREACHABLE_SECONDS:
             return f"this node can't connect to the leader {raft.leader_id} to forward calls: check its firewall"

@@ -306,7 +306,7 @@ def peer_statuses(
                 id=id,
                 address=member.address,
                 voter=id in configuration.voter_ids,
-                connected=id in raft.connected,
+                connected=id in raft.peers.connected,
                 match_index=progress.match_index if progress is not None else 0,
                 heard_seconds_ago=None if heard is None else max(now_seconds - heard, 0.0),
                 refusal=refusals.get(id, ""),
@@ -392,7 +392,7 @@ def explain(
 def explain_lost(raft: Raft) -> list[str]:
     """Return a message with advice for each member that is known to have lost acknowledged data."""
     members = raft.configuration.members.keys()
-    forgetful = sorted((raft.members_with_lost_data | ({raft.id} if raft.lost_data else set())) & members)
+    forgetful = sorted((raft.peers.with_lost_data | ({raft.id} if raft.lost_data else set())) & members)
     how = "" if raft.leader_id else " (that takes a leader: start the other voters, or see geraft recover)"
     return [
         f"the store of {id} has lost what it had acknowledged: {advice_after_data_loss(id)}{how}" for id in forgetful
@@ -455,16 +455,16 @@ def explain_no_leader(raft: Raft, peers: tuple[PeerStatus, ...]) -> str:
     voters = configuration.voter_ids
     if raft.is_removed:
         return (
-            f"removed from the cluster as of entry {raft.removed_at}: stop this node; to bring it back, start it over"
-            " an empty store with join"
+            f"removed from the cluster as of entry {raft.standing.removed_at}: stop this node; to bring it back,"
+            " start it over an empty store with join"
         )
     if not voters:
         return "no leader: this node is a member of no cluster yet"
     if raft.has_rival:
         return (
-            f"no leader: this node is a cluster of its own, but {raft.rival_id} leads another one that has a member"
-            f" {raft.id} at this address. To join that cluster, move this directory away, and start with the whole list"
-            " of members. To keep this data, stop that cluster or remove this member from it"
+            f"no leader: this node is a cluster of its own, but {raft.standing.rival_id} leads another one that has a"
+            f" member {raft.id} at this address. To join that cluster, move this directory away, and start with the"
+            " whole list of members. To keep this data, stop that cluster or remove this member from it"
         )
     if raft.term >= INDEX_MAX:
         return (
@@ -479,9 +479,9 @@ def explain_no_leader(raft: Raft, peers: tuple[PeerStatus, ...]) -> str:
     }
     if raft.id in voters and not raft.lost_data:
         answering.add(raft.id)
-    answering -= raft.members_with_lost_data
+    answering -= raft.peers.with_lost_data
     missing = _reasons(
-        [peer for peer in peers if peer.id in voters and peer.id not in answering | raft.members_with_lost_data]
+        [peer for peer in peers if peer.id in voters and peer.id not in answering | raft.peers.with_lost_data]
     )
     answers = f"{len(answering)} of {len(voters)} voters {'answers' if len(answering) == 1 else 'answer'}"
     if 2 * len(answering) > len(voters):
@@ -493,7 +493,7 @@ def explain_no_leader(raft: Raft, peers: tuple[PeerStatus, ...]) -> str:
 def feed_statuses(parts: NodeComponents) -> tuple[FeedStatus, ...]:
     """Position of each feed that this node knows. Any thread."""
     raft, identity = parts.raft, parts.identity
-    nodes = {store_id: id for id, store_id in raft.store_ids.copy().items()}
+    nodes = {store_id: id for id, store_id in raft.peers.store_ids.copy().items()}
     nodes |= {member.store_id: member.id for member in raft.configuration.members.values()}
     nodes |= {identity.store_id: identity.node_id, "": ""}
     applied_index = parts.applier.applied_index

@@ -172,12 +172,12 @@ class ClusterJoin:
             member = raft.configuration.members.get(self._id)
             try:
                 was_voter = raft.was_promoted_by(raft.log.last_entry.index)  # a demoted voter stays a learner
-                is_current = raft.commit_index >= max(raft.log.configuration_index, raft.catch_up_index)
-                if raft.is_newcomer and not (raft.was_member and is_current):
+                is_current = raft.commit_index >= max(raft.log.configuration_index, raft.standing.catch_up_index)
+                if raft.standing.is_newcomer and not (raft.was_member and is_current):
                     sleep(CATCH_UP_POLL_SECONDS)
                 elif member is not None and self._spec.advertise not in ("", member.address):
                     self._report_address(member)
-                elif (self._spec.join or raft.is_newcomer) and not self._spec.learner and not was_voter:
+                elif (self._spec.join or raft.standing.is_newcomer) and not self._spec.learner and not was_voter:
                     address = member.address if member is not None else self._spec.advertise or self._life.address
                     change = AddServer(id=self._id, address=address, store_id=self._parts.identity.store_id)
                     admin_request = MembershipRequest(change, monotonic() + SETTLE_SECONDS)
@@ -186,7 +186,7 @@ class ClusterJoin:
                         SETTLE_SECONDS + 1.0, lambda: OutcomeUnknown("no answer of the leader in time")
                     )
                 else:
-                    if raft.is_newcomer:
+                    if raft.standing.is_newcomer:
                         self._parts.log_writer.queue.put(mark.clear)
                     return
             except MembershipRefused as error:
@@ -205,7 +205,7 @@ class ClusterJoin:
             id=self._id, address=self._spec.advertise, store_id=self._parts.identity.store_id, learner=True
         )
         admin_request = MembershipRequest(change, monotonic() + ADD_SECONDS)
-        peers = [*self.other_addresses, *self._parts.raft.addresses.values(), *self._spec.join]
+        peers = [*self.other_addresses, *self._parts.raft.peers.addresses.values(), *self._spec.join]
         if self._parts.raft.role is Role.LEADER or not peers:
             self._life.put(admin_request)
             admin_request.result(ADD_SECONDS, lambda: OutcomeUnknown("no answer in time"))

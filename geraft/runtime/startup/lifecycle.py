@@ -360,7 +360,7 @@ class Lifecycle:
                 if self.parts.has_user_code:
                     self._settle_log(timeout_seconds / 8)
                 self._hand_over((deadline - monotonic()) / 2)
-                if self.parts.has_user_code and self.parts.raft.needs_exclusive_lease:
+                if self.parts.has_user_code and self.parts.raft.process.needs_exclusive_lease:
                     self._settle_log(timeout_seconds / 8)  # the writes during the wait for the end of the lease
             with self._lock:
                 if self.phase is Phase.RUNNING:
@@ -392,7 +392,7 @@ class Lifecycle:
         until = monotonic() + min(timeout_seconds, raft.settings.election_timeout_seconds / 2)
 
         def settle() -> None:
-            raft.is_leaving = True
+            raft.process.is_leaving = True
             while not leaving.is_settled(raft) and monotonic() < until:
                 if raft.leadership is not None:
                     raft.leadership.heartbeat_at_seconds = raft.now
@@ -405,7 +405,7 @@ class Lifecycle:
 
     def _hand_over(self, timeout_seconds: float) -> None:
         raft = self.parts.raft
-        if raft.role is not Role.LEADER or not raft.connected & raft.configuration.voter_ids:
+        if raft.role is not Role.LEADER or not raft.peers.connected & raft.configuration.voter_ids:
             return
         transfer = TransferRequest("")
         try:

@@ -76,7 +76,7 @@ class ListedEntry:
     def run(self) -> None:
         """Block until the node is a founder, or until its log has the entry that added it as a learner."""
         parts, began_at, warned = self._parts, monotonic(), None
-        while parts.is_undecided or (parts.raft.is_newcomer and not parts.raft.was_member):
+        while parts.is_undecided or (parts.raft.standing.is_newcomer and not parts.raft.was_member):
             wait = parts.entry_wait = self._move(*self._ask())
             waited_seconds = monotonic() - began_at
             if wait is not None and wait != warned and (wait.refused_by or waited_seconds > QUIET_SECONDS):
@@ -131,9 +131,9 @@ class ListedEntry:
                 f" correct its id or address; if only calls to itself are blocked, run geraft remove-server {own.id}"
             )
             return Wait(reason, request.via)
-        if not self._parts.raft.is_newcomer:
+        if not self._parts.raft.standing.is_newcomer:
             self._store(self._mark.set)
-            self._parts.raft.is_newcomer = True
+            self._parts.raft.standing.is_newcomer = True
         admin_request = MembershipRequest(request.change, monotonic() + REQUEST_SECONDS)
         try:
             self._seeds.fulfil(self._own.listed[request.via], admin_request, request.cluster_id, REQUEST_SECONDS)
@@ -155,9 +155,9 @@ class ListedEntry:
     def _enter(self, enter: Enter) -> None:
         parts = self._parts
         if parts.is_undecided:
-            if parts.raft.is_newcomer and self._own.id in enter.configuration.voter_ids:
+            if parts.raft.standing.is_newcomer and self._own.id in enter.configuration.voter_ids:
                 self._store(self._mark.clear)  # of an earlier request, which had no effect
-                parts.raft.is_newcomer = False
+                parts.raft.standing.is_newcomer = False
             identity = parts.identity._replace(cluster_id=enter.cluster_id)
             if identity != parts.identity:
                 self._store(lambda: parts.storage.recover(identity, Ballot(0), []))

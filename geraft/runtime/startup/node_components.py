@@ -20,6 +20,7 @@ from geraft.core import compaction
 from geraft.core.effects import CompactLog, LoadEntries, Persist, RecordSnapshot
 from geraft.core.entries import NO_TIME
 from geraft.core.founding import Wait
+from geraft.core.parts.app import StateCheckMode
 from geraft.core.raft import Raft
 from geraft.core.snapshots import Snapshot
 from geraft.replicated.app_extras import extras_of
@@ -217,11 +218,15 @@ class NodeComponents:
         )
         self.events.connect(inbox, self.raft)
         checker = self.applier.hash_checker
-        checker.is_newest_check = lambda index: index == self.raft.last_check_index
-        self.raft.checks_are_advisory = checker.is_advisory
-        self.raft.hashes_state = overrides_state_hash(self.app) or checker.is_advisory
+        checker.is_newest_check = lambda index: index == self.raft.checks.last_index
+        if checker.is_advisory:
+            self.raft.checks.mode = StateCheckMode.ADVISORY
+        elif overrides_state_hash(self.app):
+            self.raft.checks.mode = StateCheckMode.BINDING
         if self.has_user_code:  # a feed must not lose entries at each restart, but a new member has no feed yet
-            self.raft.edited_index = min([self.raft.last_applied, *(max(at, 1) for at in self.applier.feed_indexes)])
+            self.raft.app.edited_index = min(
+                [self.raft.last_applied, *(max(at, 1) for at in self.applier.feed_indexes)]
+            )
         self.began_at = self.raft.commit_index
         needed = self.feed_retention.begin(identity.store_id, state.last_entry.index)
         if needed is not None:

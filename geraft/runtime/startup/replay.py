@@ -56,7 +56,7 @@ def replay_recorded_entries(life: Lifecycle, start: StartDeadline) -> list[Calla
         finish([replayed], [None])
 
     def withhold_entries() -> None:
-        raft.edited_index = last_index
+        raft.app.edited_index = last_index
 
     idle = hub.call(begin, timeout_seconds=start.left())
     deadline = monotonic() + min(WAIT_SECONDS_MAX, start.left() / 2)

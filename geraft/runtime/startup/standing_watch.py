@@ -80,7 +80,7 @@ class StandingWatch:
         raft = self._parts.raft
         while not self._spec.group or self._may_have_rival():
             self._heed_doubt()  # of the start, before the node can be elected
-            is_unconfirmed = not (raft.leader_id and raft.is_counted) or raft.lost_data
+            is_unconfirmed = not (raft.leader_id and raft.standing.is_counted) or raft.lost_data
             if (self._may_have_rival() or (is_unconfirmed and raft.peer_ids)) and (error := self._objection(advertise)):
                 return error
             self._heed_doubt()

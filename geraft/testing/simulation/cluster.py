@@ -439,7 +439,7 @@ class Simulation(World):
             return ""
         if not settled:
             others = configuration.voter_ids - {leader.id}
-            if leader.diverged and all(self.servers[id].disk.last_index < leader.log.base.index for id in others):
+            if leader.app.diverged and all(self.servers[id].disk.last_index < leader.log.base.index for id in others):
                 self.servers[leader.id].crash()  # no other voter can follow without a snapshot, which a restart allows
                 self.start(self.servers[leader.id])
             return "the configuration in force is not committed after the faults ended"
@@ -448,7 +448,7 @@ class Simulation(World):
         if leader.id not in configuration.voter_ids:
             return f"{leader.id} is no voter, and leads on after the faults ended: {configuration}"
         if not leader.is_changing_members:
-            if leader.diverged:  # sends no snapshots: servers that need one join under another leader
+            if leader.app.diverged:  # sends no snapshots: servers that need one join under another leader
                 everyone = [id for id in everyone if self.servers[id].disk.last_index >= leader.log.base.index]
                 if everyone == [leader.id]:  # no other server has a state: a restart rebuilds it from the log
                     self.servers[leader.id].crash()

@@ -71,4 +71,4 @@ class LaterFaults:
 
 
 def quarantined_ids(servers: Mapping[str, SimulatedServer]) -> list[str]:
-    return [id for id, server in servers.items() if server.raft is not None and server.raft.diverged]
+    return [id for id, server in servers.items() if server.raft is not None and server.raft.app.diverged]

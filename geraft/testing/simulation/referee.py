@@ -369,7 +369,7 @@ class Referee:
                 )
         if raft.commit_index > self._committed:
             self._committed = raft.commit_index
-            if raft.role is Role.LEADER and raft.members_with_lost_data:
+            if raft.role is Role.LEADER and raft.peers.with_lost_data:
                 self._check_commit_excludes_lost_data(raft)
             if role is Role.LEADER and raft.log.term_at(commit_index + 1) != raft.term:
                 self.counters["entry of an earlier term committed by a later one"] += 1
@@ -382,14 +382,12 @@ class Referee:
         """
         index = leader.commit_index
         term = leader.log.term_at(index)
-        disks = {
-            id: server.disk.state for id, server in self.servers.items() if id not in leader.members_with_lost_data
-        }
+        disks = {id: server.disk.state for id, server in self.servers.items() if id not in leader.peers.with_lost_data}
         holding = {id for id, state in disks.items() if index < state.first_index or term_in(state, index) == term}
         require(
             is_quorum(holding, leader.configuration),
             f"{leader.id} commits {term}.{index}, which only {sorted(holding)} hold"
-            f" besides {sorted(leader.members_with_lost_data)}",
+            f" besides {sorted(leader.peers.with_lost_data)}",
         )
 
     def check_committed_lasts(self, what_happened: str) -> None:
@@ -547,7 +545,7 @@ class Referee:
 
     def _leader_lost(self, raft: Watched, event: Event, effect: LeaderLost) -> None:
         self._works.pop(raft.id, None)
-        if raft.needs_exclusive_lease:
+        if raft.process.needs_exclusive_lease:
             self._record_exclusive_lease(raft, raft.now + effect.seconds_left)
 
     def _ticked(self, raft: Watched, event: Tick, effects: list[Effect]) -> None:
@@ -763,7 +761,7 @@ class Referee:
             raft.change_began_at = self._before[2].index
 
     def _leader_changed(self, raft: Watched, event: Event, effect: LeaderChanged) -> None:
-        fetch = raft.fetching
+        fetch = raft.snapshots.fetching
         require(
             fetch is None or effect.leader in ("", fetch.leader),
             f"{raft.id} follows {effect.leader}, and continues to fetch a snapshot from {fetch and fetch.leader}",

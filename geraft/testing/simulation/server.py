@@ -436,10 +436,10 @@ class SimulatedServer(Server):
         """Return the time of the next tick that can have an effect, if nothing else happens before."""
         if raft.leadership is not None:
             matters = raft.leadership.heartbeat_at_seconds
-        elif raft.campaign_at_seconds is not None:
-            matters = raft.campaign_at_seconds
+        elif raft.campaign.at_seconds is not None:
+            matters = raft.campaign.at_seconds
         else:
-            detector = raft.detector
+            detector = raft.watch.detector
             matters = detector.heard_at_seconds + detector.floor_seconds
             if matters < raft.now + self._idle_seconds:  # otherwise the exact time is not needed yet
                 matters = detector.heard_at_seconds + detector.suspect_after_seconds()
