@@ -43,7 +43,7 @@ from geraft.db.slow_writers import note_origin
 from geraft.db.spill import WrittenPages
 from geraft.db.state import ABANDONED, ABORTED, COMMITTED, COMMITTING, FAILED, READY, WRITING
 from geraft.db.vfs import VFS_NAME, DatabaseFile
-from geraft.db.write_lease import WriteLease
+from geraft.db.write_lease import UNCONFIRMED, UNDURABLE, WriteLease
 from geraft.errors import ConfigError, StorageError
 from geraft.pages.commands import check_name
 from geraft.pages.deltas import PAGE_BYTES
@@ -420,7 +420,8 @@ class Connection(SqliteConnection):
             file.keep_as_committed(lease.token)
         base = file.head
         file.end()
-        is_in_doubt = lease.has_undurable_base or (lease.is_kept and self._statement.keyword != "ROLLBACK")
+        is_rollback = self._statement.keyword == "ROLLBACK"
+        is_in_doubt = lease.base is UNDURABLE or (lease.base is UNCONFIRMED and not is_rollback)
         if is_in_doubt and base is not None and not is_committed:
             self._link.confirm(lease, base)
         self._lease = None
@@ -488,8 +489,8 @@ class Connection(SqliteConnection):
             lease.suspect_since = monotonic()
             if read_version is None:
                 self._begin_reading(granted.commits)
-                if file.overlay is not None:
-                    lease.has_undurable_base = file.overlay.head.version > granted.durable_version
+                if file.overlay is not None and file.overlay.head.version > granted.durable_version:
+                    lease.base = UNDURABLE
             elif granted.version != read_version:
                 raise _outdated()
         except sqlite3.Error as error:

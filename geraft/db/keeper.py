@@ -9,7 +9,7 @@ from typing import Protocol
 
 from geraft.db.kept_lease import KeptLease
 from geraft.db.slow_writers import warn_if_slow
-from geraft.db.write_lease import WriteLease
+from geraft.db.write_lease import ENDED, GRANTED, LOG_LOCATIONS, MEMORY_LOCATIONS, WriteLease
 from geraft.errors import GeraftError
 from geraft.pages.commands import LEASE_SECONDS, Kind, encode_request
 from geraft.pb import geraft_pb2 as pb
@@ -61,7 +61,10 @@ class Keeper:
         tell: Callable[[WriteLease, pb.LeaseAction.ValueType], object],
         kept: KeptLease,
     ) -> None:
-        self._send, self._commit, self._tell, self._kept = send, commit, tell, kept
+        self._send = send
+        self._commit = commit
+        self._tell = tell
+        self._kept = kept
         self._leases: dict[WriteLease, weakref.ref[Owner]] = {}
         self._transactions: dict[object, weakref.ref[Owner]] = {}
         self._running = native_lock()
@@ -109,33 +112,51 @@ class Keeper:
         for key, reference in self._transactions.copy().items():
             if _has_ended(reference):
                 self.unwatch(key)
-        commands, now = [], monotonic()
+        commands: list[bytes] = []
+        now = monotonic()
         for lease, reference in self._leases.copy().items():
-            if lease.has_ended or not _is_in_use(lease, reference()):
+            if lease.phase is ENDED or not _is_in_use(lease, reference()):
                 del self._leases[lease]
-                if lease.was_renewed or (lease.is_queued and not lease.has_ended):
-                    with contextlib.suppress(GeraftError):
-                        self._tell(lease, pb.LEASE_ACTION_RELEASE)
-                if lease.is_logged and not lease.has_ended:
-                    commands.append(encode_request(Kind.RELEASE, lease.name, lease.token))
-            elif lease.is_queued:
-                if lease.is_granted and now >= lease.renewed_at + TICK_SECONDS:  # a waiting writer asks by itself
-                    lease.renewed_at, lease.was_renewed = now, True
-                    with contextlib.suppress(GeraftError):
-                        self._tell(lease, pb.LEASE_ACTION_RENEW)
-            elif now >= lease.renewed_at + RENEW_SECONDS:
-                lease.renewed_at = now
-                renewal = encode_request(Kind.RENEW, lease.name, lease.token)
-                if lease.is_granted:  # a waiting writer that loses its place only has to queue again
-                    with contextlib.suppress(GeraftError):
-                        self._commit(renewal, RENEW_SECONDS)
-                else:
-                    commands.append(renewal)
+                self._release(lease, commands)
+            elif lease.location in MEMORY_LOCATIONS:
+                self._renew_in_memory(lease, now)
+            else:
+                self._renew_in_log(lease, now, commands)
         for lease in self._leases.copy():
             warn_if_slow(lease, self._kept.send)
         if commands:
             with contextlib.suppress(GeraftError):  # a lease that is not released expires
                 self._send(commands, RENEW_SECONDS)
+
+    def _release(self, lease: WriteLease, commands: list[bytes]) -> None:
+        """Release the lease in each queue in which it may have a place. A release in the log is added to `commands`."""
+        is_left_in_memory = lease.location in MEMORY_LOCATIONS and lease.phase is not ENDED
+        if is_left_in_memory or lease.was_renewed:
+            with contextlib.suppress(GeraftError):
+                self._tell(lease, pb.LEASE_ACTION_RELEASE)
+        is_left_in_log = lease.location in LOG_LOCATIONS and lease.phase is not ENDED
+        if is_left_in_log:
+            commands.append(encode_request(Kind.RELEASE, lease.name, lease.token))
+
+    def _renew_in_memory(self, lease: WriteLease, now: float) -> None:
+        """Renew a granted lease if that is due. A waiting writer renews its place by asking again."""
+        if lease.phase is GRANTED and now >= lease.renewed_at + TICK_SECONDS:
+            lease.renewed_at = now
+            lease.was_renewed = True
+            with contextlib.suppress(GeraftError):
+                self._tell(lease, pb.LEASE_ACTION_RENEW)
+
+    def _renew_in_log(self, lease: WriteLease, now: float, commands: list[bytes]) -> None:
+        """Renew the lease if that is due. The renewal of a waiting writer is added to `commands`."""
+        if now < lease.renewed_at + RENEW_SECONDS:
+            return
+        lease.renewed_at = now
+        renewal = encode_request(Kind.RENEW, lease.name, lease.token)
+        if lease.phase is GRANTED:  # a waiting writer that loses its place only has to queue again
+            with contextlib.suppress(GeraftError):
+                self._commit(renewal, RENEW_SECONDS)
+        else:
+            commands.append(renewal)
 
 
 def _is_in_use(lease: WriteLease, owner: Owner | None) -> bool:

@@ -16,7 +16,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from geraft.calls.requests import Call, CallKind, RemoteCall
-from geraft.db.write_lease import WriteLease
+from geraft.db.write_lease import UNCONFIRMED, WriteLease
 from geraft.errors import GeraftError
 from geraft.pb import geraft_pb2 as pb
 from geraft.threads.native import monotonic
@@ -25,9 +25,10 @@ from geraft.threads.waiters import Waiter, fail, finish
 GAP_SECONDS = 0.01
 """Longest time between a commit and the next transaction of a loop."""
 LOOP_SECONDS = 0.1
-"""How long such transactions must have followed each other. So the few writes of a web request are no loop."""
+"""Time for which a process must commit in a loop before it asks for spare leases. The few writes of a web request take
+less time, so they cause no request for a spare."""
 USABLE_SECONDS = 0.2
-"""How long after its request a spare may be used."""
+"""Maximum time between the request for a spare lease and its use by a transaction."""
 
 
 class _Spare:
@@ -53,22 +54,25 @@ class KeptLease:
     """
 
     def __init__(self, encode: Callable[..., bytes], submit: Callable[[Call], None]) -> None:
-        self._encode, self._submit = encode, submit
+        self._encode = encode
+        self._submit = submit
         self._spares: deque[_Spare] = deque()
         """The spare, if there is one. The thread that removes it has to use or release it."""
         self._committed_at = 0.0
-        self._follows_since = math.inf
-        """Since when each transaction has followed a commit closely, and has met no other writer."""
+        self._loop_began_at = math.inf
+        """The start of the present loop; infinite if there is none. In a loop, each transaction begins within
+        GAP_SECONDS of the previous commit, and no other writer waits."""
 
     @property
     def may_need_spare(self) -> bool:
         """Whether a loop has begun, or may soon begin."""
-        return self._follows_since < math.inf
+        return self._loop_began_at < math.inf
 
     def take(self, lease: WriteLease) -> pb.LeaseRep | None:
         """Give a new lease the place of the spare, if there is one. Return the grant if the spare gets it in time."""
         now = monotonic()
-        self._follows_since = min(self._follows_since, now) if now < self._committed_at + GAP_SECONDS else math.inf
+        follows_commit = now < self._committed_at + GAP_SECONDS
+        self._loop_began_at = min(self._loop_began_at, now) if follows_commit else math.inf
         try:
             spare = self._spares.pop()
         except IndexError:
@@ -89,14 +93,14 @@ class KeptLease:
         is_alone: whether no other writer waited when the lease was granted.
         """
         if not is_alone:
-            self._follows_since = math.inf
+            self._loop_began_at = math.inf
         spare = _Spare(lease.name)
-        if monotonic() >= self._follows_since + LOOP_SECONDS and not self._spares:
+        if monotonic() >= self._loop_began_at + LOOP_SECONDS and not self._spares:
             used = pb.LeaseReq(token=lease.token, idle_seconds=lease.idle_seconds)
             fields = {"is_spare": True, "patience_seconds": USABLE_SECONDS, "used": used}
             message = self._encode(spare.lease, pb.LEASE_ACTION_ACQUIRE, **fields)
             self._spares.append(spare)
-        elif lease.is_kept:
+        elif lease.base is UNCONFIRMED:
             message = self._encode(lease, pb.LEASE_ACTION_RENEW)
         else:
             return
@@ -123,6 +127,6 @@ class KeptLease:
         """Return the lease of the spare if no transaction has taken it in time. The caller has to release it."""
         with suppress(IndexError):
             if monotonic() > self._spares[0].until:
-                self._follows_since = math.inf
+                self._loop_began_at = math.inf
                 return self._spares.pop().lease
         return None

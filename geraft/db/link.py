@@ -19,7 +19,18 @@ from geraft.db.errors import CommitUnknown, Full, Locked, TransactionAborted, Un
 from geraft.db.keeper import Keeper
 from geraft.db.kept_lease import KeptLease
 from geraft.db.vfs import DatabaseFile
-from geraft.db.write_lease import WriteLease
+from geraft.db.write_lease import (
+    ENDED,
+    GRANTED,
+    IN_BOTH,
+    IN_LOG,
+    IN_MEMORY,
+    LOG_LOCATIONS,
+    MEMORY_LOCATIONS,
+    UNCONFIRMED,
+    UNDURABLE,
+    WriteLease,
+)
 from geraft.errors import (
     AnswerLost,
     CommandTooLarge,
@@ -274,13 +285,15 @@ class DatabaseLink:
         if self._feature_level < QUEUE_LEVEL:
             return Grant(self._acquire_in_log(lease, timeout_seconds, read_version).version)
         self._slot.route.check_message(b"")  # rejects a call from the app itself
-        lease.is_queued = True
+        lease.location = IN_MEMORY
         reply = None if lease.token.startswith(DROPPED) else self._kept.take(lease)  # which replaces the token
-        lease.is_kept = reply is not None
         if reply is None:
             reply = self._wait_in_queue(lease, timeout_seconds, read_version)
+        else:
+            lease.base = UNCONFIRMED
         self._see(self._seen[0], reply.version, reply.entry_index)
-        lease.renewed_at, lease.is_granted = monotonic(), True
+        lease.renewed_at = monotonic()
+        lease.phase = GRANTED
         self._kept.begin(lease, is_alone=reply.is_alone)
         return Grant(reply.version, list(reply.commits))
 
@@ -316,8 +329,9 @@ class DatabaseLink:
 
     def _acquire_in_log(self, lease: WriteLease, timeout_seconds: float, read_version: int | None = None) -> Reply:
         """Wait like `acquire`, in the queue that is a part of the replicated state."""
-        deadline, topic = monotonic() + timeout_seconds, turn_topic(self.name, lease.token)
-        lease.is_logged = True
+        deadline = monotonic() + timeout_seconds
+        topic = turn_topic(self.name, lease.token)
+        lease.location = IN_BOTH if lease.location in MEMORY_LOCATIONS else IN_LOG
 
         def if_final(reply: Reply) -> Reply | None:
             return reply if reply.place is QueuePlace.HOLDER or read_version not in (None, reply.version) else None
@@ -329,13 +343,15 @@ class DatabaseLink:
             return if_final(reply)
 
         with translating_errors():
-            reply, until = if_final(self._write(Kind.ACQUIRE, lease, self._description)), 0.0
+            reply = if_final(self._write(Kind.ACQUIRE, lease, self._description))
+            until = 0.0
             while reply is None and timeout_seconds and until < deadline:
                 until = deadline if read_version is None else min(deadline, monotonic() + OUTDATED_SECONDS)
                 reply = wait_for(look, topic, until, self._structures, answered=until < deadline)
         if reply is None:
             raise Locked(f"database is locked: other transactions held the write lease for {timeout_seconds:g} s")
-        lease.is_granted, lease.is_queued = True, False
+        lease.phase = GRANTED
+        lease.location = IN_LOG
         return reply
 
     def check_writable(self) -> None:
@@ -359,18 +375,18 @@ class DatabaseLink:
     def release(self, lease: WriteLease) -> None:
         """Release the write lease to the next writer. If that fails, the keeper's background thread tries again."""
         with contextlib.suppress(GeraftError):
-            if lease.is_logged:
+            if lease.location in LOG_LOCATIONS:
                 self._write(Kind.RELEASE, lease, seconds=RELEASE_SECONDS)
-            elif not lease.has_ended:
+            elif lease.phase is not ENDED:
                 self._tell(lease, pb.LEASE_ACTION_RELEASE)
-            lease.has_ended = True
+            lease.phase = ENDED
         self._kept.end(is_committed=False)
 
     def confirm(self, lease: WriteLease, base: Head) -> None:
         """End a transaction that has written nothing. Raises unless its base is durable, and the newest version."""
         with translating_errors():
             is_durable = self._write(Kind.RELEASE, lease, base.token).is_accepted
-        lease.has_ended = True
+        lease.phase = ENDED
         if not is_durable:
             raise _refused(lease)
 
@@ -416,7 +432,8 @@ class DatabaseLink:
 
         with translating_errors():
             reply = None
-            if not base.version and not lease.is_logged:  # only an ACQUIRE command creates a database
+            is_new_database = not base.version
+            if is_new_database and lease.location not in LOG_LOCATIONS:  # only an ACQUIRE command creates a database
                 self._acquire_in_log(lease, timeout_seconds)
             if is_small:
                 with contextlib.suppress(CommandTooLarge):
@@ -426,7 +443,7 @@ class DatabaseLink:
                     raise _refused(lease)
                 self._stage(lease, written.items(), count, on_progress)
                 reply = send(count, b"")
-        lease.has_ended = True
+        lease.phase = ENDED
         self._kept.end(is_committed=reply.is_accepted)
         if not reply.is_accepted:
             raise _refused(lease)
@@ -456,7 +473,7 @@ class DatabaseLink:
 
 def _refused(lease: WriteLease) -> TransactionAborted:
     reason = "its write lease was not renewed in time, and another transaction got it"
-    if lease.has_undurable_base:
+    if lease.base is UNDURABLE:
         reason = f"it has read a commit that was not durable yet (overlap), and either that was lost, or {reason}"
     return TransactionAborted(f"the transaction was not committed: {reason}")
 

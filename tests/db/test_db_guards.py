@@ -22,7 +22,7 @@ from geraft.db.keeper import Keeper
 from geraft.db.repeated_reads import RepeatingConnection
 from geraft.db.state import READY
 from geraft.db.vfs import AttachedJournal, DatabaseFile
-from geraft.db.write_lease import WriteLease
+from geraft.db.write_lease import IN_LOG, IN_MEMORY, WAITING, WriteLease
 from geraft.errors import NoLeader, OutcomeUnknown
 from geraft.pages.commands import NO_TOKEN, Kind, Reply, decode_request, encode_request
 from geraft.pages.deltas import EMPTY_PAGE
@@ -175,12 +175,12 @@ def test_keeper_renews_and_releases_a_lease_although_its_calls_fail(
     connection, (send, commit, tell) = connect(), (Mock(side_effect=NoLeader("")) for _ in range(3))
     connection.executescript(WRITE)
     keeper, lease = Keeper(send, commit, tell, Mock()), connection._lease
-    lease.is_logged, lease.is_queued = is_logged, not is_logged
+    lease.location = IN_LOG if is_logged else IN_MEMORY
     keeper.keep(lease, connection)
     for _ in range(2):  # as the holder, and as a waiting writer
         lease.renewed_at = -math.inf
         keeper._tick()
-        lease.is_granted = False
+        lease.phase = WAITING
     if ending == "idle":
         end_as_idle(connection)
     else:

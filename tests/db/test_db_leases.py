@@ -26,7 +26,7 @@ from geraft import MemoryStorage, RaftNode, to_raft_app
 from geraft.calls.requests import Call, CallKind, RemoteCaller, SessionWrite
 from geraft.db import Connection, Locked, TransactionAborted, kept_lease
 from geraft.db.link import DatabaseLink
-from geraft.db.write_lease import WriteLease
+from geraft.db.write_lease import IN_LOG, UNCONFIRMED, WriteLease
 from geraft.errors import (
     AccessDenied,
     ConfigError,
@@ -160,7 +160,7 @@ def test_writers_queue_in_the_log_until_the_level_rises(tmp_path: Path, pool: Th
         holder.executescript("CREATE TABLE t AS SELECT '' AS v; BEGIN; UPDATE t SET v = 'a'")
         done = pool.submit(waiting.execute, APPEND, ("b",))
         wait_until("the writer waits", lambda: status(store, "default").waiting_writers == 1)
-        assert (holder._lease.is_logged, holder._lease.is_queued) == (True, False)
+        assert holder._lease.location is IN_LOG
         holder.commit()
         done.result()
         assert rows(holder) == [("ab",)]
@@ -320,7 +320,7 @@ def test_few_commits_in_a_row_are_no_loop(connect: Connect) -> None:
     connection = connect()
     with patch.multiple(kept_lease, GAP_SECONDS=60.0, LOOP_SECONDS=60.0):
         connection.executescript("UPDATE t SET v = v + 1;" * 5 + "BEGIN IMMEDIATE")
-    assert not connection._lease.is_kept
+    assert connection._lease.base is not UNCONFIRMED
 
 
 def test_loop_does_not_overtake_a_writer_that_waits(
@@ -441,7 +441,7 @@ import geraft.testing.patched
 import ctypes, sys, geraft, geraft.db, geraft.structures
 store = geraft.open(sys.argv[1], geraft.structures.Structures, role="attach")
 connection = geraft.db.connect(store)
-while not (connection.execute("UPDATE t SET v = random()") and connection._lease.is_kept):
+while not (connection.execute("UPDATE t SET v = random()") and connection._lease.base.name == "UNCONFIRMED"):
     connection.commit()
 ctypes.PyDLL(None).write(1, b"holds\\n", 6)  # PyDLL keeps the interpreter lock, and lets no greenlet run
 ctypes.PyDLL(None).sleep(2)

@@ -22,6 +22,7 @@ import geraft.db
 from geraft import Config, MemoryStorage, RaftNode, to_raft_app
 from geraft.calls.web_requests import may_have_committed, request_block
 from geraft.db import Connection, Locked, TransactionAborted, Unavailable, keeper
+from geraft.db.write_lease import WAITING
 from geraft.errors import ConfigError, NoLeader, StorageFailed
 from geraft.kv import KeyValueApp
 from geraft.objects.app import ObjectApp
@@ -47,7 +48,7 @@ def status(store: Any, name: str) -> Any:
 def lose_lease(connection: Connection) -> None:
     """End the lease as its expiry does, without the wait, and keep the process from renewing it."""
     lease = connection._lease
-    lease.is_granted = False
+    lease.phase = WAITING
     connection._link._write(Kind.RELEASE, lease)
 
 
@@ -413,6 +414,7 @@ def test_consistency_decides_how_often_reads_ask(
 def test_large_transaction_needs_little_memory(tmp_path: Path) -> None:
     program = f"""
 import sys, tracemalloc, geraft, geraft.db
+from geraft.db.write_lease import WAITING
 from geraft.structures import Structures
 connection = geraft.db.connect(geraft.open(sys.argv[1], Structures, id="n1", role="attach"), isolation_level=None)
 tracemalloc.start()
