@@ -13,7 +13,8 @@ from typing import Any, NamedTuple
 from zlib import crc32
 
 from geraft.calls.requests import timeout_in_ms
-from geraft.client.gateway import Gateway, Metadata
+from geraft.client.binding import Metadata
+from geraft.client.gateway import Gateway
 from geraft.errors import NodeStopped, NoLeader, NotLeader, SnapshotFailed, Unreachable
 from geraft.pb import geraft_pb2 as pb
 from geraft.runtime.reports.status import ClusterInfo
@@ -96,7 +97,7 @@ def request_backup(
 
     of_leader: if True, fail unless the server is the leader.
     """
-    return gateway.ask_checked(
+    return gateway.requests.ask_checked(
         address,
         monotonic() + timeout_seconds,
         lambda store: _request_backup(gateway, address, timeout_seconds, of_leader, (*metadata, *store)),
@@ -106,7 +107,7 @@ def request_backup(
 def _request_backup(
     gateway: Gateway, address: str, timeout_seconds: float, of_leader: bool, metadata: Metadata
 ) -> Backup:
-    mode = gateway.mode
+    mode = gateway.connections.mode
     asked = pb.BackupReq(timeout_ms=timeout_in_ms(timeout_seconds), of_leader=of_leader, with_sessions=True)
     channel = gateway.dialer.bulk_channel(address)
 
@@ -118,7 +119,9 @@ def _request_backup(
 
     def begin() -> Any:
         method: Any = channel.get().unary_stream("/geraft.Raft/Backup")
-        return method(asked.SerializeToString(), timeout=timeout_seconds, metadata=(*gateway.metadata, *metadata))
+        return method(
+            asked.SerializeToString(), timeout=timeout_seconds, metadata=(*gateway.connections.metadata, *metadata)
+        )
 
     try:
         answers = ask(begin)

@@ -23,6 +23,11 @@ from typing import NamedTuple
 from geraft.errors import WrongCluster
 from geraft.names import printable
 from geraft.pb import geraft_pb2 as pb
+from geraft.threads.native import monotonic, native_lock
+from geraft.transport.protocol.rpcs import store_metadata, store_name
+
+Metadata = tuple[tuple[str, str | bytes], ...]
+"""The metadata of a gRPC request."""
 
 
 class Incarnation(NamedTuple):
@@ -154,3 +159,51 @@ class FirstCluster(Binding):
                 f"{address} belongs to {found}, but this client uses {known}, which it reached first: correct"
                 " the address, or make a new Client for the new cluster"
             )
+
+
+class CheckedServer(NamedTuple):
+    """A record that a server was found to belong to the client's cluster.
+
+    at: the time of the check.
+    metadata: the gRPC metadata for unary requests, which restricts them to the store of that server.
+    """
+
+    at: float
+    metadata: Metadata
+
+
+class CheckedServers:
+    """Checks servers with a binding, and records those that belong to the client's cluster. Safe in any thread."""
+
+    def __init__(self, binding: Binding) -> None:
+        self._lock = native_lock()
+        self._binding = binding
+        self._checked: dict[str, CheckedServer] = {}
+
+    @property
+    def takes_first_cluster(self) -> bool:
+        """Whether the client accepts the first cluster that it reaches. If not, it accepts only the cluster of a given
+        store."""
+        return isinstance(self._binding, FirstCluster)
+
+    def check(self, address: str, answer: pb.ClusterInfoRep) -> None:
+        """Raise WrongCluster unless the server that gave this answer belongs to the client's cluster."""
+        store = store_metadata(store_name(answer.cluster_id, answer.store_id))
+        with self._lock:
+            self._checked.pop(address, None)
+            self._binding.check(address, answer)
+            self._checked[address] = CheckedServer(monotonic(), store)
+
+    def last_check(self, address: str) -> CheckedServer | None:
+        """Return the record of the server's last check; None if the server has to be checked first."""
+        return self._checked.get(address)
+
+    def discard(self, address: str) -> None:
+        """Discard the record of a server, so that it is checked again before the next unary request."""
+        self._checked.pop(address, None)
+
+    def follow(self, answer: pb.ClusterInfoRep) -> None:
+        """Switch to the incarnation that gave this answer, like Binding.follow, and discard all records."""
+        with self._lock:
+            self._binding.follow(answer)
+            self._checked.clear()

@@ -88,8 +88,8 @@ class LeaderChannel(grpc.Channel):
         self._closed = True
         for made, gateway in list(self._calls.items()):
             call = made()
-            if call is not None and not gateway.forked:  # else it belongs to the parent process
-                gateway.mode.enter(call.cancel, name="geraft cancel")
+            if call is not None and not gateway.connections.is_forked:  # else it belongs to the parent process
+                gateway.connections.mode.enter(call.cancel, name="geraft cancel")
 
     def __enter__(self) -> LeaderChannel:
         return self
@@ -113,7 +113,7 @@ class LeaderChannel(grpc.Channel):
             gateway, address = self._leader(deadline, bool(wait_for_ready))
         except FailedCall as error:
             return error
-        mode = gateway.mode
+        mode = gateway.connections.mode
         elsewhere = isinstance(mode, GeventMode) and not mode.hub.inside
         host = user_hub_callbacks() if elsewhere else None
         if host is not None and method.kind.startswith("stream"):
@@ -149,9 +149,9 @@ class LeaderChannel(grpc.Channel):
         if call is None or call.code() is not grpc.StatusCode.UNAVAILABLE:
             return
         if failures.never_connected(call):
-            gateway.unreachable(address)
+            gateway.view.note_unreachable(address)
         else:
-            gateway.not_leader(address, "")
+            gateway.view.note_not_leader(address, "")
 
     def _leader(self, deadline: float | None, patient: bool) -> tuple[Gateway, str]:
         """Return the gateway and the leader's address.

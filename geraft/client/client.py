@@ -40,7 +40,7 @@ def _close_dropped(gateway: Gateway) -> None:
     The work runs in a separate thread to avoid a deadlock: garbage collection may start anywhere, even while the
     current thread holds a lock that closing needs.
     """
-    if not gateway.closed and not gateway.forked:
+    if not gateway.connections.is_closed and not gateway.connections.is_forked:
         with suppress(NodeStopped):  # no thread can be started: the process ends
             start_native_thread(gateway.close, name="geraft close")
 
@@ -176,7 +176,7 @@ class Client(ClusterMethods, RightsCalls):
     @property
     def servers(self) -> tuple[str, ...]:
         """All known addresses: the seeds and the members."""
-        return self._gateway.servers
+        return self._gateway.view.servers
 
     @property
     def exactly_once(self) -> bool:
@@ -279,7 +279,7 @@ class Client(ClusterMethods, RightsCalls):
                 deadline = monotonic() + self._timeout_seconds
                 for _ in range(2):  # of two consecutive members in the rotation, at least one is not the leader
                     address = self._gateway.spread(deadline).address
-                    if address != self._gateway.leader:
+                    if address != self._gateway.view.leader:
                         break
             try:
                 return self.ask_feed(ask, address=address)
@@ -294,7 +294,9 @@ class Client(ClusterMethods, RightsCalls):
         geraft.node.signal_listener."""
         deadline = monotonic() + wait_seconds + FEED_GRACE_SECONDS
         request = pb.ReadSignalsReq(after=after, timeout_ms=timeout_in_ms(wait_seconds))
-        answer: pb.ReadSignalsRep = self._gateway.ask(address, "ReadSignals", request, pb.ReadSignalsRep, deadline)
+        answer: pb.ReadSignalsRep = self._gateway.requests.ask(
+            address, "ReadSignals", request, pb.ReadSignalsRep, deadline
+        )
         return answer
 
     # Status and administration
@@ -306,7 +308,7 @@ class Client(ClusterMethods, RightsCalls):
         Raises Unreachable, and Rejected if the server's release does not support this check.
         """
         deadline = self._deadline(timeout_seconds)
-        record = self._gateway.ask(checked_address(address), "Reach", pb.ReachReq(), pb.ReachRep, deadline)
+        record = self._gateway.requests.ask(checked_address(address), "Reach", pb.ReachReq(), pb.ReachRep, deadline)
         return dict(record.silent)
 
     def take_snapshot(self, address: str = "", timeout_seconds: float = 60.0) -> int:
@@ -346,7 +348,7 @@ class Client(ClusterMethods, RightsCalls):
         """Return the present settings of the server at the address. Raises Unreachable."""
         address = checked_address(address)
         deadline = self._deadline(timeout_seconds)
-        return _settings(self._gateway.ask(address, "GetConfig", pb.GetConfigReq(), pb.GetConfigRep, deadline))
+        return _settings(self._gateway.requests.ask(address, "GetConfig", pb.GetConfigReq(), pb.GetConfigRep, deadline))
 
     def tune_config(
         self, changes: Mapping[str, float], address: str, timeout_seconds: float | None = None
@@ -360,7 +362,7 @@ class Client(ClusterMethods, RightsCalls):
         deadline = self._deadline(timeout_seconds)
         request = pb.TuneConfigReq(changes=changes)
         return _settings(
-            self._gateway.ask(
+            self._gateway.requests.ask(
                 address,
                 "TuneConfig",
                 request,

@@ -26,7 +26,8 @@ from geraft.threads.waiters import sleep
 from geraft.transport.clients.admin_requests import encode_admin_request
 
 if TYPE_CHECKING:
-    from geraft.client.gateway import Gateway, Metadata
+    from geraft.client.binding import Metadata
+    from geraft.client.gateway import Gateway
     from geraft.runtime.reports.status import ClusterInfo
 
 RETRY_SECONDS = 0.02
@@ -64,7 +65,7 @@ class AdminSender:
             try:
                 address = self._choose_server(attempt, admin_request.deadline)
                 method, record = encode_admin_request(admin_request, forwarded=False)  # with the time that is left
-                self._gateway.ask(
+                self._gateway.requests.ask(
                     address,
                     method,
                     record,
@@ -103,9 +104,9 @@ class AdminSender:
 
     def _note_unavailable(self, address: str, error: GeraftError) -> None:
         if isinstance(error, Unreachable | UnknownGroup):
-            self._gateway.unreachable(address)
-        self._gateway.not_leader(address, error.leader_address if isinstance(error, NotLeader) else "")
-        self._gateway.check()  # raises NodeStopped if the client was closed meanwhile
+            self._gateway.view.note_unreachable(address)
+        self._gateway.view.note_not_leader(address, error.leader_address if isinstance(error, NotLeader) else "")
+        self._gateway.connections.check()  # raises NodeStopped if the client was closed meanwhile
 
     def _choose_server(self, attempt: int, deadline: float) -> str:
         """Return the address of the leader if it is known, else that of a different server at each attempt.
@@ -115,7 +116,7 @@ class AdminSender:
         gateway = self._gateway
         if leader := gateway.answering_leader(deadline):
             return leader
-        probe = gateway.probe(deadline)
+        probe = gateway.search.probe(deadline)
         answering = list(probe.answers)
         if not answering:
             raise probe.no_answer_error()

@@ -21,11 +21,13 @@ from geraft.calls.requests import (
     check_message_size,
     timeout_in_ms,
 )
-from geraft.client.binding import OtherIncarnation
-from geraft.client.gateway import Gateway, Metadata, ServerConnection, patience_until
+from geraft.client.binding import Metadata, OtherIncarnation
+from geraft.client.gateway import Gateway
 from geraft.client.membership import AdminSender
+from geraft.client.poller import patience_until
 from geraft.client.retry import AttemptTime, retry_until
 from geraft.client.route import Route
+from geraft.client.server_connections import ServerConnection
 from geraft.client.session import WriteSession
 from geraft.client.write_batches import collect_answers
 from geraft.core.membership import Member
@@ -104,7 +106,7 @@ class RemoteRoute(Route):
         return self._message_bytes_max
 
     def check(self) -> None:
-        self.gateway.check()
+        self.gateway.connections.check()
 
     def check_message(self, message: bytes) -> None:
         if len(message) > self._message_bytes_max:
@@ -161,7 +163,7 @@ class RemoteRoute(Route):
 
     def attempt_all(self, calls: list[Call]) -> list[Any]:
         gateway = self.gateway
-        gateway.use()
+        gateway.poller.note_call()
         try:
             connection, direct = gateway.route(calls[0].deadline)
         except Unreachable as error:
@@ -203,7 +205,7 @@ class RemoteRoute(Route):
         may_forward: whether the server at `address` is to forward the call if it does not lead.
         """
         gateway = self.gateway
-        gateway.use()
+        gateway.poller.note_call()
         asked, direct = "", True
         try:
             if address:
@@ -237,7 +239,7 @@ class RemoteRoute(Route):
             if self.explain is not None and isinstance(error, Unreachable):
                 self.explain(error)
             raise
-        gateway.reached(asked)
+        gateway.view.note_reached(asked)
         return value
 
     def _learn(self, asked: str, error: GeraftError | None) -> None:
@@ -246,25 +248,27 @@ class RemoteRoute(Route):
         gateway = self.gateway
         match error:
             case NotLeader():
-                gateway.not_leader(asked, error.leader_address)
+                gateway.view.note_not_leader(asked, error.leader_address)
             case None | SessionExpired():
-                gateway.reached(asked)
+                gateway.view.note_reached(asked)
             case NoLeader() | NodeStopped() | OutcomeUnknown() | ReadTimeout() | StateDiverged():
-                gateway.not_leader(asked, "")  # the next call probes the servers first
+                gateway.view.note_not_leader(asked, "")  # the next call probes the servers first
             case NodeFull():
-                gateway.full(asked)
+                gateway.view.note_full(asked)
             case OtherIncarnation():
-                gateway.unreachable(asked)
-                gateway.probe(monotonic())  # decides whether to follow; a call with an address would start no probe
+                gateway.view.note_unreachable(asked)
+                gateway.search.probe(
+                    monotonic()
+                )  # decides whether to follow; a call with an address would start no probe
             case Unreachable() | UnknownGroup():
-                gateway.unreachable(asked)
-                gateway.check()  # raises NodeStopped if the client was closed meanwhile
+                gateway.view.note_unreachable(asked)
+                gateway.connections.check()  # raises NodeStopped if the client was closed meanwhile
 
     def may_retry(self, error: BaseException) -> bool:
         if not isinstance(error, NothingHappened) or isinstance(error, NodeForked | DiskFull):
             return False
         is_final = isinstance(error, WrongCluster) and error.is_final
-        return not (is_final or self.gateway.closed or interpreter_is_ending())
+        return not (is_final or self.gateway.connections.is_closed or interpreter_is_ending())
 
     def _may_retry_at_once(self, error: BaseException) -> bool:
         """Return whether to retry after this error, for a caller with wait_for_leader=False.
@@ -340,7 +344,7 @@ class RemoteRoute(Route):
 
         Raises NothingHappened errors if the call can't be sent.
         """
-        self.gateway.use()
+        self.gateway.poller.note_call()
         connection, direct = self.gateway.route(monotonic() + ROUTE_SECONDS)
 
         def sink(calls: list[RemoteCall]) -> None:
@@ -373,18 +377,20 @@ class RemoteRoute(Route):
         if self._caller is not None:
             ask = ask._replace(client=self._caller.client)
         gateway = self.gateway
-        gateway.use()
+        gateway.poller.note_call()
         deadline = monotonic() + (ask.wait_seconds or self.timeout_seconds) + FEED_GRACE_SECONDS
         address = address or self.choose_server(deadline)
         deadline += ask.bytes_max / SLOWEST_BYTES  # the page's time on a slow link; pings notice a silent server
 
         def ask_node(method: str, request: Any, answer_type: Any) -> Any:
-            return gateway.ask(address, method, request, answer_type, deadline, changes_something=ask.mark is not None)
+            return gateway.requests.ask(
+                address, method, request, answer_type, deadline, changes_something=ask.mark is not None
+            )
 
         try:
             return ask_by(ask_node, ask)
         except (Unreachable, UnknownGroup, OutcomeUnknown):
-            gateway.unreachable(address)
+            gateway.view.note_unreachable(address)
             raise
 
     # The node and its cluster
@@ -394,7 +400,7 @@ class RemoteRoute(Route):
         unknown or does not respond."""
         gateway = self.gateway
         first = gateway.any_server(deadline).address  # This may find a leader that has just frozen.
-        if not gateway.leader:
+        if not gateway.view.leader:
             return first
         return gateway.answering_leader(deadline) or gateway.any_server(deadline).address
 
@@ -410,12 +416,12 @@ class RemoteRoute(Route):
         try:
             return ask(first, patience)
         except (Unreachable, UnknownGroup):
-            gateway.unreachable(first)
+            gateway.view.note_unreachable(first)
             was_silent = monotonic() >= patience
-        probe = gateway.probe(deadline)
+        probe = gateway.search.probe(deadline)
         if not probe.answers and not was_silent:
             raise probe.no_answer_error()
-        return ask(gateway.leader or next(iter(list(probe.answers)), first), deadline)
+        return ask(gateway.view.leader or next(iter(list(probe.answers)), first), deadline)
 
     def status(self, timeout_seconds: float) -> NodeStatus:
         return self.ask_any(monotonic() + timeout_seconds, self.status_at)
@@ -426,13 +432,13 @@ class RemoteRoute(Route):
         is_named: True if the user has specified the server. The server may then belong to another cluster, unless the
         client is restricted to the cluster of a given store.
         """
-        of_any_cluster = is_named and self.gateway.takes_first_cluster
+        of_any_cluster = is_named and self.gateway.checked.takes_first_cluster
         try:
-            record = self.gateway.ask(
+            record = self.gateway.requests.ask(
                 address, "Status", pb.StatusReq(), pb.StatusRep, deadline, of_any_cluster=of_any_cluster
             )
         except (Unreachable, UnknownGroup):
-            self.gateway.unreachable(address)
+            self.gateway.view.note_unreachable(address)
             raise
         return decode_status(record)
 
@@ -440,19 +446,23 @@ class RemoteRoute(Route):
         return self.ask_any(monotonic() + timeout_seconds, self.measurements_at)
 
     def measurements_at(self, address: str, deadline: float) -> Measurements:
-        return decode_measurements(self.gateway.ask(address, "Measure", pb.MeasureReq(), pb.MeasureRep, deadline))
+        return decode_measurements(
+            self.gateway.requests.ask(address, "Measure", pb.MeasureReq(), pb.MeasureRep, deadline)
+        )
 
     def cluster_info(self, timeout_seconds: float) -> ClusterInfo:
-        gateway, deadline = self.gateway, monotonic() + timeout_seconds
-        leader, was_silent = gateway.leader, False
+        gateway = self.gateway
+        deadline = monotonic() + timeout_seconds
+        leader = gateway.view.leader
+        was_silent = False
         if leader:
             patience = patience_until(deadline)
             try:
                 return _cluster_info(gateway.who_leads(leader, patience))
             except NothingHappened:
-                gateway.unreachable(leader)
+                gateway.view.note_unreachable(leader)
                 was_silent = monotonic() >= patience
-        probe = gateway.probe(deadline)
+        probe = gateway.search.probe(deadline)
         answers = sorted(probe.answers.values(), key=lambda answer: (answer.term, bool(answer.leader_id)))
         if answers:
             return _cluster_info(answers[-1])
@@ -479,7 +489,7 @@ class RemoteRoute(Route):
         return self.take_snapshot_at(self.choose_server(monotonic() + timeout_seconds), timeout_seconds)
 
     def take_snapshot_at(self, address: str, timeout_seconds: float) -> int:
-        answer = self.gateway.ask(
+        answer = self.gateway.requests.ask(
             address,
             "TakeSnapshot",
             pb.TakeSnapshotReq(timeout_ms=timeout_in_ms(timeout_seconds)),

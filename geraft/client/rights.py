@@ -28,7 +28,8 @@ class RightsCalls(ABC):
         """Return the access rules by client name. Requires the role admin, as set_access and drop_access do."""
         deadline, route = self._deadline(timeout_seconds), self._remote()
         answer = route.ask_any(
-            deadline, lambda at, until: route.gateway.ask(at, "GetAccess", pb.GetAccessReq(), pb.GetAccessRep, until)
+            deadline,
+            lambda at, until: route.gateway.requests.ask(at, "GetAccess", pb.GetAccessReq(), pb.GetAccessRep, until),
         )
         return tuple(map(decode_rule, answer.rules))
 
@@ -68,6 +69,6 @@ class RightsCalls(ABC):
         request = pb.SetAccessReq(rule=rule, timeout_ms=timeout_in_ms(deadline - monotonic()))
         route = self._remote()
         address = route.choose_server(deadline)
-        route.gateway.ask(
+        route.gateway.requests.ask(
             address, "SetAccess", request, pb.SetAccessRep, deadline, changes_something=True, metadata=route.metadata
         )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from geraft.client import gateway, retry, session
+from geraft.client import gateway, leader_search, poller, retry, session
 from geraft.security.tls import Tls
 from geraft.transport.protocol.dialer import Dialer, channel_options
 
@@ -26,8 +26,8 @@ def patient(monkeypatch: pytest.MonkeyPatch) -> None:
     So the requests that each server gets do not depend on the load of the machine. For clients with a timeout of 30 s.
     """
     monkeypatch.setattr(gateway, "Dialer", PatientDialer)
-    monkeypatch.setattr(gateway, "POLL_SECONDS", 60.0)
-    monkeypatch.setattr(gateway, "PROBE_SECONDS", LATE_MS / 1000)
+    monkeypatch.setattr(poller, "POLL_SECONDS", 60.0)
+    monkeypatch.setattr(leader_search, "PROBE_SECONDS", LATE_MS / 1000)
     monkeypatch.setattr(retry, "ATTEMPT_SECONDS", LATE_MS / 1000)
     monkeypatch.setattr(session, "ATTEMPT_SECONDS", LATE_MS / 1000)
     monkeypatch.setattr(session, "CLOSE_SECONDS", LATE_MS / 1000)

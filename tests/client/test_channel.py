@@ -130,7 +130,7 @@ def code_of(call: Any) -> grpc.StatusCode:
 def test_all_kinds_of_channel_calls_follow_the_leader(
     cluster: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("geraft.client.gateway.POLL_SECONDS", 0.05)
+    monkeypatch.setattr("geraft.client.poller.POLL_SECONDS", 0.05)
     channel = client.channel()
     ask = channel.unary_unary("/example.Host/Ask")
     for turn in range(3):
@@ -147,8 +147,8 @@ def test_all_kinds_of_channel_calls_follow_the_leader(
 def test_idle_client_looks_for_the_leader_before_a_channel_call(
     cluster: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("geraft.client.gateway.POLL_SECONDS", 0.01)
-    monkeypatch.setattr("geraft.client.gateway.POLL_IDLE_SECONDS", 0.0)
+    monkeypatch.setattr("geraft.client.poller.POLL_SECONDS", 0.01)
+    monkeypatch.setattr("geraft.client.poller.POLL_IDLE_SECONDS", 0.0)
     ask = client.channel().unary_unary("/example.Host/Ask")
     for _ in range(3):
         assert ask(b"", timeout=20) == cluster.leader.encode() + b" "
@@ -159,7 +159,7 @@ def test_idle_client_looks_for_the_leader_before_a_channel_call(
 def test_unavailable_server_is_not_called_again_before_a_leader_check(
     cluster: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("geraft.client.gateway.POLL_SECONDS", 60.0)
+    monkeypatch.setattr("geraft.client.poller.POLL_SECONDS", 60.0)
     ask = client.channel().unary_unary("/example.Host/Ask")
     old = cluster.hosts[cluster.leader]
     assert ask(b"", timeout=20) == old.id + b" "

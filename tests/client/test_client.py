@@ -109,7 +109,7 @@ def test_garbage_collected_client_closes_its_connections(cluster: Cluster) -> No
     assert other.read(b"r") == b"echo r"  # over the same connections
     del other
     gc.collect()
-    wait_until(lambda: gateway.closed and not gateway._connections)
+    wait_until(lambda: gateway.connections.is_closed and not gateway.connections.by_address)
 
 
 def test_retry_pauses_double_up_to_a_limit() -> None:
@@ -231,15 +231,15 @@ def test_client_keeps_seeds_and_ignores_empty_member_lists(cluster: Cluster) -> 
     with Client([cluster.seeds[0], free_address()]) as client:
         client.apply(b"1")
         gateway = client._gateway
-        assert len(gateway.servers) == 4
+        assert len(gateway.view.servers) == 4
         for peer in cluster.peers.values():
             peer.members = {}
-        gateway.probe(time.monotonic() + 5)
-        assert len(gateway.servers) == 4
+        gateway.search.probe(time.monotonic() + 5)
+        assert len(gateway.view.servers) == 4
         for peer in cluster.peers.values():
             peer.members = {"n3": cluster.peers["n3"].address}
-        wait_until(lambda: gateway.probe(time.monotonic() + 5) and len(gateway.servers) == 3)
-        assert gateway.servers == (*client._seeds, cluster.peers["n3"].address)
+        wait_until(lambda: gateway.search.probe(time.monotonic() + 5) and len(gateway.view.servers) == 3)
+        assert gateway.view.servers == (*client._seeds, cluster.peers["n3"].address)
 
 
 @pytest.mark.slow
@@ -367,7 +367,10 @@ def test_client_works_in_a_forked_child(cluster: Cluster) -> None:
         first = numbering._remote().session
         assert first is not None
         session = first.id
-        locks = (first._lock, numbering._gateway._lock, client._gateway._lock)
+        locks = [first._lock]
+        for gateway in (numbering._gateway, client._gateway):
+            parts = (gateway.view, gateway.checked, gateway.connections, gateway.search, gateway.poller)
+            locks += [part._lock for part in parts]
         for lock in locks:
             lock.acquire()  # held by another thread when the process forks
         child = os.fork()

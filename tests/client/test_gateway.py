@@ -12,7 +12,7 @@ import pytest
 from test_client import Cluster, assert_fails, free_address, wait_until
 from transport_harness import CLUSTER, Peer
 
-from geraft.client import Client, gateway
+from geraft.client import Client, cluster_view, gateway, leader_search, poller
 from geraft.errors import ConfigError, GeraftError, NodeFull, NothingHappened, Unreachable
 from geraft.testing.cluster import free_addresses
 from geraft.transport.clients.call_server_frames import FramedCallService
@@ -31,8 +31,8 @@ def cluster() -> Iterator[Cluster]:
 
 @pytest.fixture
 def quick_polls(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gateway, "POLL_SECONDS", 0.05)
-    monkeypatch.setattr(gateway, "POLL_IDLE_SECONDS", 60.0)
+    monkeypatch.setattr(poller, "POLL_SECONDS", 0.05)
+    monkeypatch.setattr(poller, "POLL_IDLE_SECONDS", 60.0)
 
 
 @contextmanager
@@ -66,13 +66,13 @@ def test_polling_follows_members_and_leader_without_failed_calls(cluster: Cluste
     added = free_address()
     with Client(cluster.seeds[0]) as client:
         client.apply(b"1")
-        assert added not in client._gateway.servers
+        assert added not in client._gateway.view.servers
         for peer in cluster.peers.values():
             peer.members["n4"] = added
-        wait_until(lambda: added in client._gateway.servers)
+        wait_until(lambda: added in client._gateway.view.servers)
         client.apply(b"2")
         cluster.lead("n2")
-        wait_until(lambda: client._gateway.leader == cluster.peers["n2"].address)
+        wait_until(lambda: client._gateway.view.leader == cluster.peers["n2"].address)
         client.apply(b"3")
         assert [call.message for call in cluster.peers["n2"].calls] == [b"3"]
         assert [call.message for call in cluster.peers["n1"].calls] == [b"1", b"2"]
@@ -84,7 +84,7 @@ def test_dead_leader_does_not_delay_the_next_call(cluster: Cluster) -> None:
         client.apply(b"1")
         cluster.peers["n1"].transport.stop()
         cluster.lead("n2")
-        wait_until(lambda: cluster.peers["n1"].address in client._gateway._unreachable_since)
+        wait_until(lambda: cluster.peers["n1"].address in client._gateway.view.unreachable_since)
         client.apply(b"2")
         assert not [call for call in cluster.peers["n2"].calls if call.error is not None]
 
@@ -93,15 +93,15 @@ def test_dead_leader_does_not_delay_the_next_call(cluster: Cluster) -> None:
 def test_polling_stops_without_calls(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     with Client(cluster.seeds) as client:
         gateway_of_client = client._gateway
-        assert not gateway_of_client._poller
+        assert not gateway_of_client.poller.is_running
         client.apply(b"1")
-        assert gateway_of_client._poller
-        monkeypatch.setattr(gateway, "POLL_IDLE_SECONDS", 0.2)
-        wait_until(lambda: not gateway_of_client._poller)
-        monkeypatch.setattr(gateway, "POLL_IDLE_SECONDS", 60.0)
+        assert gateway_of_client.poller.is_running
+        monkeypatch.setattr(poller, "POLL_IDLE_SECONDS", 0.2)
+        wait_until(lambda: not gateway_of_client.poller.is_running)
+        monkeypatch.setattr(poller, "POLL_IDLE_SECONDS", 60.0)
         client.apply(b"2")
-        assert gateway_of_client._poller
-    wait_until(lambda: not gateway_of_client._poller)
+        assert gateway_of_client.poller.is_running
+    wait_until(lambda: not gateway_of_client.poller.is_running)
 
 
 @pytest.mark.usefixtures("quick_polls")
@@ -161,12 +161,11 @@ def test_request_ends_at_its_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_removed_server_does_not_restore_its_old_member_list(cluster: Cluster) -> None:
     with Client(cluster.seeds) as client:
         client.apply(b"1")
-        known = client._gateway
+        known = client._gateway.view
         old = {"n3": cluster.peers["n3"].address}
         info = cluster.peers["n3"].cluster_info()
         info.term = 7
-        with known._lock:
-            known._learn(cluster.peers["n1"].address, info)
+        known.learn(cluster.peers["n1"].address, info)
         cluster.peers["n3"].members = {**old, "n9": free_address()}
         time.sleep(0.3)
         assert cluster.peers["n3"].members["n9"] not in known.servers
@@ -200,10 +199,10 @@ def test_unresponsive_leader_delays_a_call_for_a_bounded_time(
             began = time.monotonic()
             assert client.apply(b"around") == b"echo around"  # through a member that reaches the leader
             took = time.monotonic() - began
-            assert took < gateway.DETOUR_SECONDS + 3 * gateway.PROBE_SECONDS + 5.0
+            assert took < gateway.DETOUR_SECONDS + 3 * leader_search.PROBE_SECONDS + 5.0
             began = time.monotonic()
             assert client.apply(b"again") == b"echo again"
-            assert time.monotonic() - began < 2 * gateway.PROBE_SECONDS + 5.0 < gateway.DETOUR_SECONDS
+            assert time.monotonic() - began < 2 * leader_search.PROBE_SECONDS + 5.0 < gateway.DETOUR_SECONDS
 
 
 @pytest.mark.slow
@@ -267,7 +266,7 @@ def test_reads_from_any_skip_unresponsive_members_until_they_are_back(cluster: C
         for _ in range(30):
             client.read(b"r", "stale")
         taken = len(third.calls)
-        wait_until(lambda: address in client._gateway._unreachable_since)
+        wait_until(lambda: address in client._gateway.view.unreachable_since)
         back = Peer("n3", address)
         try:
             cluster.lead("n1")
@@ -291,7 +290,7 @@ def test_reads_from_any_skip_unresponsive_members_until_they_are_back(cluster: C
 
 
 def test_calls_to_a_full_leader_go_through_another_member(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gateway, "FULL_SECONDS", 20.0)
+    monkeypatch.setattr(cluster_view, "FULL_SECONDS", 20.0)
     leader = cluster.peers["n1"]
     leader.transport.server_limits.clients.slots_max = 0
     for other in ("n2", "n3"):
@@ -299,7 +298,7 @@ def test_calls_to_a_full_leader_go_through_another_member(cluster: Cluster, monk
     with Client(cluster.seeds, 60.0) as client:
         began = time.monotonic()
         assert client.apply(b"1") == b"echo 1"
-        assert time.monotonic() - began < gateway.FULL_SECONDS
+        assert time.monotonic() - began < cluster_view.FULL_SECONDS
         (passed_on,) = [*cluster.peers["n2"].calls, *cluster.peers["n3"].calls]
         assert not passed_on.forwarded and not leader.calls
         for peer in cluster.peers.values():

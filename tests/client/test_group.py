@@ -16,7 +16,7 @@ from test_client import assert_fails, free_address
 from transport_harness import Peer, wait_until
 
 from geraft.calls.requests import CallKind
-from geraft.client import Client, gateway
+from geraft.client import Client, poller
 from geraft.errors import ConfigError, GeraftError, UnknownGroup, Unreachable
 
 
@@ -28,7 +28,7 @@ def server() -> Iterator[GroupServer]:
 
 @pytest.fixture
 def quick_polls(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gateway, "POLL_SECONDS", 0.05)
+    monkeypatch.setattr(poller, "POLL_SECONDS", 0.05)
 
 
 @pytest.mark.usefixtures("patient")

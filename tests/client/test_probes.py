@@ -12,7 +12,7 @@ import gevent
 import pytest
 
 from geraft import Client, MemoryRepository, MemoryStorage, RaftNode, to_raft_app
-from geraft.client import gateway as gateway_module
+from geraft.client import leader_search
 from geraft.client.gateway import Gateway
 from geraft.errors import Unreachable
 from geraft.kv import KeyValueApp
@@ -35,7 +35,8 @@ class TwoServers(Gateway):
         super().__init__((FAST, SLOW), 1024 * 1024)
         self.asked: Counter[str] = Counter()
         self.waiting: list[OnClusterInfo] = []
-        self.unreachable(SLOW)
+        self.search._sender.ask_who_leads = self._ask_who_leads  # the poller has the same sender
+        self.view.note_unreachable(SLOW)
 
     def _ask_who_leads(self, address: str, timeout_seconds: float, answered: OnClusterInfo) -> None:
         self.asked[address] += 1
@@ -47,7 +48,7 @@ class TwoServers(Gateway):
 
 @pytest.fixture
 def gateway(monkeypatch: pytest.MonkeyPatch) -> Iterator[TwoServers]:
-    monkeypatch.setattr(gateway_module, "LOST_SECONDS", 1000.0)
+    monkeypatch.setattr(leader_search, "LOST_SECONDS", 1000.0)
     made = TwoServers()
     yield made
     made.close()
@@ -55,32 +56,32 @@ def gateway(monkeypatch: pytest.MonkeyPatch) -> Iterator[TwoServers]:
 
 def test_server_gets_no_second_question_before_it_has_answered(gateway: TwoServers) -> None:
     """With TLS each question costs a handshake. A queue of them would keep the server unreachable for good."""
-    probes = [gateway.probe(monotonic() + 30) for _ in range(20)]
+    probes = [gateway.search.probe(monotonic() + 30) for _ in range(20)]
     assert gateway.asked == {FAST: 20, SLOW: 1}
     gateway.waiting.pop()(pb.ClusterInfoRep(term=1, leader_address=SLOW), None)
-    assert gateway.leader == SLOW
+    assert gateway.view.leader == SLOW
     assert SLOW in probes[-1].answers
-    gateway.probe(monotonic())
+    gateway.search.probe(monotonic())
     assert gateway.asked[SLOW] == 2
 
 
 def test_lost_question_is_asked_again(gateway: TwoServers, monkeypatch: pytest.MonkeyPatch) -> None:
-    gateway.unreachable(FAST)  # so the probe waits for both servers
-    first = gateway.probe(monotonic())
-    assert gateway.probe(monotonic()) is first
-    monkeypatch.setattr(gateway_module, "LOST_SECONDS", 0.0)
-    assert gateway.probe(monotonic()) is not first
+    gateway.view.note_unreachable(FAST)  # so the probe waits for both servers
+    first = gateway.search.probe(monotonic())
+    assert gateway.search.probe(monotonic()) is first
+    monkeypatch.setattr(leader_search, "LOST_SECONDS", 0.0)
+    assert gateway.search.probe(monotonic()) is not first
     assert gateway.asked[SLOW] == 2
 
 
 def test_server_gets_no_poll_while_a_question_is_open(gateway: TwoServers) -> None:
     gateway.connection(SLOW)
-    gateway.probe(monotonic() + 30)
-    gateway._poll_one(SLOW)
+    gateway.search.probe(monotonic() + 30)
+    gateway.poller._poll_one(SLOW)
     assert gateway.asked[SLOW] == 1
     gateway.waiting.pop()(None, Unreachable("no answer"))
     for _ in range(3):
-        gateway._poll_one(SLOW)
+        gateway.poller._poll_one(SLOW)
     assert gateway.asked[SLOW] == 2
 
 
@@ -100,7 +101,7 @@ def test_tls_handshakes_take_turns_and_do_not_count_for_the_limit_of_a_question(
         shake_hands(sock, hub)
 
     monkeypatch.setattr(TlsSocket, "shake_hands", slowly)
-    monkeypatch.setattr(gateway_module, "PROBE_SECONDS", 0.5)
+    monkeypatch.setattr(leader_search, "PROBE_SECONDS", 0.5)
     monkeypatch.setattr(dialer, "HANDSHAKES_MAX", 2)
     app, tls = to_raft_app(KeyValueApp(), MemoryRepository()), certificates.client("admin")
     with ExitStack() as stack:

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from geraft import Config, MemoryStorage, RaftNode, to_raft_app
-from geraft.client import Client, gateway
+from geraft.client import Client, checked_requests
 from geraft.errors import Unreachable
 from geraft.kv import KeyValueApp
 from geraft.testing.cluster import free_addresses, wait_until
@@ -82,7 +82,7 @@ def test_attempt_that_meets_the_deadline_keeps_the_reason(monkeypatch: pytest.Mo
     def ask() -> None:
         raise errors.pop(0)
 
-    monkeypatch.setattr(gateway, "monotonic", lambda: 0.0 if errors else 10.0)
+    monkeypatch.setattr(checked_requests, "monotonic", lambda: 0.0 if errors else 10.0)
     with pytest.raises(Unreachable) as raised:
-        gateway._repeat_while_unresponsive(ask, 10.0)
+        checked_requests._repeat_while_unresponsive(ask, 10.0)
     assert raised.value is silent

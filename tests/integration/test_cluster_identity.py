@@ -23,7 +23,7 @@ from geraft.admin.survey import query_status
 from geraft.calls.requests import Call, CallKind
 from geraft.cli import main, run_for_site
 from geraft.cli.restore import restore
-from geraft.client import Client, gateway
+from geraft.client import Client, checked_requests, leader_search, poller
 from geraft.errors import ConfigError, GeraftError, WrongCluster
 from geraft.node.opened_node import OpenedNode
 from geraft.opening import storage_in
@@ -98,7 +98,9 @@ def value_in(node: OpenedNode) -> bytes | None:
 def stop_and_let_notice(node: OpenedNode, *clients: Client) -> None:
     """A write into a connection whose end is not noticed yet would have an unknown outcome."""
     node.stop()
-    streams = [one for each in clients for at in each._gateway._connections.values() for one in at._streams.values()]
+    streams = [
+        one for each in clients for at in each._gateway.connections.by_address.values() for one in at._streams.values()
+    ]
     wait_until("the end of the connections", lambda: all(stream.broken for stream in streams))
 
 
@@ -108,8 +110,8 @@ def test_rule_22_client_calls_no_other_cluster_with_the_same_list(
 ) -> None:
     """Without polls, only the connection that would carry a call can show that the server has changed."""
     monkeypatch.setattr(port, "OWN", has_frames)
-    monkeypatch.setattr(gateway, "POLL_SECONDS", 60.0)
-    monkeypatch.setattr(gateway, "CHECKED_SECONDS", 60.0)
+    monkeypatch.setattr(poller, "POLL_SECONDS", 60.0)
+    monkeypatch.setattr(checked_requests, "CHECKED_SECONDS", 60.0)
     config, address = geraft.Config(feature_level_max=level_max), machine.address
     first = machine.run("first", config=config)
     calls: list[Callable[[Client], object]] = [
@@ -179,7 +181,7 @@ def test_client_follows_restore_and_recovery_but_no_copy_beside_its_cluster(mach
 def test_rule_22_new_client_takes_the_later_of_two_generations(
     machine: Machine, monkeypatch: pytest.MonkeyPatch, first: str
 ) -> None:
-    monkeypatch.setattr(gateway, "FIRST_PROBE_SECONDS", 20.0)  # a busy machine may delay an answer
+    monkeypatch.setattr(leader_search, "FIRST_PROBE_SECONDS", 20.0)  # a busy machine may delay an answer
     earlier = machine.run("earlier")
     machine.restore(b"".join(machine.client().backup().pieces), "later", machine.other_address)
     later = machine.run("later", members={"n1": machine.other_address})
@@ -192,7 +194,7 @@ def test_rule_22_new_client_takes_the_later_of_two_generations(
 
 
 def test_new_client_does_not_wait_for_a_silent_seed(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gateway, "PROBE_SECONDS", 60.0)
+    monkeypatch.setattr(leader_search, "PROBE_SECONDS", 60.0)
     machine.run("n1")
     with socket.create_server(("127.0.0.1", 0)) as silent:
         began = monotonic()

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from geraft.client import Client, gateway
+from geraft.client import Client, checked_requests
 from geraft.errors import Unreachable
 from geraft.testing.cluster import Cluster
 
@@ -55,7 +55,7 @@ def test_new_client_gets_a_snapshot_from_another_node(nodes: Cluster, leader: st
 def test_backup_of_a_node_that_has_just_frozen_fails(
     nodes: Cluster, leader: str, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(gateway, "CHECKED_SECONDS", TIMEOUT_SECONDS)  # also on a slow machine, the check is recent
+    monkeypatch.setattr(checked_requests, "CHECKED_SECONDS", TIMEOUT_SECONDS)  # recent also on a slow machine
     client.get_config(nodes.address(leader))
     nodes.pause(leader)
     with pytest.raises(Unreachable):

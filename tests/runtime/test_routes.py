@@ -13,7 +13,7 @@ from runtime_parts import QUICK, Journal, lone_node, run_script, wait_until
 
 import geraft
 from geraft import Client, MemoryStorage, OpenedNode, RaftNode
-from geraft.client import gateway
+from geraft.client import leader_search, poller
 from geraft.client.cluster_methods import ClusterMethods
 from geraft.errors import CommandTooLarge, ConfigError, NodeStopped, NoLeader, OutcomeUnknown, Unreachable
 from geraft.node import attached_routes
@@ -238,14 +238,14 @@ def test_forked_child_never_uses_the_session_of_its_parent() -> None:
 
 @pytest.mark.slow
 def test_other_members_answer_for_a_frozen_leader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gateway, "PROBE_SECONDS", SECONDS / 2)  # for a busy machine
+    monkeypatch.setattr(leader_search, "PROBE_SECONDS", SECONDS / 2)  # for a busy machine
     with Cluster(tmp_path) as cluster, ExitStack() as stack:
         leader = cluster.leader()
         clients = [stack.enter_context(cluster.client(SECONDS)) for _ in range(3)]
         for client in clients:
             client.status()  # the client learns the leader, and does not poll it without reads or writes
-            client._gateway._checked.clear()  # as after a pause of some seconds
-        monkeypatch.setattr(gateway, "POLL_PATIENCE_SECONDS", 0.1)
+            client._gateway.checked._checked.clear()  # as after a pause of some seconds
+        monkeypatch.setattr(poller, "POLL_PATIENCE_SECONDS", 0.1)
         cluster.pause(leader)
         stack.callback(cluster.resume, leader)
         assert len(clients[0].cluster_info().members) == 3

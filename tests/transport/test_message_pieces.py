@@ -16,7 +16,7 @@ from transport_harness import MESSAGE_BYTES_MAX, Peer, Process, batch, wait_unti
 
 from geraft import Client
 from geraft.calls.requests import Call, CallKind
-from geraft.client import gateway, retry
+from geraft.client import retry, server_connections
 from geraft.core.messages import AppendEntries
 from geraft.pb import geraft_pb2 as pb
 from geraft.threads.hub import HubThread, acquire_hub, release_hub
@@ -257,7 +257,7 @@ def test_a_slowly_arriving_large_command_keeps_its_connection(monkeypatch: pytes
 def test_a_large_read_longer_than_an_attempt_is_sent_once(monkeypatch: pytest.MonkeyPatch, up: bool) -> None:
     monkeypatch.setattr(retry, "ATTEMPT_SECONDS", 0.1)
     monkeypatch.setattr(liveness, "SILENCES_MAX", 100)
-    for module in (gateway, call_client_frames):
+    for module in (server_connections, call_client_frames):
         monkeypatch.setattr(module, "RECEIVING_SECONDS", 60.0)
     with Peer("n1") as node:
         node.answer = lambda call: bytes(10 if up else LARGE_BYTES)
