@@ -12,6 +12,7 @@ import threading
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, cast
@@ -41,8 +42,9 @@ from geraft.storage import LOG_NAMES
 
 if TYPE_CHECKING:
     from geraft.app import RaftApp
+    from geraft.config import Config
     from geraft.node.raft_node import RaftNode
-    from geraft.security.tls import Plain
+    from geraft.security.tls import Plain, Tls
     from geraft.simple import SnapshotRepository
     from geraft.storage.base import RaftStorage
 
@@ -66,6 +68,56 @@ class StorageParam(click.Choice[str]):
             if value in names(STORES):
                 return str(value)
         return super().convert(value, parameter, context)
+
+
+@dataclass(frozen=True, kw_only=True)
+class MemberOptions:
+    """The options that name the node, and determine how it finds and reaches the other members."""
+
+    id: str
+    listen: str
+    advertise: str
+    bootstrap: dict[str, str] | None
+    join: tuple[str, ...] | None
+    learner: bool
+    cluster_name: str
+    dial: dict[str, str] | None
+    tls: Tls | None
+    insecure: bool
+
+    def check(self) -> None:
+        """Raise UsageError if the options contradict each other."""
+        if self.bootstrap is not None and self.id not in self.bootstrap:
+            raise click.UsageError(f"--bootstrap must include this node: {self.id}=HOST:PORT")
+        if self.join is not None and not (self.advertise or self.listen):
+            raise click.UsageError("--join needs --listen HOST:PORT, the address at which other nodes reach this node")
+        if self.learner and self.join is None:
+            raise click.UsageError("--learner needs --join")
+
+
+@dataclass(frozen=True, kw_only=True)
+class DataOptions:
+    """The options that choose the app, and the places of its log and its snapshots."""
+
+    factory: Callable[[], Any]
+    storage: str
+    data_dir: Path | None
+    sync: str
+    snapshots: str
+
+    def describe(self) -> str:
+        """Return the part of the start message that names the place of the data."""
+        return "its data in memory" if self.storage == "memory" else f"its data in {self.data_dir}"
+
+    def of_group(self, group: str) -> DataOptions:
+        """Return the options of one group, which has a subdirectory in each place."""
+        data_dir = self.data_dir / group if self.data_dir else None
+        snapshots = f"{self.snapshots.rstrip('/')}/{group}" if self.snapshots else ""
+        return replace(self, data_dir=data_dir, snapshots=snapshots)
+
+    def create(self) -> tuple[RaftApp, RaftStorage]:
+        """Create the app and the log store."""
+        return make_app_and_storage(self.storage, self.data_dir, self.sync, self.factory, self.snapshots)
 
 
 @click.command()
@@ -274,28 +326,26 @@ def serve(
         raise click.UsageError(
             "--snapshot-every is for the key-value store: your app can return MakeSnapshot.COPY instead"
         )
-    tls = current_credentials()
-    if tls is not None:
-        tls.plain = plain
-    elif plain != "refuse":
-        raise click.UsageError("--plain needs --tls-dir or GERAFT_SECRET")
-    own_address = advertise or listen
+    tls = _credentials(plain)
+    own_address = advertise or listen or ""
     if node_id is None:
-        from geraft.node.own_id import own_id
-
         first_dir = data_dir.joinpath(*groups[:1]) if data_dir else None
-        try:
-            node_id = own_id(first_dir, bootstrap, own_address or "", setting="--id")
-        except ConfigError as error:
-            raise click.UsageError(str(error)) from None
+        node_id = _find_own_id(first_dir, bootstrap, own_address)
     if bootstrap is not None and own_address:
         bootstrap.setdefault(node_id, own_address)
-    if bootstrap is not None and node_id not in bootstrap:
-        raise click.UsageError(f"--bootstrap must include this node: {node_id}=HOST:PORT")
-    if join is not None and own_address is None:
-        raise click.UsageError("--join needs --listen HOST:PORT, the address at which other nodes reach this node")
-    if learner and join is None:
-        raise click.UsageError("--learner needs --join")
+    member = MemberOptions(
+        id=node_id,
+        listen=listen or "",
+        advertise=advertise or "",
+        bootstrap=bootstrap,
+        join=join,
+        learner=learner,
+        cluster_name=cluster_name,
+        dial=dial,
+        tls=tls,
+        insecure=insecure,
+    )
+    member.check()
     if groups and callers is not None:
         raise click.UsageError("--callers can't be used with --group")
     if len(set(groups)) < len(groups):
@@ -303,29 +353,15 @@ def serve(
     logging.basicConfig(
         level=log_level.upper(), format=f"%(asctime)s {node_id} %(levelname)s %(name)s: %(message)s", stream=sys.stderr
     )
-    stopping = StopRequest()
-    starting = True
-
-    def end(*_: object) -> None:
-        nonlocal starting
-        stopping.ask()
-        if starting:  # a node that joins may wait for its cluster for minutes
-            starting = False
-            raise SystemExit(0)
-
-    for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, end)
-    if until_stdin_closes:
-        # A native thread, as reading would block the hub if gevent has patched threading.
-        monkey.get_original("_thread", "start_new_thread")(_wait_until_stdin_closes, ())
+    signals = StopSignals()
+    signals.install(until_stdin_closes=until_stdin_closes)
 
     from geraft.config import Config
     from geraft.kv import KeyValueApp
-    from geraft.node.raft_node import RaftNode
-    from geraft.storage.set_aside import mark_as_outdated, set_aside_if_marked
 
     if factory is None:
         factory = partial(KeyValueApp, snapshot_every=snapshot_every)
+    data = DataOptions(factory=factory, storage=storage, data_dir=data_dir, sync=sync, snapshots=snapshots)
     config = Config.of(
         {
             "compaction_interval_seconds": compaction_interval_seconds,
@@ -333,73 +369,112 @@ def serve(
             **dict(settings),
         }
     )
-    place = f"its data in {data_dir}" if storage != "memory" else "its data in memory"
     if groups:
-        from geraft.node.raft_host import RaftHost
+        _run_groups(groups, member, data, config, signals)
+    else:
+        _run_node(member, data, config, signals, callers)
 
-        at = listen or advertise or (bootstrap or {}).get(node_id, "")
-        with RaftHost(
-            at, id=node_id, advertise=advertise or "", config=config, dial=dial, tls=tls, insecure=insecure
-        ).start(groups=groups) as host:
-            for group in groups:
-                at_group = f"{snapshots.rstrip('/')}/{group}" if snapshots else ""
-                group_dir = data_dir / group if data_dir else None
-                app, store = make_app_and_storage(storage, group_dir, sync, factory, at_group)
-                node = host.node(
-                    group,
-                    app,
-                    store,
-                    id=node_id,
-                    bootstrap=bootstrap,
-                    cluster_name=cluster_name,
-                    join=join,
-                    learner=learner,
-                )
-                with explain_first_start(bootstrap, join), explain_state_errors(data_dir):
-                    node.start()
-            starting = False
-            held = f"groups {', '.join(groups)}" if len(groups) <= 10 else f"{len(groups)} groups"
-            line = (
-                f"{node_id} {describe_readiness(host.nodes.values(), host.address)} with {held}, {place};"
-                " Ctrl-C stops it"
-            )
-            wait_for_stop(list(host.nodes.values()), stopping, line)
-        return
+
+def _credentials(plain: Plain) -> Tls | None:
+    """Return the credentials of the command with the option --plain applied; None if it has none."""
+    tls = current_credentials()
+    if tls is not None:
+        tls.plain = plain
+    elif plain != "refuse":
+        raise click.UsageError("--plain needs --tls-dir or GERAFT_SECRET")
+    return tls
+
+
+def _find_own_id(data_dir: Path | None, bootstrap: dict[str, str] | None, own_address: str) -> str:
+    """Return the id that the directory records, or else the id of this machine in the list of members."""
+    from geraft.node.own_id import own_id
+
+    try:
+        return own_id(data_dir, bootstrap, own_address, setting="--id")
+    except ConfigError as error:
+        raise click.UsageError(str(error)) from None
+
+
+def _run_node(
+    member: MemberOptions, data: DataOptions, config: Config, signals: StopSignals, callers: Path | None
+) -> None:
+    """Run one node until a signal stops it. If its store is outdated, the node joins again with a new store."""
+    from geraft.node.raft_node import RaftNode
+    from geraft.storage.set_aside import mark_as_outdated, set_aside_if_marked
+
     while True:
-        app, store = make_app_and_storage(storage, data_dir, sync, factory, snapshots)
+        app, store = data.create()
         node = RaftNode(
             app,
             store,
-            id=node_id,
-            listen=listen or "",
-            bootstrap=bootstrap,
-            join=join,
-            learner=learner,
-            advertise=advertise or "",
-            cluster_name=cluster_name,
-            dial=dial,
+            id=member.id,
+            listen=member.listen,
+            bootstrap=member.bootstrap,
+            join=member.join,
+            learner=member.learner,
+            advertise=member.advertise,
+            cluster_name=member.cluster_name,
+            dial=member.dial,
             config=config,
-            tls=tls,
-            insecure=insecure,
+            tls=member.tls,
+            insecure=member.insecure,
         )
         set_aside_if_marked(store)
         try:
-            with explain_first_start(bootstrap, join), explain_state_errors(data_dir):
+            with explain_first_start(member.bootstrap, member.join), explain_state_errors(data.data_dir):
                 node.start()
-            starting = False
+            signals.note_started()
             if callers is not None:
                 _start_callers(node, callers)
-            line = f"{node_id} {describe_readiness([node], node.address)}, {place}; Ctrl-C stops it"
-            wait_for_stop([node], stopping, line)
+            line = f"{member.id} {describe_readiness([node], node.address)}, {data.describe()}; Ctrl-C stops it"
+            wait_for_stop([node], signals.request, line)
             return
         except (StoreOutdated, NodeStopped) as error:
             cause = error.cause if isinstance(error, NodeStopped) else error
             if not isinstance(cause, StoreOutdated) or not cause.can_rejoin:
                 raise
-            logging.warning("%s: %s. The node sets it aside, and joins again", node_id, cause.reason)
+            logging.warning("%s: %s. The node sets it aside, and joins again", member.id, cause.reason)
             mark_as_outdated(store.path)
         finally:
             node.stop()
+
+
+def _run_groups(
+    groups: Sequence[str], member: MemberOptions, data: DataOptions, config: Config, signals: StopSignals
+) -> None:
+    """Run one node of each group, all on one address, until a signal stops them."""
+    from geraft.node.raft_host import RaftHost
+
+    address = member.listen or member.advertise or (member.bootstrap or {}).get(member.id, "")
+    host = RaftHost(
+        address,
+        id=member.id,
+        advertise=member.advertise,
+        config=config,
+        dial=member.dial,
+        tls=member.tls,
+        insecure=member.insecure,
+    )
+    with host.start(groups=groups):
+        for group in groups:
+            app, store = data.of_group(group).create()
+            node = host.node(
+                group,
+                app,
+                store,
+                id=member.id,
+                bootstrap=member.bootstrap,
+                cluster_name=member.cluster_name,
+                join=member.join,
+                learner=member.learner,
+            )
+            with explain_first_start(member.bootstrap, member.join), explain_state_errors(data.data_dir):
+                node.start()
+        signals.note_started()
+        nodes = list(host.nodes.values())
+        held = f"groups {', '.join(groups)}" if len(groups) <= 10 else f"{len(groups)} groups"
+        line = f"{member.id} {describe_readiness(nodes, host.address)} with {held}, {data.describe()}; Ctrl-C stops it"
+        wait_for_stop(nodes, signals.request, line)
 
 
 def _start_callers(node: RaftNode, description: Path) -> None:
@@ -532,6 +607,35 @@ class StopRequest:
     def wait(self, timeout_seconds: float) -> bool:
         """Block for up to the timeout, and return whether the end was requested."""
         return self._event.wait(timeout_seconds)
+
+
+class StopSignals:
+    """Turns SIGTERM and SIGINT into a StopRequest.
+
+    A signal during the start also raises SystemExit, because a node that joins may wait for its cluster for minutes.
+    """
+
+    def __init__(self) -> None:
+        self.request = StopRequest()
+        self._may_interrupt = True
+
+    def install(self, *, until_stdin_closes: bool) -> None:
+        """Install the signal handlers. until_stdin_closes: if True, the end of stdin acts like SIGTERM."""
+        for number in (signal.SIGTERM, signal.SIGINT):
+            signal.signal(number, self._handle)
+        if until_stdin_closes:
+            # A native thread, as reading would block the hub if gevent has patched threading.
+            monkey.get_original("_thread", "start_new_thread")(_wait_until_stdin_closes, ())
+
+    def note_started(self) -> None:
+        """Note that the nodes run, so that a signal no longer raises an exception."""
+        self._may_interrupt = False
+
+    def _handle(self, *_: object) -> None:
+        self.request.ask()
+        if self._may_interrupt:
+            self._may_interrupt = False  # a second signal must not interrupt the stop
+            raise SystemExit(0)
 
 
 def wait_for_stop(nodes: Sequence[RaftNode], stopping: StopRequest, line: str) -> None:
