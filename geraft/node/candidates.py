@@ -212,11 +212,14 @@ class Candidacy:
         The request is made only if the process that runs the node fails the requirement, and the best-ranked process
         meets it. Blocks until the node is handed over, at most for timeout_seconds.
         """
-        deadline, waits = monotonic() + timeout_seconds, False
+        deadline = monotonic() + timeout_seconds
+        awaits_hand_over = False
         while monotonic() < deadline:
             candidates = self.all()
             holder = max((one for one in candidates if one.is_running), key=lambda one: one.ran_at, default=None)
-            if not waits if holder is None else is_enough(holder):
+            if holder is None and not awaits_hand_over:  # during a hand-over, no process runs the node for a moment
+                return
+            if holder is not None and is_enough(holder):
                 return
             may_ask = holder is not None and _is_due(self._asked.get(holder.token))
             if may_ask and self.own.failure:
@@ -230,7 +233,7 @@ class Candidacy:
                     with suppress(OSError), _directory_of(self._storage) as directory:
                         close_now(_create(self._storage, directory, REQUEST))
                 deadline = min(deadline, self._asked[holder.token])
-            waits = True
+            awaits_hand_over = True
             sleep(POLL_SECONDS)
 
     # While running the node
