@@ -115,7 +115,10 @@ def moment_in_backup(
         except (Failed, StorageCorrupt) as error:
             if is_named or fetched == Path(source) or "damaged" not in str(error):
                 raise
-            raise Failed(f"{shown}/{fetched.name} is damaged: name an earlier backup there, and pass --at") from error
+            raise Failed(
+                f"{shown}/{fetched.name} is damaged: name an earlier backup as the source, in the form {shown}/NAME."
+                " Also pass --at TIME to include the writes that were saved between that backup and TIME"
+            ) from error
         begin = replace(decode_snapshot(head.snapshot), sessions=head.sessions or _only_time(head.snapshot.time))
         written_at = _time_of(head.snapshot.time.wall_us)
         if at is not None and written_at > at:
