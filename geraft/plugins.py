@@ -170,10 +170,9 @@ def _load_one(point: EntryPoint) -> tuple[Plugin, Any]:
     except KeyboardInterrupt:
         raise
     except BaseException as error:  # foreign code, which may even call sys.exit()
-        from geraft.threads.signal_handlers import passed_signal_handler
+        from geraft.threads.signal_handlers import raise_interrupt
 
-        if passed_signal_handler(error):
-            raise  # a signal handler of the process raised it, not the plugin
+        raise_interrupt(error)
         _log_failure("plugin %s (%s) failed and is skipped", point.name, point.value)
         return plugin._replace(error=error), None
 

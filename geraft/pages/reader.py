@@ -10,7 +10,7 @@ from geraft.errors import StorageError, StorageFailed
 from geraft.files import wait_for_disk
 from geraft.pages.file import StoreFile, checksum_of
 from geraft.pages.state import Head
-from geraft.threads.signal_handlers import passed_signal_handler
+from geraft.threads.signal_handlers import raise_interrupt
 
 PAGES_AT_ONCE = 64
 READ_HEAD = "SELECT * FROM head"
@@ -109,6 +109,5 @@ def _inode_of(path: str) -> int:
     try:
         return os.stat(path).st_ino
     except OSError as error:
-        if passed_signal_handler(error):
-            raise
+        raise_interrupt(error)
         return 0

@@ -20,7 +20,7 @@ yield_timer.py      yielding to other greenlets during long work
 switch_interval.py  a short switch interval of the interpreter while a node runs
 stalls.py           detects hubs and processes that make no progress
 stacks.py           reads the stack of another thread
-signal_handlers.py  recognises exceptions of signal handlers, and lets their exits end the program
+signal_handlers.py  recognises interrupts, the exceptions of signal handlers, and has the rules for them
 per_process.py      an object that each process creates for itself
 gunicorn.py         keeps the hub of gunicorn's master running
 uwsgi.py            checks and workarounds for uWSGI

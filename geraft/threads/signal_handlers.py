@@ -1,22 +1,29 @@
-"""Exceptions that a signal handler of the user's program has raised.
+"""Interrupts: exceptions that a signal handler of the user's program has raised, such as Ctrl-C or a task's time limit.
 
-Such an exception is raised in whatever code the main thread is running. In a monkey-patched process that may be the
-app, or a greenlet of the node: a soft time limit that is meant for a web request can interrupt the app while it applies
-a log entry. The command is then not the cause of the exception.
+An interrupt is raised in whatever code the main thread is running, at any function call. In a monkey-patched process
+that may be the app, or a greenlet of the node. It is never the failure of the code that it interrupted. An exit is an
+interrupt that ends the program: a SystemExit or a KeyboardInterrupt.
 
-An exit is a SystemExit or KeyboardInterrupt of a signal handler. It ends the program, and is never the failure of the
-code that it interrupted. Code that catches BaseException therefore does one of two things with an exit:
+One function, interrupt_in, recognises an interrupt by its traceback. Three rules use it:
 
-- On the caller's thread, it raises the exit again (is_exit, ends_process).
-- In a greenlet that geraft has started, it calls forward_exit, and does not pass the exception on. UserHubGreenlets and
-  forwards_exit do that for all exceptions that end their greenlets.
+1. In a user's call, the interrupt reaches the caller unchanged. Code that converts or ignores errors there calls
+   raise_interrupt first.
+2. In a greenlet that geraft has started, an exit goes on in the main greenlet. Code that catches BaseException there
+   calls forward_exit. UserHubGreenlets and forwards_exit do that for all exceptions that end their greenlets.
+3. If the applier is interrupted, the node stops, because the app's state is unknown (raised_by_signal_handler).
+
+State that callers share must be valid at each function call. tests/client/interruptions.py raises at all of them.
+
+geraft does not postpone interrupts until a call waits or returns. A signal mask does not stop a handler while another
+thread accepts the signal. Replacing the handlers during a call costs more than a local read, and removes those that C
+code has installed, such as gevent.signal_handler. A postponed interrupt could not end a long query either.
 """
 
 from __future__ import annotations
 
 import inspect
 import signal
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from traceback import walk_tb
 from types import CodeType, FrameType
 from typing import Any, ParamSpec
@@ -32,9 +39,32 @@ CHAIN_MAX = 10
 """Maximum number of chained exceptions (`__cause__`, `__context__`) that are searched."""
 
 
+def interrupt_in(error: BaseException | None) -> BaseException | None:
+    """Return the exception or its cause if a signal handler has raised that one; otherwise None.
+
+    This is slow, so call it only after a failure.
+    """
+    handlers = {_code_of(signal.getsignal(number)) for number in signal.valid_signals()}
+    handlers.add(gevent.signal_handler.handle.__code__)
+    for link in _chain_of(error):
+        for frame, _ in walk_tb(link.__traceback__):
+            if frame.f_code in handlers or (isinstance(link, SystemExit) and _is_called_as_handler(frame)):
+                return link
+    return None
+
+
+def raise_interrupt(error: BaseException) -> None:
+    """If the exception is an interrupt, or was made from one, raise that interrupt."""
+    interrupt = interrupt_in(error)
+    if interrupt is not None:
+        raise interrupt from interrupt.__cause__
+
+
 def is_exit(error: BaseException) -> bool:
     """Return whether the exception is Ctrl-C, or the sys.exit() of a signal handler."""
-    return isinstance(error, KeyboardInterrupt) or (isinstance(error, SystemExit) and passed_signal_handler(error))
+    if isinstance(error, KeyboardInterrupt):
+        return True
+    return isinstance(error, SystemExit) and interrupt_in(error) is not None
 
 
 def forward_exit(error: BaseException) -> bool:
@@ -79,7 +109,7 @@ def ends_process(error: BaseException) -> bool:
         return True
     if isinstance(error, KeyboardInterrupt) and signal.getsignal(signal.SIGINT) is signal.default_int_handler:
         return on_main_thread()
-    return passed_signal_handler(error)
+    return interrupt_in(error) is not None
 
 
 def raised_by_signal_handler(error: BaseException | None) -> bool:
@@ -88,24 +118,36 @@ def raised_by_signal_handler(error: BaseException | None) -> bool:
     if isinstance(error, KeyboardInterrupt):
         return True
     # In an unpatched process handlers run in the main thread, and user code on other threads.
-    return monkey.is_module_patched("threading") and passed_signal_handler(error)
+    return monkey.is_module_patched("threading") and interrupt_in(error) is not None
 
 
 def passed_signal_handler(error: BaseException | None) -> bool:
-    """Return whether the traceback of the exception, or of one of its causes, passes through a signal handler.
+    return interrupt_in(error) is not None
 
-    Use this for an exception that may have been raised in the main thread.
+
+def _chain_of(error: BaseException | None) -> Iterator[BaseException]:
+    """Yield the exception and its causes, except those that the callers were already handling.
+
+    A task that cleans up after its time limit calls geraft from an `except` block. Each error of that call then has the
+    earlier interrupt as its context, although the call was not interrupted.
     """
-    handlers = {_code_of(signal.getsignal(number)) for number in signal.valid_signals()}
-    handlers.add(gevent.signal_handler.handle.__code__)
+    callers = set()
+    frame = _catching_frame(error)
+    while frame is not None and frame.f_back is not None:
+        frame = frame.f_back
+        callers.add(frame)
     for _ in range(CHAIN_MAX):
-        if error is None:
-            break
-        for frame, _ in walk_tb(error.__traceback__):
-            if frame.f_code in handlers or (isinstance(error, SystemExit) and _is_called_as_handler(frame)):
-                return True
+        if error is None or _catching_frame(error) in callers:
+            return
+        yield error
         error = error.__cause__ or error.__context__
-    return False
+
+
+def _catching_frame(error: BaseException | None) -> FrameType | None:
+    """Return the outermost frame that the exception has reached."""
+    if error is None or error.__traceback__ is None:
+        return None
+    return error.__traceback__.tb_frame
 
 
 def _is_called_as_handler(frame: FrameType) -> bool:

@@ -15,7 +15,7 @@ from geraft.runtime.startup.lifecycle import Lifecycle
 from geraft.runtime.startup.node_components import NodeComponents
 from geraft.threads.backends import NATIVE_THREADS, ThreadBackend
 from geraft.threads.native import monotonic, on_own_thread
-from geraft.threads.signal_handlers import is_exit
+from geraft.threads.signal_handlers import raise_interrupt
 from geraft.threads.waiters import finish
 
 SOON_SECONDS = 0.1
@@ -132,17 +132,19 @@ class InlineReader:
     def read(self, request: bytes) -> bytes:
         """Run process_read in the calling thread, after can_answer. Blocks as long as the app does.
 
-        Raises ReadFailed if process_read raises. KeyboardInterrupt and the caller's own gevent.Timeout pass through.
+        Raises ReadFailed if process_read raises. Interrupts and the caller's own gevent.Timeout pass through.
         """
         caller = gevent.getcurrent()
         self._reading.add(caller)
         try:
             answer = self._parts.app.process_read(request)
+        except ReadFailed as error:
+            raise_interrupt(error)  # the app may have converted it
+            raise
         except GeraftError:
             raise
         except (Exception, SystemExit) as error:
-            if is_exit(error):
-                raise
+            raise_interrupt(error)
             raise ReadFailed(f"process_read raised {error!r}") from error
         finally:
             self._reading.discard(caller)

@@ -14,7 +14,7 @@ from gevent import monkey
 from geraft.common.forks import register_private_descriptor, unregister_private_descriptor
 from geraft.common.platform import MSG_NOSIGNAL
 from geraft.threads.native import existing_hub, monotonic
-from geraft.threads.signal_handlers import passed_signal_handler
+from geraft.threads.signal_handlers import interrupt_in
 from geraft.transport.protocol.frames import HEAD, READ, RECEIVED_BYTES_MAX, WRITE
 from geraft.transport.protocol.wire import BadMessage
 
@@ -124,5 +124,4 @@ def interrupts_caller(error: Exception) -> bool:
         return True
     if any(frame.f_code is _wait_in_hub.__code__ for frame, _ in walk_tb(error.__traceback__)):
         return True
-    # The caller may read while it handles an earlier exception of a signal handler.
-    return passed_signal_handler(error) and not passed_signal_handler(error.__context__)
+    return interrupt_in(error) is not None
