@@ -96,7 +96,8 @@ def prepare_store(spec: NodeSpec, storage: RaftStorage, state: StoredState, join
     if identity.node_id != id:
         raise StorageForeign(
             f"the store belongs to node {identity.node_id!r}, not to {id!r}: give each node a store of its own, or pass"
-            f" that id. If it is a copy, move it away, or start {identity.node_id} first, with list and secret"
+            f" that id. If this directory is a copy, move it away. Or start {identity.node_id} first, and give both"
+            " nodes the list of members and the secret: this node then sets the copy aside by itself"
         )
     return state
 
