@@ -55,6 +55,16 @@ class RivalMet:
 
 
 @frozen_dataclass
+class NewcomerMarkChanged:
+    """The store's durable mark as a newcomer was set or cleared. A newcomer is added to the cluster with its store id.
+
+    Pass this event before the server requests its admission, or enters the cluster as a founder.
+    """
+
+    is_set: bool
+
+
+@frozen_dataclass
 class Propose:
     """Append these commands as one batch.
 
@@ -111,6 +121,23 @@ class DeadlineUpdated:
 
     time: EntryTime
     due_us: int
+
+
+@frozen_dataclass
+class StepBackAllowed:
+    """The cluster's feature level allows, or does not allow, that the date and time in the log are set back."""
+
+    is_allowed: bool
+
+
+@frozen_dataclass
+class AppCodeEdited:
+    """The app's code was edited after it had applied the log up to `index`.
+
+    Followers then get a snapshot in place of these entries (RaftState.sendable_after).
+    """
+
+    index: int
 
 
 @frozen_dataclass
@@ -234,6 +261,21 @@ class ProcessHealth:
 
 
 @frozen_dataclass
+class ProcessStopping:
+    """The process is about to stop, so the server accepts no further commands (leaving.py)."""
+
+
+@frozen_dataclass
+class HeartbeatRequested:
+    """The leader is to send heartbeats at its next tick, because the followers' progress is needed soon."""
+
+
+@frozen_dataclass
+class Quiesced:
+    """The group has become quiescent: the leader gets no ticks, and so sends no heartbeats (quiescence.py)."""
+
+
+@frozen_dataclass
 class ChangeMembership:
     """Change the members. token: identifies the change in ChangeEnded.
 
@@ -316,6 +358,7 @@ Event = (
     | Found
     | Born
     | RivalMet
+    | NewcomerMarkChanged
     | Propose
     | ReadRequested
     | CommitReported
@@ -323,6 +366,8 @@ Event = (
     | Persisted
     | Applied
     | DeadlineUpdated
+    | StepBackAllowed
+    | AppCodeEdited
     | StateHashed
     | AppStateDiverged
     | ReplaceDivergedState
@@ -334,6 +379,9 @@ Event = (
     | TransferRequested
     | SettingsChanged
     | ProcessHealth
+    | ProcessStopping
+    | HeartbeatRequested
+    | Quiesced
     | ChangeMembership
     | SnapshotCreated
     | SnapshotRecorded

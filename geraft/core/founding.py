@@ -22,7 +22,7 @@ from geraft.core.entries import EntryBatch, EntryKind
 from geraft.core.membership import AddServer, Configuration, RemoveServer, initial_cluster_id, initial_configuration
 
 if TYPE_CHECKING:
-    from geraft.core.events import Born, Found
+    from geraft.core.events import Born, Found, NewcomerMarkChanged
     from geraft.core.standing import Standing
     from geraft.core.state import RaftState
 
@@ -232,6 +232,11 @@ def found(raft: RaftState, event: Found) -> None:
     raft.writes.durable_term = 1  # a term without votes, so it needs no ballot
     raft.append(first_entry(event.configuration))
     raft.campaign.at_seconds = raft.now + raft.rng.uniform(0, raft.settings.heartbeat_interval_seconds)
+
+
+def note_newcomer_mark(raft: RaftState, event: NewcomerMarkChanged) -> None:
+    """Record whether our store enters the cluster as a newcomer, and not as a founder."""
+    raft.standing.is_newcomer = event.is_set
 
 
 def record_birth(raft: RaftState, event: Born) -> None:

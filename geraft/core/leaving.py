@@ -12,8 +12,14 @@ from typing import TYPE_CHECKING
 from geraft.core.entries import COMMAND_KINDS
 
 if TYPE_CHECKING:
+    from geraft.core.events import ProcessStopping
     from geraft.core.messages import AppendEntries
     from geraft.core.state import RaftState
+
+
+def begin(raft: RaftState, _: ProcessStopping) -> None:
+    """Accept no further commands, neither from callers nor from the leader."""
+    raft.process.is_leaving = True
 
 
 def ignores(raft: RaftState, request: AppendEntries) -> bool:

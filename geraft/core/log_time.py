@@ -54,20 +54,20 @@ class LogClock:
 
     id: the id of this server.
     latest: the time of the last entry, or a later time received from a leader.
+    tick_seconds: the interval between ticks, if it can't be derived from the settings.
     due_us: the app's next deadline; 0 for none.
 
     In all methods, now_seconds is a time of the same monotonic clock as Tick.now_seconds.
     """
 
-    def __init__(self, *, id: str, latest: EntryTime, settings: Settings) -> None:
+    def __init__(self, *, id: str, latest: EntryTime, settings: Settings, tick_seconds: float = 0.0) -> None:
         self._id = id
         self.latest = latest
         self.due_us = 0
         self.may_step_back = False
         """Whether the date and time in the log may be set back. True from feature level 2 on, because only then do
         all members handle a decreasing time in the same way."""
-        self.tick_seconds = 0.0
-        """The interval between ticks, if it can't be derived from the settings."""
+        self.tick_seconds = tick_seconds
         self._wall_stamped_us = latest.elapsed_us  # elapsed time of the entry that set the calendar last
         # Wall clocks minus our monotonic clock. The difference is stable, so one measurement stays useful for long.
         self._wall_us: int | None = None

@@ -14,6 +14,7 @@ from geraft.core.progress import ReplicationState
 from geraft.core.quorum import is_quorum
 
 if TYPE_CHECKING:
+    from geraft.core.events import Quiesced
     from geraft.core.leadership import Leadership
     from geraft.core.state import RaftState
 
@@ -65,10 +66,9 @@ def _is_leader_idle(leader: Leadership, priority: int) -> bool:
     )
 
 
-def drop_exclusive_lease(raft: RaftState) -> None:
+def drop_exclusive_lease(raft: RaftState, leader: Leadership, _: Quiesced) -> None:
     """End the exclusive lease, because a quiescent leader sends no heartbeats that would renew its leases."""
-    if raft.leadership is not None:
-        raft.leadership.exclusive_configuration_index = 0
+    leader.exclusive_configuration_index = 0
 
 
 def quiescent_followers(raft: RaftState) -> list[str] | None:

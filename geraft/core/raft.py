@@ -3,6 +3,8 @@
 Equal state and event give equal effects. A step first compares the term of a message with ours. Then it looks up the
 function for the event and the present role in HANDLERS. For example, a vote request goes to
 election.answer_vote_request, an append to replication.answer_append. No module of the core imports this one.
+
+Code outside the core changes its state only through the constructor and Raft.step (tests/core/test_entry_points.py).
 """
 
 from __future__ import annotations
@@ -17,8 +19,10 @@ from geraft.core import (
     election,
     exclusive_lease,
     founding,
+    leaving,
     membership_changes,
     quarantine,
+    quiescence,
     reads,
     replication,
     roles,
@@ -34,6 +38,7 @@ from geraft.core.effects import (
 )
 from geraft.core.entries import TERM_LEAP_MAX
 from geraft.core.events import (
+    AppCodeEdited,
     Applied,
     AppStateDiverged,
     Born,
@@ -44,14 +49,18 @@ from geraft.core.events import (
     EntriesLoaded,
     Event,
     Found,
+    HeartbeatRequested,
     LogCompacted,
     LogRetentionChanged,
+    NewcomerMarkChanged,
     PeerConnected,
     PeerDisconnected,
     PeerExited,
     Persisted,
     ProcessHealth,
+    ProcessStopping,
     Propose,
+    Quiesced,
     ReadRequested,
     ReplaceDivergedState,
     RivalMet,
@@ -62,6 +71,7 @@ from geraft.core.events import (
     SnapshotFetchFailed,
     SnapshotRecorded,
     StateHashed,
+    StepBackAllowed,
     Tick,
     TransferRequested,
 )
@@ -230,6 +240,9 @@ class Raft(RaftState):
             snapshot_fetching.install_fetched(self)
         self.hand_to_app()
 
+    def app_code_edited(self, event: AppCodeEdited) -> None:
+        self.app.edited_index = event.index
+
     def peer_connected(self, event: PeerConnected) -> None:
         self.peers.connected.add(event.peer)
         if self.leadership is not None:
@@ -280,14 +293,18 @@ HANDLERS: dict[tuple[Role, type[Any]], Handler] = _by_role(
         (EVERY_ROLE, Found, founding.found),
         (EVERY_ROLE, Born, founding.record_birth),
         (EVERY_ROLE, RivalMet, admission.meet_rival),
+        (EVERY_ROLE, NewcomerMarkChanged, founding.note_newcomer_mark),
         (EVERY_ROLE, Persisted, Raft.persisted),
         (EVERY_ROLE, Applied, Raft.applied),
         (EVERY_ROLE, DeadlineUpdated, time_entries.update_deadline),
+        (EVERY_ROLE, StepBackAllowed, time_entries.allow_step_back),
+        (EVERY_ROLE, AppCodeEdited, Raft.app_code_edited),
         (EVERY_ROLE, StateHashed, state_checks.record_own_hash),
         (EVERY_ROLE, AppStateDiverged, quarantine.begin),
         (EVERY_ROLE, ReplaceDivergedState, quarantine.renew),
         (EVERY_ROLE, SettingsChanged, Raft.settings_changed),
         (EVERY_ROLE, ProcessHealth, Raft.process_health_changed),
+        (EVERY_ROLE, ProcessStopping, leaving.begin),
         (EVERY_ROLE, PeerConnected, Raft.peer_connected),
         (EVERY_ROLE, PeerDisconnected, Raft.peer_disconnected),
         (EVERY_ROLE, PeerExited, election.peer_exited),
@@ -302,6 +319,8 @@ HANDLERS: dict[tuple[Role, type[Any]], Handler] = _by_role(
         ([Role.LEADER], AppendEntriesReply, _for_leader(commit.handle_append_reply)),
         ([Role.LEADER], HeartbeatReply, _for_leader(reads.handle_heartbeat_reply)),
         ([Role.LEADER], CommitNoticeDue, _for_leader(replication.send_commit_notices)),
+        ([Role.LEADER], HeartbeatRequested, _for_leader(replication.make_heartbeat_due)),
+        ([Role.LEADER], Quiesced, _for_leader(quiescence.drop_exclusive_lease)),
         ([Role.LEADER], EntriesLoaded, _for_leader(replication.send_loaded)),
         (EVERY_ROLE, SnapshotCreated, compaction.record_created),
         (EVERY_ROLE, SnapshotRecorded, compaction.note_recorded),
@@ -340,6 +359,12 @@ IGNORED: dict[tuple[Role, type[Any]], str] = {
     (Role.FOLLOWER, CommitNoticeDue): "we no longer lead",
     (Role.PRE_CANDIDATE, CommitNoticeDue): "we no longer lead",
     (Role.CANDIDATE, CommitNoticeDue): "we no longer lead",
+    (Role.FOLLOWER, HeartbeatRequested): "we no longer lead",
+    (Role.PRE_CANDIDATE, HeartbeatRequested): "we no longer lead",
+    (Role.CANDIDATE, HeartbeatRequested): "we no longer lead",
+    (Role.FOLLOWER, Quiesced): "only a leader has an exclusive lease",
+    (Role.PRE_CANDIDATE, Quiesced): "only a leader has an exclusive lease",
+    (Role.CANDIDATE, Quiesced): "only a leader has an exclusive lease",
     (Role.FOLLOWER, HeartbeatReply): "we no longer lead",
     (Role.PRE_CANDIDATE, HeartbeatReply): "we no longer lead",
     (Role.CANDIDATE, HeartbeatReply): "we no longer lead",

@@ -22,7 +22,7 @@ from geraft.core.quiescence import heartbeat_pause_seconds
 from geraft.core.quorum import agreed_value, is_quorum
 
 if TYPE_CHECKING:
-    from geraft.core.events import CommitNoticeDue, EntriesLoaded, Propose
+    from geraft.core.events import CommitNoticeDue, EntriesLoaded, HeartbeatRequested, Propose
     from geraft.core.leadership import Leadership
     from geraft.core.state import RaftState
 
@@ -108,6 +108,11 @@ def send_heartbeats(raft: RaftState, leader: Leadership) -> None:
     leader.heartbeat_at_seconds = raft.now + heartbeat_pause_seconds(raft)
     send_round(raft, leader, leader.progress)
     leader.full_round = leader.round
+
+
+def make_heartbeat_due(raft: RaftState, leader: Leadership, _: HeartbeatRequested) -> None:
+    """Let the next tick start a heartbeat round."""
+    leader.heartbeat_at_seconds = raft.now
 
 
 def send_round(raft: RaftState, leader: Leadership, ids: Iterable[str]) -> None:

@@ -52,6 +52,8 @@ from geraft.core.snapshots import Snapshot
 if TYPE_CHECKING:
     import random
 
+    from geraft.core.events import LogRetentionChanged
+
 LEASE_HEARTBEATS = 10
 """The longest lease that a follower grants, in heartbeat intervals.
 
@@ -69,6 +71,13 @@ class RaftState:
     log_time: the log time of the last entry.
     applied_index: the last entry that the app has applied, if its state is newer than the last snapshot. Otherwise the
     app has the state of that snapshot.
+    edited_index: as in AppCodeEdited; 0 if no earlier code of the app has applied entries.
+    check_mode: whether the app can hash its state, and what follows if the hashes differ.
+    retention: the part of the log that feeds need; None if there are no feeds.
+    is_newcomer: whether the store is marked as a newcomer (NewcomerMarkChanged).
+    wall_us: the wall clock, as in Tick. Replies before the first tick need it too. A leader would otherwise take its
+    own clock for right, which may be the wrong one.
+    tick_seconds: the interval between ticks, if it can't be derived from the settings.
     """
 
     def __init__(
@@ -84,13 +93,20 @@ class RaftState:
         snapshots: Sequence[Snapshot] = (),
         log_time: EntryTime = NO_TIME,
         applied_index: int = 0,
+        edited_index: int = 0,
+        check_mode: StateCheckMode = StateCheckMode.NONE,
+        retention: LogRetentionChanged | None = None,
+        is_newcomer: bool = False,
+        wall_us: int = 0,
+        tick_seconds: float = 0.0,
     ) -> None:
         self.id = id
         self.store_id = store_id
         self.settings = settings
         self.rng = rng
         self.now = now_seconds
-        self.clock = LogClock(id=id, latest=log_time, settings=settings)
+        self.clock = LogClock(id=id, latest=log_time, settings=settings, tick_seconds=tick_seconds)
+        self.clock.read_clocks(now_seconds, wall_us)
 
         # Durable state as it is in memory. `writes` records how much of it is on disk.
         self.term = max(ballot.term, log.last_entry.term)  # a bootstrapped log starts in a term without votes
@@ -105,11 +121,13 @@ class RaftState:
         self.leader_id = ""
         self.commit_index = applied
         self.last_applied = applied
-        self.app = AppHandOver(applied_index=applied, edited_index=0)
-        self.checks = OwnStateChecks(StateCheckMode.NONE)
+        self.app = AppHandOver(applied_index=applied, edited_index=edited_index)
+        self.checks = OwnStateChecks(check_mode)
         self.snapshots = HeldSnapshots(snapshots)
         self.cut = LogCut(log.base.index)
-        self.standing = StoreStanding(is_newcomer=False)
+        if retention is not None:
+            self.cut.keep_for_feeds(retention)
+        self.standing = StoreStanding(is_newcomer=is_newcomer)
         self.peers = Peers(id, store_id, log.configuration)
         self.process = ProcessState()
 

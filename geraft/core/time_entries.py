@@ -14,7 +14,7 @@ from geraft.core.entries import EntryKind
 from geraft.core.log_time import CLOCK_BEHIND_US
 
 if TYPE_CHECKING:
-    from geraft.core.events import DeadlineUpdated
+    from geraft.core.events import DeadlineUpdated, StepBackAllowed
     from geraft.core.leadership import Leadership
     from geraft.core.state import RaftState
 
@@ -23,6 +23,11 @@ def update_deadline(raft: RaftState, updated: DeadlineUpdated) -> None:
     """Store the log time of the app's next deadline. Every server stores it, as any server may be the next leader."""
     raft.clock.advance_to(updated.time)
     raft.clock.due_us = updated.due_us
+
+
+def allow_step_back(raft: RaftState, event: StepBackAllowed) -> None:
+    """Store whether a leader may set the log's date and time back."""
+    raft.clock.may_step_back = event.is_allowed
 
 
 def tick(raft: RaftState, leader: Leadership) -> None:

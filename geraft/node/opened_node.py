@@ -18,6 +18,7 @@ from geraft.client.client import Client
 from geraft.client.cluster_methods import Session
 from geraft.client.route import RouteSlot
 from geraft.common.logs import Logger
+from geraft.core.events import ProcessStopping
 from geraft.errors import (
     AddressInUse,
     ConfigError,
@@ -536,10 +537,9 @@ class _NodeAccess(RouteSlot):
         client = self.client or self._opened.make_client()
         self.attach(client, self.threads)
         sleep(GRACE_SECONDS)
-        raft = node._runtime.parts.raft
-        if not raft.peer_ids:  # with other members, the transfer of leadership lets the writes in the log end
-            with suppress(NodeStopped):
-                node._runtime.life.post(setattr, raft, "is_leaving", True)
+        parts = node._runtime.parts
+        if not parts.raft.peer_ids:  # with other members, the transfer of leadership lets the writes in the log end
+            parts.events.put(ProcessStopping())
             sleep(GRACE_SECONDS)
         self.candidacy.update(is_running=False)  # first, as the next process to get the lock ignores running ones
         node._before_stop = None  # the next process continues the backup

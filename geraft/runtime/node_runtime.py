@@ -228,10 +228,13 @@ class NodeRuntime:
         spec, parts, life, report, shared = self.spec, self.parts, self.life, self.report, self._shared
         config = self.tuner.config
         # Random numbers of the system: names of sessions must not be predictable, or a client could write in others'.
-        raft = parts.begin(state, snapshot, self.hub.inbox(), random.SystemRandom())
+        rng = random.SystemRandom()
+        tick_seconds = shared.ticker.interval_seconds if shared is not None else 0.0
+        raft = parts.begin(
+            state, snapshot, self.hub.inbox(), rng, is_newcomer=self._is_newcomer, tick_seconds=tick_seconds
+        )
         for message in explain_lost(raft):
             log.error("%s: %s", spec.label, message)
-        raft.standing.is_newcomer = self._is_newcomer
         member = raft.configuration.members.get(spec.id) if raft.was_member else None
         own_address = member.address if member is not None else (spec.bootstrap or {}).get(spec.id, "")
         listen = spec.listen or spec.advertise or own_address
@@ -280,7 +283,6 @@ class NodeRuntime:
             parts.ticks.restart_notice_timer, life.stop_ticks = notices.restart, notices.stop
         else:
             life.stop_ticks = partial(shared.ticker.discard, ticker)
-            parts.raft.clock.tick_seconds = shared.ticker.interval_seconds
             parts.enable_quiescence(
                 transport,
                 idle_seconds=shared.quiesce_after_seconds,

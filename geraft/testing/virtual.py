@@ -13,7 +13,7 @@ from geraft.core.membership import Configuration, Member
 from geraft.core.raft import Raft
 from geraft.core.settings import Settings
 from geraft.core.snapshots import Snapshot
-from geraft.runtime.loop.raft_driver import raft_from, time_of_last_entry
+from geraft.runtime.loop.raft_driver import log_from, time_of_last_entry
 from geraft.storage.base import Identity
 from geraft.storage.memory import Image, MemoryStorage
 
@@ -69,11 +69,18 @@ class VirtualServer:
         state = self.storage.open()
         self.catalogue = {snapshot.last_entry: snapshot for snapshot in state.snapshots}
         self.starts += 1
-        log_time = time_of_last_entry(self.storage, state)
-        self.raft = raft_from(
-            self.id, self.store_id, state, state.snapshots, settings, rng, self.clock_seconds, Raft, log_time
+        self.raft = Raft(
+            id=self.id,
+            store_id=self.store_id,
+            ballot=state.ballot,
+            log=log_from(state),
+            settings=settings,
+            rng=rng,
+            now_seconds=self.clock_seconds,
+            snapshots=state.snapshots,
+            log_time=time_of_last_entry(self.storage, state),
+            is_newcomer=self.is_newcomer,
         )
-        self.raft.standing.is_newcomer = self.is_newcomer
         return self.raft
 
     def put_back(self, image: Image) -> None:

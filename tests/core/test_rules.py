@@ -86,6 +86,7 @@ from geraft.core.entries import (
     StateHash,
 )
 from geraft.core.events import (
+    AppCodeEdited,
     Applied,
     AppStateDiverged,
     Born,
@@ -94,12 +95,15 @@ from geraft.core.events import (
     CommitReported,
     DeadlineUpdated,
     Event,
+    HeartbeatRequested,
     LogCompacted,
     LogRetentionChanged,
+    NewcomerMarkChanged,
     PeerConnected,
     PeerExited,
     Persisted,
     ProcessHealth,
+    ProcessStopping,
     Propose,
     ReadRequested,
     ReplaceDivergedState,
@@ -110,6 +114,7 @@ from geraft.core.events import (
     SnapshotFetched,
     SnapshotRecorded,
     StateHashed,
+    StepBackAllowed,
     Tick,
     TransferRequested,
 )
@@ -216,7 +221,7 @@ def replies_at_once_or_later(effects: list[object]) -> tuple[list[object], list[
 
 def test_rule_01_every_event_has_one_place_in_every_role() -> None:
     kinds = [*PeerMessage.__args__, *(kind for kind in Event.__args__ if kind not in PeerMessage.__args__)]
-    assert len(kinds) == 37
+    assert len(kinds) == 43
     for role in Role:
         for kind in kinds:
             assert ((role, kind) in HANDLERS) != ((role, kind) in IGNORED), (role, kind)
@@ -2074,7 +2079,7 @@ def test_rule_15_calendar_stands_still_until_all_members_allow_a_step_back() -> 
 
 def test_rule_15_calendar_steps_back_to_the_clocks_of_a_majority() -> None:
     raft = make_leader()
-    raft.clock.may_step_back = True
+    step(raft, StepBackAllowed(is_allowed=True))
     year_us = 365 * 86400 * 1_000_000
     assert calendar_us(raft, 3 * year_us, 3 * year_us) == 3 * year_us
     elapsed_us = raft.clock.latest.elapsed_us
@@ -2097,7 +2102,7 @@ def test_rule_15_calendar_steps_back_to_the_clocks_of_a_majority() -> None:
 def test_rule_15_new_leader_continues_with_the_calendar_of_the_last_entry() -> None:
     """Not with the latest calendar that it has ever seen, which would put the others ahead again."""
     raft = make_raft()
-    raft.clock.may_step_back = True
+    step(raft, StepBackAllowed(is_allowed=True))
     for index, time in enumerate((EntryTime(5, 90), EntryTime(6, 40)), raft.log.last_entry.index + 1):
         raft.append(EntryBatch(term=raft.term, first_index=index, kind=EntryKind.NOOP, commands=(b"",), time=time))
         raft.clock.advance_to(EntryTime(5, 90))  # the app is there by now
@@ -2360,7 +2365,7 @@ def test_rule_20_follower_gets_a_snapshot_instead_of_entries_that_earlier_code_a
         raft = cut_leader(matched="2")
         assert raft.snapshot is not None
         base = raft.log.base
-        raft.app.edited_index = raft.snapshot.index if is_edited else 0
+        step(raft, AppCodeEdited(index=raft.snapshot.index if is_edited else 0))
         assert base.index < raft.snapshot.index
         effects = reject(raft, EntryId(2, 8), base, "3") + pass_time(raft, 0.5)
         entries = [message for message in sent(effects, AppendEntries, "3") if message.prev == base]
@@ -2412,7 +2417,8 @@ def test_rule_20_advisory_difference_is_reported_once_and_quarantines_no_server(
 def test_rule_20_leaving_follower_stores_no_command_and_learns_which_are_committed() -> None:
     raft = following(2, 2, 2)
     step(raft, from_peer(AppendEntries, term=3, prev=EntryId(2, 4), batches=(batch(3, 5, b"x"),), commit_index=4))
-    raft.process.is_leaving, raft.peers.connected = True, {raft.leader_id}
+    step(raft, ProcessStopping())
+    raft.peers.connected = {raft.leader_id}
     assert not leaving.is_settled(raft)
     step(raft, from_peer(AppendEntries, term=3, prev=EntryId(3, 5), batches=(batch(3, 6, b"y"),), commit_index=6))
     assert (raft.log.last_entry.index, raft.commit_index, leaving.is_settled(raft)) == (5, 5, True)
@@ -2420,7 +2426,8 @@ def test_rule_20_leaving_follower_stores_no_command_and_learns_which_are_committ
 
 def test_rule_20_leaving_follower_commits_no_entry_of_an_earlier_leader() -> None:
     raft = following(2, 2, 2)
-    raft.process.is_leaving, committed = True, raft.commit_index
+    step(raft, ProcessStopping())
+    committed = raft.commit_index
     step(raft, from_peer(AppendEntries, term=3, prev=EntryId(2, 3), batches=(batch(3, 4, b"x"),), commit_index=4))
     assert raft.commit_index == committed < 4
 
@@ -2428,15 +2435,24 @@ def test_rule_20_leaving_follower_commits_no_entry_of_an_earlier_leader() -> Non
 def test_leaving_leader_takes_commands_while_its_transfer_waits_for_a_lease() -> None:
     raft = make_leader(matched="23")
     assert raft.leadership is not None
-    raft.process.is_leaving, raft.peers.connected = True, {"2", "3"}
+    step(raft, ProcessStopping())
+    raft.peers.connected = {"2", "3"}
     raft.leadership.guaranteed_until_seconds = raft.now + 0.8
     step(raft, TransferRequested(token=1, target="2"))
     assert not only(step(raft, Propose(token=2, commands=(b"x",))), ProposalRefused)
 
 
+def test_requested_heartbeats_are_sent_at_the_next_tick() -> None:
+    raft = make_leader(matched="23")
+    assert sent(step(raft, Tick(now_seconds=raft.now + 0.001)), Heartbeat) == []
+    assert step(raft, HeartbeatRequested()) == []
+    assert len(sent(step(raft, Tick(now_seconds=raft.now + 0.001)), Heartbeat)) == 2
+
+
 def test_rule_20_leaving_leader_takes_no_command_and_waits_for_its_followers() -> None:
     raft = make_leader(matched="23")
-    raft.process.is_leaving, raft.peers.connected = True, {"2", "3"}
+    step(raft, ProcessStopping())
+    raft.peers.connected = {"2", "3"}
     assert only(step(raft, Propose(token=1, commands=(b"x",))), ProposalRefused)
     answer_round(raft, "2", last_applied=raft.commit_index)
     assert not leaving.is_settled(raft)
@@ -2549,7 +2565,7 @@ def newcomer(*voters: Member) -> Raft:
         log = log_of(first=configuration("23", learners="1"))
         log.append(configuration_batch(1, 2, Configuration(voters=voters)))
     raft = make_raft(ballot=Ballot(1), log=log)
-    raft.standing.is_newcomer = True
+    step(raft, NewcomerMarkChanged(is_set=True))
     return raft
 
 
@@ -2572,13 +2588,13 @@ def test_rule_21_newcomer_does_not_take_a_learner_without_a_store_id_for_itself(
     members = Configuration(voters=configuration("23").voters, learners=(Member("1", "1.test:1"),))
     raft = make_raft(ballot=Ballot(1), log=log_of(first=members))
     assert raft.was_member
-    raft.standing.is_newcomer = True
+    step(raft, NewcomerMarkChanged(is_set=True))
     assert not raft.was_member
 
 
 def test_rule_21_founder_that_is_admitted_again_does_not_take_the_first_entry_for_its_admission() -> None:
     raft = make_raft(ballot=Ballot(1))
-    raft.standing.is_newcomer = True
+    step(raft, NewcomerMarkChanged(is_set=True))
     assert not raft.was_member
     for index, members, is_member, is_promoted in (
         (2, configuration("23"), False, False),

@@ -51,7 +51,7 @@ MUTATIONS = (
     Mutation(
         "a quiescent leader keeps its exclusive lease",
         QUIESCENCE,
-        "        drop_exclusive_lease(self._raft)\n",
+        "        self._step(Quiesced())\n",
         "",
         ("test_leader_without_heartbeats_has_no_lease",),
     ),

@@ -6,15 +6,14 @@ import random
 import time
 from collections.abc import Callable, Iterator
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
-from runtime_parts import applier_events, wait_until
+from runtime_parts import Journal, applier_events, wait_until
 
 import geraft
 from geraft import LogTime, SimpleRaftApp
-from geraft.core.entries import NO_TIME, Ballot, EntryBatch, EntryId, EntryKind, EntryTime
-from geraft.core.membership import Configuration, Member
-from geraft.core.raft import Raft
+from geraft.core.entries import NO_TIME, EntryBatch, EntryId, EntryKind, EntryTime
 from geraft.core.settings import Settings
 from geraft.core.snapshots import Snapshot
 from geraft.errors import Refused
@@ -23,11 +22,13 @@ from geraft.replicated import cluster_state, sessions
 from geraft.replicated.applied_time import AppliedTime, due_in_us
 from geraft.replicated.encoding import encode_level
 from geraft.runtime.applying.applier import Applier, ApplyWork, InstallWork, SnapshotMaker
-from geraft.runtime.loop.raft_driver import RaftDriver, raft_from
+from geraft.runtime.startup.node_components import NodeComponents
+from geraft.runtime.startup.settings import ComponentSettings
 from geraft.simple import MemoryRepository, to_raft_app
 from geraft.storage import MemoryStorage
-from geraft.storage.base import StoredState
+from geraft.storage.base import Identity
 from geraft.testing.cluster import free_addresses
+from geraft.testing.virtual import bootstrap_batch, configuration_of
 
 SECOND = 1_000_000
 
@@ -236,18 +237,19 @@ def test_recovered_cluster_has_another_generation() -> None:
 
 def test_node_sends_the_time_of_day_from_its_first_reply_on() -> None:
     """Otherwise the leader would take its own clock for right: once two of three used a clock an hour ahead."""
-    configuration = Configuration(voters=(Member("n1", "a:1"),))
-    state = StoredState(
-        identity=None,
-        ballot=Ballot(0),
-        first_index=1,
-        last_entry=EntryId(0, 0),
-        terms=(),
-        configurations=((0, configuration),),
+    storage = MemoryStorage()
+    storage.open()
+    storage.initialise(Identity("cluster", "n1", "s1"), [bootstrap_batch(configuration_of({"n1": "s1"}))])
+    storage.close()
+    settings = ComponentSettings(
+        core=Settings(), sessions=sessions.SessionLimits(), compaction_log_bytes=0, compaction_interval_seconds=0.0
     )
-    raft = raft_from("n1", "s1", state, (), Settings(), random.Random(1), 5.0, Raft)
-    driver = RaftDriver(raft, clock=lambda: 5.0, wall_clock=lambda: 1.8e9)
-    assert driver.raft.clock.wall_now_us(5.0) == 1.8e15
+    unused: Any = None
+    parts = NodeComponents(
+        Journal(), storage, settings, dispatcher=Mock(), on_crash=unused, clock=lambda: 5.0, wall_clock=lambda: 1.8e9
+    )
+    raft = parts.begin(parts.open_store(), None, unused, random.Random(1))
+    assert raft.clock.wall_now_us(5.0) == 1.8e15
 
 
 def test_deadline_in_microseconds_is_not_before_the_one_in_seconds() -> None:

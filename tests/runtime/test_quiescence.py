@@ -145,7 +145,7 @@ UNDER_WAY: dict[str, Callable[[Node], Any]] = {
 def test_leader_does_not_quiesce_while_anything_is_in_progress(what: str) -> None:
     world = World()
     UNDER_WAY[what](world.leader)
-    for _ in range(20):  # only drop_exclusive_lease and the rest of this module: the core would detect the manipulation
+    for _ in range(20):  # ticks of the quiescence only, as the core would detect the manipulation
         world.now += STEP_SECONDS
         for keepalive in world.leader.keepalives.values():
             keepalive.seen()

@@ -121,7 +121,7 @@ class Node:
         self.storage = directory.storage
         self.applier = SimpleNamespace(cluster_state=ClusterState(), done_index=0, snapshots_directory="")
         self.app = self.applier
-        self.events = SimpleNamespace(put=self.step)
+        self.events = SimpleNamespace(put=self.step, put_and_wait=self.step)
         self.log_writer = SimpleNamespace(
             run=lambda write, *_: write(), queue=SimpleNamespace(put=lambda write: write())
         )

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from random import Random
 
 from geraft.calls.requests import (
     LOCAL_CONSISTENCIES,
@@ -78,6 +79,7 @@ class CallHandler:
     """Handles the calls that the node loop takes from its inbox. For the node loop only.
 
     session_limits: the limits of sessions that are opened while this node leads.
+    rng: the source of the names of sessions.
     key_authorizer: the component that enforces the clients' access rules.
     why_no_leader: a function that returns the explanation for NoLeader errors.
     cluster_level: a function that returns the cluster's feature level after the last applied entry.
@@ -101,6 +103,7 @@ class CallHandler:
         *,
         append_bytes_max: int,
         session_limits: sessions.SessionLimits,
+        rng: Random,
         why_no_leader: Callable[[], str],
         key_authorizer: KeyAuthorizer,
         disk: DiskReserve,
@@ -121,6 +124,7 @@ class CallHandler:
         self._trace = b""  # of the batch that is being proposed
         self.append_bytes_max = append_bytes_max
         self.session_limits = session_limits
+        self._rng = rng
         self._why_no_leader = why_no_leader
         self._key_authorizer = key_authorizer
         self._disk = disk
@@ -290,7 +294,7 @@ class CallHandler:
 
     def _session_command(self, call: Call) -> bytes:
         if call.kind is CallKind.OPEN_SESSION:
-            name = self._raft.rng.randrange(1, 2**64) if self.levels.can_name_sessions else 0
+            name = self._rng.randrange(1, 2**64) if self.levels.can_name_sessions else 0
             return sessions.open_session_command(self.session_limits, name)
         if call.kind is CallKind.MARK_FEED:
             return cluster_state.feed_mark_command(call.message)

@@ -14,7 +14,7 @@ from types import MappingProxyType
 from geraft.common.logs import Logger
 from geraft.common.versions import BIRTH_LEVEL, FEATURE_LEVELS
 from geraft.core.effects import Role
-from geraft.core.events import Born
+from geraft.core.events import Born, StepBackAllowed
 from geraft.core.membership import Birth
 from geraft.core.messages import AppendEntries, OfferSnapshot, PeerMessage
 from geraft.core.raft import Raft
@@ -162,7 +162,9 @@ class FeatureLevels:
     def tick(self) -> None:
         """Request the level of each member whose level is unknown, raise the cluster's level once all members allow it,
         and record the cluster's birth."""
-        self._raft.clock.may_step_back = self._cluster_level() > 1
+        may_step_back = self._cluster_level() > 1
+        if may_step_back != self._raft.clock.may_step_back:
+            self._driver.step(StepBackAllowed(is_allowed=may_step_back))
         if self._raft.role is not Role.LEADER:
             return
         if any(not support.reports_level for support in self._members.values()):

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+from functools import partial
+
+from gevent.event import Event as GeventEvent
+
 from geraft.core.effects import Role
-from geraft.core.events import Applied, Persisted
+from geraft.core.events import Applied, Event, Persisted
 from geraft.core.messages import AppendEntriesReply, PeerMessage
 from geraft.core.progress import ReplicationState
 from geraft.core.raft import Raft
@@ -29,7 +33,7 @@ WAKE_UP = WakeUp()
 
 
 class LoopEvents:
-    """Puts events into the node loop's inbox. Any thread; never blocks.
+    """Puts events into the node loop's inbox. Any thread; never blocks, except for put_and_wait.
 
     The threads of a node start before its core and its inbox exist, and end after the loop. So is_open is true only
     while the node runs, and events at other times are dropped.
@@ -50,6 +54,16 @@ class LoopEvents:
     def put(self, event: object) -> None:
         if self.is_open:
             self.inbox.put(event)
+
+    def put_and_wait(self, event: Event, timeout_seconds: float | None = None) -> None:
+        """Add an event, and block until the core has processed it. For a greenlet on the hub, other than the loop.
+
+        If the node ends meanwhile, only the time limit or the end of the calling greenlet ends the wait.
+        """
+        processed = GeventEvent()
+        self.put(event)
+        self.put(partial(processed.set))
+        processed.wait(timeout_seconds)
 
     def put_without_waking(self, event: object) -> None:
         """Add an event without waking the loop. It is handled with the next event that wakes the loop, or at the next

@@ -26,10 +26,9 @@ from typing import Any, Protocol
 
 from geraft.core.effects import Role
 from geraft.core.entries import EntryId
-from geraft.core.events import Tick
+from geraft.core.events import Quiesced, Tick
 from geraft.core.messages import HeartbeatReply
 from geraft.core.quiescence import (
-    drop_exclusive_lease,
     implied_heartbeat,
     implied_heartbeat_reply,
     is_idle,
@@ -229,7 +228,7 @@ class Quiescence:
             return False
         self.state = QuiescenceState.QUIESCENT
         self._offer_pause_seconds = OFFER_PAUSE_SECONDS
-        drop_exclusive_lease(self._raft)
+        self._step(Quiesced())
         self._pause()
         due_in_seconds = self._raft.clock.due_in_seconds(self._clock())
         if due_in_seconds is not None:  # the app's next deadline, which needs a log entry

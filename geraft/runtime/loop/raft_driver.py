@@ -1,13 +1,12 @@
-"""RaftDriver: passes events to the Raft core and its effects to their handlers. Also creates the core from a store."""
+"""RaftDriver: passes events to the Raft core and its effects to their handlers. Also reads a store for the core."""
 
 from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from itertools import count
-from random import Random
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 from geraft.calls.requests import AdminRequest, Call
 from geraft.core.entries import NO_TIME, EntryTime, to_microseconds
@@ -15,8 +14,6 @@ from geraft.core.events import Event, Tick
 from geraft.core.log import Log
 from geraft.core.messages import PeerMessage
 from geraft.core.raft import Raft
-from geraft.core.settings import Settings
-from geraft.core.snapshots import Snapshot
 from geraft.runtime.reports.measurements import Timings
 from geraft.storage.base import RaftStorage, StoredState
 from geraft.transport.members.read_questions import OnReadIndex
@@ -32,9 +29,6 @@ class LeaseView(NamedTuple):
 
     sole_until_seconds: float
     commit_index: int
-
-
-AnyRaft = TypeVar("AnyRaft", bound=Raft)
 
 
 class RaftDriver:
@@ -56,9 +50,6 @@ class RaftDriver:
         """Time measurements of the driver; None until measurements are requested."""
         self.lease_view = LeaseView(-math.inf, raft.commit_index)
         """The LeaseView after the last step. It is replaced as a whole, so any thread may read it."""
-        # Replies before the first tick carry the time of day, too: without it a leader would take its own clock for
-        # right, which may be the wrong one.
-        raft.clock.read_clocks(raft.now, to_microseconds(wall_clock()))
 
     def add_handlers(self, handlers: dict[type[Any], Callable[[Any], None]]) -> None:
         """Register handlers; each kind of effect has exactly one."""
@@ -81,36 +72,9 @@ class RaftDriver:
             handlers[type(effect)](effect)
 
 
-def raft_from(
-    id: str,
-    store_id: str,
-    state: StoredState,
-    snapshots: Sequence[Snapshot],
-    settings: Settings,
-    rng: Random,
-    now_seconds: float,
-    kind: type[AnyRaft],
-    log_time: EntryTime = NO_TIME,
-    applied_index: int = 0,
-) -> AnyRaft:
-    """Create a Raft core that resumes from the state of a store.
-
-    snapshots: the snapshots from which the app can resume.
-    log_time: the log time of the last entry or of the last snapshot, whichever is later.
-    applied_index: the last entry that the app's state includes, if that state is newer than the snapshots.
-    """
-    return kind(
-        id=id,
-        store_id=store_id,
-        ballot=state.ballot,
-        log=Log(base=state.base, last_entry=state.last_entry, terms=state.terms, configurations=state.configurations),
-        settings=settings,
-        rng=rng,
-        now_seconds=now_seconds,
-        snapshots=list(snapshots),
-        log_time=log_time,
-        applied_index=applied_index,
-    )
+def log_from(state: StoredState) -> Log:
+    """Return the core's record of the log that a store holds."""
+    return Log(base=state.base, last_entry=state.last_entry, terms=state.terms, configurations=state.configurations)
 
 
 def time_of_last_entry(storage: RaftStorage, state: StoredState) -> EntryTime:

@@ -32,6 +32,7 @@ from geraft.calls.requests import TransferRequest
 from geraft.common.logs import Logger
 from geraft.core import leaving
 from geraft.core.effects import Role
+from geraft.core.events import HeartbeatRequested, ProcessStopping
 from geraft.errors import GeraftError, NodeForked, NodeStopped, OutcomeUnknown, StorageFailed
 from geraft.names import join_address, split_address
 from geraft.runtime.snapshots.last_snapshot import make_last_snapshot
@@ -388,14 +389,16 @@ class Lifecycle:
 
         See core/leaving.py.
         """
-        raft, hub = self.parts.raft, self.hub
+        raft = self.parts.raft
+        events = self.parts.events
+        hub = self.hub
         until = monotonic() + min(timeout_seconds, raft.settings.election_timeout_seconds / 2)
 
         def settle() -> None:
-            raft.process.is_leaving = True
+            events.put_and_wait(ProcessStopping(), max(until - monotonic(), 0.0))
             while not leaving.is_settled(raft) and monotonic() < until:
                 if raft.leadership is not None:
-                    raft.leadership.heartbeat_at_seconds = raft.now
+                    events.put(HeartbeatRequested())
                     self.parts.ticks.tick_now()
                 gevent.sleep(SETTLE_POLL_SECONDS)
 

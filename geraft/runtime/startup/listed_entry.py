@@ -13,7 +13,7 @@ import gevent
 from geraft.calls.requests import MembershipRequest
 from geraft.common.logs import Logger
 from geraft.core.entries import Ballot
-from geraft.core.events import Found
+from geraft.core.events import Found, NewcomerMarkChanged
 from geraft.core.founding import Applicant, Enter, Request, Wait, next_move
 from geraft.core.membership import RemoveServer
 from geraft.core.standing import Standing
@@ -132,8 +132,7 @@ class ListedEntry:
             )
             return Wait(reason, request.via)
         if not self._parts.raft.standing.is_newcomer:
-            self._store(self._mark.set)
-            self._parts.raft.standing.is_newcomer = True
+            self._mark_as_newcomer(True)
         admin_request = MembershipRequest(request.change, monotonic() + REQUEST_SECONDS)
         try:
             self._seeds.fulfil(self._own.listed[request.via], admin_request, request.cluster_id, REQUEST_SECONDS)
@@ -156,8 +155,7 @@ class ListedEntry:
         parts = self._parts
         if parts.is_undecided:
             if parts.raft.standing.is_newcomer and self._own.id in enter.configuration.voter_ids:
-                self._store(self._mark.clear)  # of an earlier request, which had no effect
-                parts.raft.standing.is_newcomer = False
+                self._mark_as_newcomer(False)  # the mark is from an earlier request, which had no effect
             identity = parts.identity._replace(cluster_id=enter.cluster_id)
             if identity != parts.identity:
                 self._store(lambda: parts.storage.recover(identity, Ballot(0), []))
@@ -169,6 +167,15 @@ class ListedEntry:
         if not enter.is_first:
             members = enter.configuration.members
             self._set_addresses({id: member.address for id, member in members.items() if id != self._own.id})
+
+    def _mark_as_newcomer(self, is_set: bool) -> None:
+        """Set or clear the mark, first in the store and then in the core.
+
+        This waits for the core, because the next action lets members send messages, and the mark decides which of them
+        are accepted.
+        """
+        self._store(self._mark.set if is_set else self._mark.clear)
+        self._parts.events.put_and_wait(NewcomerMarkChanged(is_set=is_set))
 
     def _store(self, write: Callable[[], None]) -> None:
         self._parts.log_writer.run(write, STORE_SECONDS, lambda: StorageFailed("a write to the log store hangs"))

@@ -16,9 +16,8 @@ from functools import partial
 
 from geraft import signals
 from geraft.app import RaftApp, overrides_state_hash
-from geraft.core import compaction
 from geraft.core.effects import CompactLog, LoadEntries, Persist, RecordSnapshot
-from geraft.core.entries import NO_TIME
+from geraft.core.entries import NO_TIME, to_microseconds
 from geraft.core.founding import Wait
 from geraft.core.parts.app import StateCheckMode
 from geraft.core.raft import Raft
@@ -37,7 +36,7 @@ from geraft.runtime.loop.effect_handlers import CommitHandler, PeerHandler
 from geraft.runtime.loop.loop_events import LoopEvents
 from geraft.runtime.loop.node_loop import NodeLoop
 from geraft.runtime.loop.quiescence import Quiescence, QuiescenceTransport
-from geraft.runtime.loop.raft_driver import PeerTransport, RaftDriver, raft_from, time_of_last_entry
+from geraft.runtime.loop.raft_driver import PeerTransport, RaftDriver, log_from, time_of_last_entry
 from geraft.runtime.loop.snapshot_handler import SnapshotHandler
 from geraft.runtime.loop.tick_schedule import TickSchedule
 from geraft.runtime.reads.feed_retention import FeedLogRetention
@@ -196,42 +195,58 @@ class NodeComponents:
 
     # The core and the node loop
 
-    def begin(self, state: StoredState, snapshot: Snapshot | None, inbox: Inbox, rng: random.Random) -> Raft:
-        """Create the core from the state of the store. snapshot: the result of recover_app."""
+    def begin(
+        self,
+        state: StoredState,
+        snapshot: Snapshot | None,
+        inbox: Inbox,
+        rng: random.Random,
+        *,
+        is_newcomer: bool = False,
+        tick_seconds: float = 0.0,
+    ) -> Raft:
+        """Create the core from the state of the store.
+
+        snapshot: the result of recover_app.
+        is_newcomer, tick_seconds: as for Raft.
+        """
         assert state.identity is not None
         self.identity = identity = state.identity
         self.inbox = inbox
+        applier = self.applier
+        checker = applier.hash_checker
         usable = [each for each in state.snapshots if snapshot is not None and each.index <= snapshot.index]
-        core, now = self._settings.core, self.clock()
-        log_time = max(self._log_time, self.applier.time)
-        self.raft = raft_from(
-            identity.node_id,
-            identity.store_id,
-            state,
-            usable,
-            core,
-            rng,
-            now,
-            self.raft_kind,
-            log_time,
-            self.applier.done_index,
-        )
-        self.events.connect(inbox, self.raft)
-        checker = self.applier.hash_checker
-        checker.is_newest_check = lambda index: index == self.raft.checks.last_index
-        if checker.is_advisory:
-            self.raft.checks.mode = StateCheckMode.ADVISORY
-        elif overrides_state_hash(self.app):
-            self.raft.checks.mode = StateCheckMode.BINDING
+        applied_index = max(applier.done_index, usable[-1].index if usable else 0)
+        edited_index = 0
         if self.has_user_code:  # a feed must not lose entries at each restart, but a new member has no feed yet
-            self.raft.app.edited_index = min(
-                [self.raft.last_applied, *(max(at, 1) for at in self.applier.feed_indexes)]
-            )
-        self.began_at = self.raft.commit_index
-        needed = self.feed_retention.begin(identity.store_id, state.last_entry.index)
-        if needed is not None:
-            compaction.note_retention(self.raft, needed)
-        return self.raft
+            edited_index = min([applied_index, *(max(at, 1) for at in applier.feed_indexes)])
+        check_mode = StateCheckMode.NONE
+        if checker.is_advisory:
+            check_mode = StateCheckMode.ADVISORY
+        elif overrides_state_hash(self.app):
+            check_mode = StateCheckMode.BINDING
+        self.raft = raft = self.raft_kind(
+            id=identity.node_id,
+            store_id=identity.store_id,
+            ballot=state.ballot,
+            log=log_from(state),
+            settings=self._settings.core,
+            rng=rng,
+            now_seconds=self.clock(),
+            wall_us=to_microseconds(self._wall_clock()),
+            tick_seconds=tick_seconds,
+            snapshots=usable,
+            log_time=max(self._log_time, applier.time),
+            applied_index=applied_index,
+            edited_index=edited_index,
+            check_mode=check_mode,
+            retention=self.feed_retention.begin(identity.store_id, state.last_entry.index),
+            is_newcomer=is_newcomer,
+        )
+        self.events.connect(inbox, raft)
+        checker.is_newest_check = lambda index: index == raft.checks.last_index
+        self.began_at = raft.commit_index
+        return raft
 
     def connect(
         self,
@@ -288,6 +303,7 @@ class NodeComponents:
             committing,
             append_bytes_max=int(settings.core.append_bytes_max),
             session_limits=settings.sessions,
+            rng=self.raft.rng,
             why_no_leader=why_no_leader,
             key_authorizer=self.key_authorizer,
             disk=self.disk,

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from geraft.core.events import CommitReported
+from geraft.core.events import AppCodeEdited, CommitReported
 from geraft.runtime.snapshots.idle_snapshots import IdleSnapshots
 from geraft.runtime.startup.lifecycle import Lifecycle, Phase, StartDeadline
 from geraft.runtime.startup.node_components import NodeComponents
@@ -51,12 +51,9 @@ def replay_recorded_entries(life: Lifecycle, start: StartDeadline) -> list[Calla
 
     def end() -> None:
         if user_class.end_replay(parts.snapshot_manager.catalogue.newest_index, applier.feed_indexes):
-            hub.post(withhold_entries)
+            parts.events.put(AppCodeEdited(index=last_index))  # first, so the core has it before the snapshot
             parts.snapshot_manager.make()
         finish([replayed], [None])
-
-    def withhold_entries() -> None:
-        raft.app.edited_index = last_index
 
     idle = hub.call(begin, timeout_seconds=start.left())
     deadline = monotonic() + min(WAIT_SECONDS_MAX, start.left() / 2)

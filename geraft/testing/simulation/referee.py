@@ -5,6 +5,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping
+from copy import copy
 from typing import Any
 
 from geraft.app import MakeSnapshot
@@ -508,9 +509,9 @@ class Referee:
                 continue
             if server.paused_until > server.world.now:
                 continue
-            now, other.now = other.now, server.clock()
-            leased = holds_lease(other)
-            other.now = now
+            at_present = copy(other)  # the server's own time is that of its last tick
+            at_present.now = server.clock()
+            leased = holds_lease(at_present)
             require(not leased, f"{raft.id} leads term {raft.term}, but {id} still holds a lease of term {other.term}")
 
     def _check_earlier_leaders_notified(self, raft: Watched) -> None:
