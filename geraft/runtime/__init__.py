@@ -7,6 +7,7 @@ node_runtime    starts a node: store, app, transport, threads
 services        the interface through which the transport reaches a node
 log_io          writes and syncs the log; reads it for slow peers
 disk_reserve    measures free disk space; refuses writes that would use the reserve
+space_reclaimer replaces the snapshots on a low disk, so that deleted data frees its space
 key_authorizer  enforces the access rules for keys on writes, reads and feeds
 startup/        start, stop and settings; founding and joining a cluster
 loop/           the node loop: calls, effects, ticks, feature levels

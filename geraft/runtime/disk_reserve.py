@@ -24,7 +24,6 @@ log = Logger(__name__)
 MEASURE_SECONDS = 1.0
 MEASURE_BYTES = 128 * 1024
 """The free space is measured once in MEASURE_SECONDS, and whenever the log has grown by this size."""
-FREE_SECONDS = 10.0
 COPIES = 2
 """How often a node stores the bytes of a command: in the log, and in its state."""
 SLACK_SHARE = 1 / 16
@@ -54,18 +53,12 @@ class DiskReserve:
         self.has_refused = False
         """Whether this leader has refused a write, although the disks had room for an entry of its own."""
         self._written_bytes = 0
-        self._measure_at = self._freed_at = 0.0
+        self._measure_at = 0.0
 
     def is_due(self, now_seconds: float) -> bool:
         """Return True once in each interval, after which the node loop lets the log writer call `measure`."""
         if is_due := bool(self._directory) and now_seconds >= self._measure_at:
             self._measure_at = now_seconds + MEASURE_SECONDS
-        return is_due
-
-    def should_free_space(self, now_seconds: float) -> bool:
-        """Return True at intervals while space is short."""
-        if is_due := (self.is_low or self.has_refused) and now_seconds >= self._freed_at + FREE_SECONDS:
-            self._freed_at = now_seconds
         return is_due
 
     def note_command(self, command: bytes) -> None:

@@ -142,7 +142,7 @@ class NodeRuntime:
         writer = parts.log_writer
         writer.start(store_threads)
         parts.log_reader.start(store_threads)
-        state: StoredState = writer.run(parts.open_store, start.left(), start.too_long("opening the log store"))
+        state: StoredState = writer.run(parts.store_opener.open, start.left(), start.too_long("opening the log store"))
         state = self._prepare_store(state, start)
         self._look_for_moved(state)
         parts.dispatcher.start(self._threads)  # before the applier, which may report damaged snapshots
@@ -187,7 +187,7 @@ class NodeRuntime:
             partial(prepare_store, spec, parts.storage, found, joined_id), start.left(), too_long
         )
         assert state.identity is not None
-        parts.is_undecided = is_undecided(spec, state)
+        parts.entry.is_undecided = is_undecided(spec, state)
         self._mark = NewcomerMark(parts.storage, state.identity.store_id)
         if admission.must_request_admission:
             writer.run(self._mark.set, start.left(), too_long)
@@ -267,7 +267,7 @@ class NodeRuntime:
         parts.readiness.is_meant_to_vote = not spec.learner
         transport.health.probe = lambda: parts.readiness.not_ready_reason
         transport.health.is_removed = lambda: parts.raft.is_removed
-        pulse = WatchedHub(native_ident(), parts.stalled, self._threads, config.acceptable_pause_seconds)
+        pulse = WatchedHub(native_ident(), parts.stall_reporter.stalled, self._threads, config.acceptable_pause_seconds)
         ticker = self.ticker = Ticker(
             parts.inbox,
             parts.log_writer,
@@ -350,6 +350,6 @@ class NodeRuntime:
             self.ticker.pulse.beat(0.0)
             stall_detector.add(self.ticker.pulse)
         else:
-            life.stop_watch = partial(shared.stall_listeners.discard, parts.stalled)
-            shared.stall_listeners.add(parts.stalled)
+            life.stop_watch = partial(shared.stall_listeners.discard, parts.stall_reporter.stalled)
+            shared.stall_listeners.add(parts.stall_reporter.stalled)
             shared.ticker.add(self.ticker)

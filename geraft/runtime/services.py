@@ -99,7 +99,7 @@ class NodeServices(Services):
 
     @property
     def is_undecided(self) -> bool:
-        return self._parts.is_undecided
+        return self._parts.entry.is_undecided
 
     @property
     def node_id(self) -> str:

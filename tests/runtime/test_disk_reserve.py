@@ -22,7 +22,7 @@ from geraft.doctor.faults import faults_in
 from geraft.errors import DiskFull, OutcomeUnknown, StorageFailed
 from geraft.files import DiskSpace
 from geraft.kv import KeyValueApp
-from geraft.runtime import disk_reserve
+from geraft.runtime import disk_reserve, space_reclaimer
 from geraft.runtime.reports.report import explain_disk
 from geraft.sql import Database
 from geraft.storage import snapshot_repositories
@@ -38,7 +38,7 @@ ALONE = {"n1": "127.0.0.1:0"}
 @pytest.fixture(autouse=True)
 def measure_often(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(disk_reserve, "MEASURE_SECONDS", 0.02)
-    monkeypatch.setattr(disk_reserve, "FREE_SECONDS", 0.1)
+    monkeypatch.setattr(space_reclaimer, "FREE_SECONDS", 0.1)
 
 
 def set_reserve(node: Any, directory: Path, factor: float) -> None:

@@ -248,7 +248,7 @@ def test_node_sends_the_time_of_day_from_its_first_reply_on() -> None:
     parts = NodeComponents(
         Journal(), storage, settings, dispatcher=Mock(), on_crash=unused, clock=lambda: 5.0, wall_clock=lambda: 1.8e9
     )
-    raft = parts.begin(parts.open_store(), None, unused, random.Random(1))
+    raft = parts.begin(parts.store_opener.open(), None, unused, random.Random(1))
     assert raft.clock.wall_now_us(5.0) == 1.8e15
 
 

@@ -51,7 +51,7 @@ def test_leader_whose_process_stalls_repeatedly_transfers_leadership() -> None:
         old = servers.leader()
         for number in {old, (old + 1) % 3}:  # one of the others stalls as well
             for _ in range(STALL_LIMIT):
-                servers.nodes[number]._runtime.parts.stalled(Stall("process", 0.7, ""))
+                servers.nodes[number]._runtime.parts.stall_reporter.stalled(Stall("process", 0.7, ""))
         wait_until(lambda: servers.role((old + 2) % 3) == "leader")
         assert servers.nodes[old].status().hub_stalls >= STALL_LIMIT
     finally:

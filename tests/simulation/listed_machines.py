@@ -414,7 +414,7 @@ class Run:
         node = self.nodes[id]
         if not node.is_running or not node.has_started:
             return str(node.error or "starts")
-        wait = getattr(node, "entry_wait", None)
+        wait = node.entry.wait
         return wait.reason if wait else node.readiness.not_ready_reason or "ready"
 
 

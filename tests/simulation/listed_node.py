@@ -36,6 +36,7 @@ from geraft.replicated.cluster_state import ClusterState
 from geraft.replicated.encoding import encode_level
 from geraft.runtime.loop.feature_levels import FeatureLevels
 from geraft.runtime.reports.readiness import Readiness
+from geraft.runtime.startup.entry_state import EntryState
 from geraft.runtime.startup.joining import ClusterJoin
 from geraft.runtime.startup.lifecycle import Phase
 from geraft.runtime.startup.listed_entry import ListedEntry
@@ -121,6 +122,7 @@ class Node:
         self.storage = directory.storage
         self.applier = SimpleNamespace(cluster_state=ClusterState(), done_index=0, snapshots_directory="")
         self.app = self.applier
+        self.entry = EntryState()
         self.events = SimpleNamespace(put=self.step, put_and_wait=self.step)
         self.log_writer = SimpleNamespace(
             run=lambda write, *_: write(), queue=SimpleNamespace(put=lambda write: write())
@@ -155,7 +157,8 @@ class Node:
         finally:
             self.storage.close()
         assert state.identity is not None
-        self.identity, self.is_undecided = state.identity, is_undecided(spec, state)
+        self.identity = state.identity
+        self.entry.is_undecided = is_undecided(spec, state)
         if server.store_id not in ("", self.identity.store_id):
             self.directory.clear()  # the mark names a store
         if state.configurations and not server.is_newcomer:
@@ -220,10 +223,10 @@ class Node:
         return Standing(
             cluster_id=cluster_id,
             store_id=raft.store_id,
-            is_undecided=self.is_undecided,
+            is_undecided=self.entry.is_undecided,
             term=raft.term,
             leader_id=raft.leader_id,
-            configuration=initial_configuration(self.listed) if self.is_undecided else raft.configuration,
+            configuration=initial_configuration(self.listed) if self.entry.is_undecided else raft.configuration,
             listed=self.listed,
             node_id=self.id,
             run_id=self.run_id,
@@ -239,7 +242,7 @@ class Node:
         return admission.refusal_of(self.raft, self.birth, sender.id, sender.raft.store_id, birth, contact)
 
     def _accepts_connection(self, sender: Node) -> bool:
-        if self.is_undecided or not self.has_started:
+        if self.entry.is_undecided or not self.has_started:
             return False
         refusal = self.refusal_of(sender, sender.birth, Contact.OPENING)
         if refusal is PeerRefusal.FOREIGN_CLUSTER and sender.leads and self.spec.tls and self.raft.is_only_voter:

@@ -28,6 +28,7 @@ from geraft.runtime.loop.raft_driver import RaftDriver
 from geraft.runtime.loop.snapshot_handler import SnapshotHandler
 from geraft.runtime.reports.readiness import Readiness
 from geraft.runtime.reports.signal_dispatcher import SignalDispatcher
+from geraft.threads.stalls import Stall
 
 log = Logger(__name__)
 
@@ -41,7 +42,7 @@ class RaftSignals:
 
     elections: number of elections in which this node was a candidate, by reason. leader_changes: how often the node
     learned of another leader. leaderless_since: the time at which the node lost its leader, or began to run without
-    one; infinite while it has a leader.
+    one; infinite while it has a leader. first_commit_index: the commit index at the node's start.
     """
 
     def __init__(self, driver: RaftDriver, dispatcher: SignalDispatcher, label: str) -> None:
@@ -54,6 +55,7 @@ class RaftSignals:
         self._why_campaign = "no_leader"
         self.elections = dict.fromkeys(ELECTION_REASONS, 0)
         self.leader_changes = 0
+        self.first_commit_index = driver.raft.commit_index
         self.leaderless_since = math.inf
         driver.add_handlers(
             {
@@ -162,6 +164,20 @@ DISK_SLOW_SECONDS = 1.0
 """Duration of a write to the log store above which the signal disk_slow is sent."""
 TICK_PAUSE_SECONDS_MAX = 0.5
 """Longest normal gap between two ticks. A longer gap counts as a pause of this process, not as a slow disk."""
+
+
+class StallReporter:
+    """Counts the stalls that the stall detector finds, and sends a signal for each."""
+
+    def __init__(self, stalls: StallHistory, dispatcher: SignalDispatcher, clock: Callable[[], float]) -> None:
+        self._stalls = stalls
+        self._dispatcher = dispatcher
+        self._clock = clock
+
+    def stalled(self, stall: Stall) -> None:
+        """Report a stall of a hub or of the process. On the stall detector's thread."""
+        self._stalls.note(self._clock(), stall.seconds)
+        self._dispatcher.send(signals.hub_stalled, what=stall.what, seconds=stall.seconds, stack=stall.stack)
 
 
 class ConditionMonitor:

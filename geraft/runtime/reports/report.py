@@ -20,7 +20,7 @@ from geraft.core.raft import Raft
 from geraft.files import DiskSpace
 from geraft.names import printable
 from geraft.replicated.user_class import UserClassApp
-from geraft.runtime.reports.measurements import Measurements, failed_calls
+from geraft.runtime.reports.measurements import Measurements, Timings, failed_calls
 from geraft.runtime.reports.status import (
     ClusterInfo,
     FeedStatus,
@@ -97,13 +97,13 @@ class StatusReporter:
         level is too low.
         """
         parts = self._parts
-        if (wait := parts.entry_wait) is not None and wait.refused_by:
+        if (wait := parts.entry.wait) is not None and wait.refused_by:
             return {wait.refused_by: wait.reason}
         excluded = parts.calls.levels.excluded if parts.raft.role is Role.LEADER else {}
         return {**self.refusals, **excluded} if excluded else self.refusals
 
     def why_no_leader(self) -> str:
-        if (wait := self._parts.entry_wait) is not None:
+        if (wait := self._parts.entry.wait) is not None:
             return f"no leader: {wait.reason}"
         return explain_no_leader(self._parts.raft, self._peers())
 
@@ -112,7 +112,7 @@ class StatusReporter:
         """The members according to the log. For a node that has not yet founded or joined a cluster, the listed
         members.
         """
-        return initial_configuration(self._listed) if self._parts.is_undecided else self._parts.raft.configuration
+        return initial_configuration(self._listed) if self._parts.entry.is_undecided else self._parts.raft.configuration
 
     @property
     def birth(self) -> Birth:
@@ -146,8 +146,18 @@ class StatusReporter:
         leader = self._parts.raft.leadership
         return max(leader.exclusive_until_seconds - monotonic(), 0.0) if leader is not None else 0.0
 
+    def _timings(self) -> Timings:
+        """Return the node's latencies. The first call starts measuring them."""
+        driver = self._parts.driver
+        timings = driver.timings
+        if timings is None:
+            timings = driver.timings = Timings()
+            self._parts.log_writer.latency = timings.log_write
+        return timings
+
     def measurements(self) -> Measurements:
-        parts, timings = self._parts, self._parts.measure()
+        parts = self._parts
+        timings = self._timings()
         raft = parts.raft
         return Measurements(
             commit=timings.commit.durations,
@@ -162,7 +172,7 @@ class StatusReporter:
             },
             elections=dict(parts.raft_signals.elections),
             leader_changes=parts.raft_signals.leader_changes,
-            committed_entries=raft.commit_index - parts.began_at,
+            committed_entries=raft.commit_index - parts.raft_signals.first_commit_index,
             failed_calls=failed_calls(),
         )
 
@@ -183,7 +193,7 @@ class StatusReporter:
             snapshot_error,
             parts.storage.warning,
         )
-        if parts.entry_wait is not None and not raft.leader_id:
+        if parts.entry.wait is not None and not raft.leader_id:
             explanation = self.why_no_leader()
         is_quiescent = parts.quiescence is not None and parts.quiescence.quiescent
         if is_quiescent:

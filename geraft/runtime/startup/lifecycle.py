@@ -453,7 +453,7 @@ class Lifecycle:
                 log.error("node %s: %s", self._label, message)
                 if name == "applier":
                     parts.applier.drop_queue()
-        parts.log_writer.end_soon(last=parts.close_store)
+        parts.log_writer.end_soon(last=parts.store_opener.close)
         if not parts.log_writer.wait_until_ended(left(0.8)):
             log.error("node %s: the log store hangs; its thread is abandoned", self._label)
         if hub is not None:

@@ -68,29 +68,29 @@ class ListedEntry:
         self._seeds = seeds
         self._set_addresses = set_addresses
         self._others = {id: address for id, address in sorted(self._own.listed.items()) if id != spec.id}
-        if parts.is_undecided:
-            parts.entry_wait = self._move({}, {id: Unreachable("no answer") for id in self._others})
+        if parts.entry.is_undecided:
+            parts.entry.wait = self._move({}, {id: Unreachable("no answer") for id in self._others})
         elif not parts.raft.configuration.voters:
             set_addresses(self._others)  # the first thing to arrive may be the offer of a snapshot
 
     def run(self) -> None:
         """Block until the node is a founder, or until its log has the entry that added it as a learner."""
         parts, began_at, warned = self._parts, monotonic(), None
-        while parts.is_undecided or (parts.raft.standing.is_newcomer and not parts.raft.was_member):
-            wait = parts.entry_wait = self._move(*self._ask())
+        while parts.entry.is_undecided or (parts.raft.standing.is_newcomer and not parts.raft.was_member):
+            wait = parts.entry.wait = self._move(*self._ask())
             waited_seconds = monotonic() - began_at
             if wait is not None and wait != warned and (wait.refused_by or waited_seconds > QUIET_SECONDS):
                 warned = wait
                 log.warning("%s has an empty store, and waits: %s", self._label, wait.reason)
             gevent.sleep(min(max(waited_seconds / 20, PAUSE_SECONDS_MIN), PAUSE_SECONDS_MAX))
-        parts.entry_wait = None
+        parts.entry.wait = None
 
     def _move(self, answers: dict[str, Standing], errors: Mapping[str, Exception]) -> Wait | None:
         """Carry out the action that follows from a round of answers.
 
         Return None if that made progress. Otherwise return a Wait with the reason.
         """
-        move = next_move(self._own, answers, "" if self._parts.is_undecided else self._parts.identity.cluster_id)
+        move = next_move(self._own, answers, "" if self._parts.entry.is_undecided else self._parts.identity.cluster_id)
         decided = {id for id, answer in answers.items() if not answer.is_undecided}
         self._own = replace(self._own, seen_decided=self._own.seen_decided | decided)
         if isinstance(move, Enter):
@@ -153,7 +153,7 @@ class ListedEntry:
 
     def _enter(self, enter: Enter) -> None:
         parts = self._parts
-        if parts.is_undecided:
+        if parts.entry.is_undecided:
             if parts.raft.standing.is_newcomer and self._own.id in enter.configuration.voter_ids:
                 self._mark_as_newcomer(False)  # the mark is from an earlier request, which had no effect
             identity = parts.identity._replace(cluster_id=enter.cluster_id)
@@ -162,7 +162,7 @@ class ListedEntry:
                 parts.identity = identity
             if enter.is_first:
                 parts.events.put(Found(configuration=enter.configuration))  # ahead of every message of a member
-            parts.is_undecided = False
+            parts.entry.is_undecided = False
             log.info("%s %s cluster %s", self._label, "founds" if enter.is_first else "joins", enter.cluster_id)
         if not enter.is_first:
             members = enter.configuration.members

@@ -1,5 +1,7 @@
 """Creates the components of a node and connects them. Clock, threads and transport are passed in.
 
+This module only wires: the components do the work, and own the state that changes while the node runs.
+
 The simulator builds its servers with the same class, so it tests the code that runs in production.
 
 The node loop passes each item of its inbox to the core or to a handler. The driver steps the core, and passes each
@@ -15,11 +17,9 @@ from collections.abc import Callable
 from functools import partial
 
 from geraft import signals
-from geraft.app import RaftApp, overrides_state_hash
+from geraft.app import RaftApp
 from geraft.core.effects import CompactLog, LoadEntries, Persist, RecordSnapshot
-from geraft.core.entries import NO_TIME, to_microseconds
-from geraft.core.founding import Wait
-from geraft.core.parts.app import StateCheckMode
+from geraft.core.entries import to_microseconds
 from geraft.core.raft import Raft
 from geraft.core.snapshots import Snapshot
 from geraft.replicated.app_extras import extras_of
@@ -28,7 +28,7 @@ from geraft.runtime.applying.applier_events import NodeApplierEvents, cluster_vi
 from geraft.runtime.applying.watchdog import StallHistory, Watchdog
 from geraft.runtime.disk_reserve import DiskReserve
 from geraft.runtime.key_authorizer import KeyAuthorizer
-from geraft.runtime.log_io import LogReader, LogWriter, read_log
+from geraft.runtime.log_io import LogReader, LogWriter
 from geraft.runtime.loop.admin_requests import AdminRequestHandler
 from geraft.runtime.loop.call_handler import CallHandler
 from geraft.runtime.loop.callers import WaitingCallers
@@ -36,23 +36,31 @@ from geraft.runtime.loop.effect_handlers import CommitHandler, PeerHandler
 from geraft.runtime.loop.loop_events import LoopEvents
 from geraft.runtime.loop.node_loop import NodeLoop
 from geraft.runtime.loop.quiescence import Quiescence, QuiescenceTransport
-from geraft.runtime.loop.raft_driver import PeerTransport, RaftDriver, log_from, time_of_last_entry
+from geraft.runtime.loop.raft_driver import PeerTransport, RaftDriver, log_from
 from geraft.runtime.loop.snapshot_handler import SnapshotHandler
 from geraft.runtime.loop.tick_schedule import TickSchedule
 from geraft.runtime.reads.feed_retention import FeedLogRetention
 from geraft.runtime.reads.feeds import AppliedLog
 from geraft.runtime.reads.read_workers import ReadWorkers
-from geraft.runtime.reports.measurements import Timings, TraceSpans
-from geraft.runtime.reports.node_signals import ConditionMonitor, RaftSignals
+from geraft.runtime.reports.measurements import TraceSpans
+from geraft.runtime.reports.node_signals import ConditionMonitor, RaftSignals, StallReporter
 from geraft.runtime.reports.readiness import Readiness
 from geraft.runtime.reports.signal_dispatcher import SignalDispatcher
 from geraft.runtime.snapshots.snapshot_manager import PeriodicFold, SnapshotManager
+from geraft.runtime.space_reclaimer import SpaceReclaimer
+from geraft.runtime.startup.entry_state import EntryState
+from geraft.runtime.startup.resume import (
+    StoreOpener,
+    edited_index_at_start,
+    restore_app,
+    state_check_mode,
+    usable_snapshots,
+)
 from geraft.runtime.startup.settings import ComponentSettings
 from geraft.storage.base import Identity, RaftStorage, StoredState
 from geraft.threads.inbox import Inbox
 from geraft.threads.native import monotonic
 from geraft.threads.pool import ThreadPool
-from geraft.threads.stalls import Stall
 
 
 class NodeComponents:
@@ -106,23 +114,19 @@ class NodeComponents:
         self.user_class = self.extras.user_class
         self.storage = storage
         self.label = label
-        self.is_undecided = False
-        """Whether the node has an empty log, and has neither founded nor joined a cluster (core/founding.py)."""
-        self.entry_wait: Wait | None = None
-        """The reason why a node with an empty or an outdated store has not entered a cluster yet."""
+        self.entry = EntryState()
         self.quiescence: Quiescence | None = None
         self._settings = settings
         self.clock = clock
         self._wall_clock = wall_clock
-        self.is_store_open = False
-        self._log_time = NO_TIME
         self.stalls = StallHistory()
-        self.began_at = 0  # commit index at the start
+        self.stall_reporter = StallReporter(self.stalls, dispatcher, clock)
         self.dispatcher = dispatcher
         self.events = events = self.events_kind()
         self.log_writer = LogWriter(storage, events.persisted, events.put, on_crash, storage_pool)
         self.log_writer.traced = self._spans("log_write")
         self.disk = DiskReserve(self.extras, storage.path, settings.disk_reserve_bytes, label)
+        self.store_opener = StoreOpener(storage, self.disk)
         self.log_writer.on_written = self.disk.written
         self.log_reader = LogReader(storage, events.put, on_crash, storage_pool)
         self.applier = applier = self.applier_kind(
@@ -154,44 +158,13 @@ class NodeComponents:
         """Whether the app runs commands of a user's class. If so, the node makes a snapshot when it stops."""
         return self.user_class is not None and self.user_class.has_user_code
 
-    # The store and the app, each called on its own thread
-
-    def open_store(self) -> StoredState:
-        state = self.storage.open()
-        self.is_store_open = True
-        self.disk.measure()
-        self._log_time = time_of_last_entry(self.storage, state)
-        return state
-
-    def close_store(self) -> None:
-        """Close the store, but only if this node opened it. On the log writer's thread.
-
-        A store that this node did not open may be in use by another node.
-        """
-        if self.is_store_open:
-            self.is_store_open = False
-            self.storage.close()
+    @property
+    def is_store_open(self) -> bool:
+        return self.store_opener.is_open
 
     def recover_app(self, state: StoredState) -> Snapshot | None:
-        """Restore the app from its own disk, or else from the newest readable snapshot.
-
-        Returns the newest snapshot that is not newer than the restored state.
-        """
-        if self.extras.databases is not None:
-            self.extras.databases._geraft_open_files(partial(self._read_command, state))
-        if self.applier.resume_from_app_disk(state):
-            snapshot = self.snapshot_manager.keep(state)
-        else:
-            snapshot = self.snapshot_manager.recover(state)
-            self.applier.resume_from_snapshot(snapshot)
-        return snapshot
-
-    def _read_command(self, state: StoredState, index: int) -> bytes:
-        """Return the command of an entry in the store; b"" if the store has no such entry."""
-        if not state.base.index < index <= state.last_entry.index:
-            return b""
-        batch = read_log(self.storage, index, index, 1)[0]
-        return batch.commands[index - batch.first_index]
+        """Restore the app, as restore_app does. On the applier's thread."""
+        return restore_app(state, self.storage, self.extras, self.applier, self.snapshot_manager)
 
     # The core and the node loop
 
@@ -215,16 +188,8 @@ class NodeComponents:
         self.inbox = inbox
         applier = self.applier
         checker = applier.hash_checker
-        usable = [each for each in state.snapshots if snapshot is not None and each.index <= snapshot.index]
+        usable = usable_snapshots(state, snapshot)
         applied_index = max(applier.done_index, usable[-1].index if usable else 0)
-        edited_index = 0
-        if self.has_user_code:  # a feed must not lose entries at each restart, but a new member has no feed yet
-            edited_index = min([applied_index, *(max(at, 1) for at in applier.feed_indexes)])
-        check_mode = StateCheckMode.NONE
-        if checker.is_advisory:
-            check_mode = StateCheckMode.ADVISORY
-        elif overrides_state_hash(self.app):
-            check_mode = StateCheckMode.BINDING
         self.raft = raft = self.raft_kind(
             id=identity.node_id,
             store_id=identity.store_id,
@@ -236,16 +201,15 @@ class NodeComponents:
             wall_us=to_microseconds(self._wall_clock()),
             tick_seconds=tick_seconds,
             snapshots=usable,
-            log_time=max(self._log_time, applier.time),
+            log_time=max(self.store_opener.log_time, applier.time),
             applied_index=applied_index,
-            edited_index=edited_index,
-            check_mode=check_mode,
+            edited_index=edited_index_at_start(applied_index, applier.feed_indexes) if self.has_user_code else 0,
+            check_mode=state_check_mode(self.app, is_advisory=checker.is_advisory),
             retention=self.feed_retention.begin(identity.store_id, state.last_entry.index),
             is_newcomer=is_newcomer,
         )
         self.events.connect(inbox, raft)
         checker.is_newest_check = lambda index: index == raft.checks.last_index
-        self.began_at = raft.commit_index
         return raft
 
     def connect(
@@ -263,15 +227,16 @@ class NodeComponents:
         readiness_changed: a callback that receives the reason why the node is not ready ("" if it is) whenever that
         changes. It must not block.
         """
-        settings, label, inbox, events, dispatcher = (
-            self._settings,
-            self.label,
-            self.inbox,
-            self.events,
-            self.dispatcher,
-        )
-        applier, log_writer, snapshot_manager = self.applier, self.log_writer, self.snapshot_manager
-        committing, applying = self._spans("commit"), self._spans("apply")
+        settings = self._settings
+        label = self.label
+        inbox = self.inbox
+        events = self.events
+        dispatcher = self.dispatcher
+        applier = self.applier
+        log_writer = self.log_writer
+        snapshot_manager = self.snapshot_manager
+        committing = self._spans("commit")
+        applying = self._spans("apply")
         self.driver = driver = RaftDriver(self.raft, self.clock, self._wall_clock)
         self.callers = callers = WaitingCallers()
         self.snapshot_handler = snapshots = SnapshotHandler(
@@ -313,7 +278,8 @@ class NodeComponents:
             make_leases=make_leases,
             label=label,
         )
-        self.monitor.free_space = self._free_space
+        reclaimer = SpaceReclaimer(self.disk, snapshot_manager, self.extras, calls.propose_nothing, self.clock)
+        self.monitor.free_space = reclaimer.free_space
         calls.follower_reads.enabled = settings.followers_read
         admin_requests = AdminRequestHandler(
             driver,
@@ -384,28 +350,6 @@ class NodeComponents:
             wake_in=wake_in,
         )
 
-    # While the node runs
-
-    def _free_space(self) -> None:
-        """Replace the snapshots after a delete on a low disk, because refused writes never make one due. On the node
-        loop."""
-        disk, manager = self.disk, self.snapshot_manager
-        if not disk.should_free_space(self.clock()) or not manager.is_automatic:
-            return
-        newest = manager.newest
-        page_bytes = sum(database.size_bytes for database in self.extras.database_statuses())
-        if (
-            disk.has_removed
-            and newest is not None
-            and page_bytes < newest.size_bytes
-            and disk.space.has_room(page_bytes)
-        ):
-            disk.has_removed = False
-            manager.make()
-        if disk.has_refused or manager.has_oversized_spare:
-            disk.has_refused = False
-            self.calls.propose_nothing()  # a node replaces its spare snapshot only at a further entry
-
     def tune(self, settings: ComponentSettings) -> None:
         """Apply changed settings to all components but the core. On the node loop, between two steps of the core."""
         self._settings = settings
@@ -419,16 +363,3 @@ class NodeComponents:
         self.snapshot_manager.tune(settings.compaction_log_bytes)
         self.disk.wanted_bytes = settings.disk_reserve_bytes
         self.feed_retention.log_bytes_max = settings.feed_log_bytes_max
-
-    def measure(self) -> Timings:
-        """Return the node's latencies. The first call starts measuring them. Any thread."""
-        timings = self.driver.timings
-        if timings is None:
-            timings = self.driver.timings = Timings()
-            self.log_writer.latency = timings.log_write
-        return timings
-
-    def stalled(self, stall: Stall) -> None:
-        """Count and report a stall of a hub or of the process. On the stall detector's thread."""
-        self.stalls.note(self.clock(), stall.seconds)
-        self.dispatcher.send(signals.hub_stalled, what=stall.what, seconds=stall.seconds, stack=stall.stack)

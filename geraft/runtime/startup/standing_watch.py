@@ -92,7 +92,7 @@ class StandingWatch:
         if self._doubt and raft.is_only_voter:
             parts.events.put(RivalMet(leader="another server"))
         if raft.was_member:
-            parts.entry_wait = Wait(self._doubt) if self._doubt and not raft.leader_id else None
+            parts.entry.wait = Wait(self._doubt) if self._doubt and not raft.leader_id else None
 
     def _may_have_rival(self) -> bool:
         spec, parts = self._spec, self._parts

@@ -167,7 +167,7 @@ class SimulatedServer(Server):
     def _begin(self, _: StartDeadline) -> None:
         """Start as a real node does, but without threads and a hub."""
         parts, world = self._parts, self.world
-        state = parts.open_store()
+        state = parts.store_opener.open()
         self._inject_store_faults(state)
         recorded = {each.index for each in state.snapshots}
         orphans = set(self.repository.indexes()) - recorded
@@ -381,7 +381,7 @@ class SimulatedServer(Server):
     def _end(self) -> None:
         self.raft = None
         self._quiescent = False
-        self._parts.close_store()
+        self._parts.store_opener.close()
 
     # The node loop ----------------------------------------------------------------------------------------------------
 
