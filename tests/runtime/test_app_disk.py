@@ -9,6 +9,7 @@ import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -21,6 +22,7 @@ from geraft.replicated.cluster_state import ClusterState
 from geraft.replicated.encoding import encode_session_write
 from geraft.replicated.sessions import SessionLimits, close_session_command, open_session_command
 from geraft.runtime.applying.app_disk import AppDisk
+from geraft.runtime.applying.retries import Retrier
 from geraft.simple import FileRepository
 from geraft.storage.base import Identity, StoredState
 from geraft.testing.disk_apps import assert_survives_crashes
@@ -235,13 +237,13 @@ def stored(*, base: int = 0, last: int, term: int = 1, store_id: str = "s1", vot
 def app_at(index: int, directory: Path, store_id: str = "s1") -> AppDisk:
     """An app that has applied the log up to there."""
     app = Journal(directory)
-    before = AppDisk(app, "n1")
+    before = AppDisk(app, Mock(spec=Retrier), "n1")
     before.open(stored(last=1, store_id=store_id))
     app.install_snapshot(None)
     sessions = ClusterState()
     sessions.track_changes()
-    before.commit(EntryId(1, index), sessions)
-    return AppDisk(Journal(directory), "n1")
+    before.commit_without_retries(EntryId(1, index), sessions)
+    return AppDisk(Journal(directory), Mock(spec=Retrier), "n1")
 
 
 def test_apps_own_state_is_used_only_if_the_log_continues_it(tmp_path: Path) -> None:

@@ -121,7 +121,7 @@ def test_split_batch_has_one_time() -> None:
     for cut in (1, 2):
         bench = Bench()
         bench.apply(whole.slice(1, cut))
-        state, own = bench.applier._encoded_cluster_state(), bench.app.snapshot()
+        state, own = bench.applier.cluster_state.encode(), bench.app.snapshot()
         later = Bench()
         later.app.restore(own)
         later.applier.resume_from_snapshot(
@@ -217,7 +217,7 @@ def test_recovered_cluster_has_another_generation() -> None:
     candles: Any = bench.app
     assert candles.time == LogTime(2.0, 1_800_000_000.0, 1_800_000_000)
 
-    kept = pb.SessionTable.FromString(bench.applier._encoded_cluster_state()).time
+    kept = pb.SessionTable.FromString(bench.applier.cluster_state.encode()).time
     restored = Bench()
     restored.repository.save(3, [bench.app.snapshot()])
     snapshot = Snapshot(

@@ -8,7 +8,7 @@ import pytest
 
 from geraft import Config, MemoryStorage, RaftNode
 from geraft.kv import KeyValueApp, get, put
-from geraft.runtime.applying import applier
+from geraft.runtime.applying import pauses
 from geraft.runtime.loop.node_loop import RESTING_ENTRIES_MAX
 from geraft.simple import MemoryRepository, to_raft_app
 from geraft.testing.cluster import free_addresses, wait_until
@@ -27,7 +27,7 @@ def nodes() -> Iterator[dict[str, RaftNode]]:
         for id in voters
     }
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(applier, "REST_SECONDS", 600.0)
+        patch.setattr(pauses, "REST_SECONDS", 600.0)
         for node in nodes.values():
             node.start()
         yield nodes
@@ -71,7 +71,7 @@ def test_entry_waits_until_the_app_is_needed(nodes: dict[str, RaftNode], need: C
     def unapplied_index() -> int:
         index = leader.commit(put("a", b"1"), 30.0)
         wait_until("the follower has the commit", lambda: follower.status().commit_index >= index)
-        return index if its_applier._is_resting and its_applier.applied_index < index else 0
+        return index if its_applier._pauses._is_resting and its_applier.applied_index < index else 0
 
     index = wait_until("the applier rests", unapplied_index)
     need(leader, follower, index)

@@ -81,7 +81,7 @@ MUTATIONS = (
     Mutation(
         10,
         "an entry that the app refuses with an exception is skipped",
-        "runtime/applying/applier.py",
+        "runtime/applying/batches.py",
         "answer = self._process_again(command, index, error)",
         "answer = b'0 0', MakeSnapshot.NONE",
     ),
@@ -96,8 +96,8 @@ MUTATIONS = (
         10,
         "an entry loaded from the store is applied twice",
         "runtime/applying/applier.py",
-        "                    index = batch.last_index + 1",
-        "                    index = batch.last_index",
+        "                index = batch.last_index + 1",
+        "                index = batch.last_index",
     ),
     Mutation(
         6,

@@ -1,4 +1,4 @@
-"""AppDisk: resumes an app that stores its state on its own disk, if the log continues that state."""
+"""AppDisk: commits the state of an app to its own disk, and resumes from it if the log continues that state."""
 
 from __future__ import annotations
 
@@ -10,11 +10,12 @@ from google.protobuf.message import DecodeError
 
 from geraft.app import DiskRaftApp
 from geraft.common.logs import Logger
-from geraft.core.entries import EntryId
+from geraft.core.entries import EntryBatch, EntryId
 from geraft.core.log import Log
 from geraft.errors import Refused, StorageCorrupt, StorageForeign
 from geraft.pb import geraft_pb2 as pb
 from geraft.replicated.cluster_state import ClusterState
+from geraft.runtime.applying.retries import Retrier
 from geraft.storage.base import StoredState
 
 log = Logger(__name__)
@@ -47,11 +48,15 @@ class AppDisk:
     label: the node's name in log messages.
     """
 
-    def __init__(self, app: DiskRaftApp, label: str) -> None:
+    def __init__(self, app: DiskRaftApp, retrier: Retrier, label: str) -> None:
         self._app = app
+        self._retrier = retrier
         self._label = label
         self._store_id = ""
         self._opened = False
+        self._batch: EntryBatch | None = None  # the batch that is being applied
+        self._previous_batch: EntryBatch | None = None
+        self._after_commit: Callable[[int], None] | None = None
 
     def open(self, state: StoredState) -> AppDiskState | None:
         """Return the state on the app's disk if the node can resume from it; None if the app needs a snapshot or the
@@ -89,7 +94,47 @@ class AppDisk:
         parts = (part for name, part in sorted(records.items()) if name.startswith(SESSIONS))
         return AppDiskState(reached, b"".join(parts))
 
-    def prepare_commit(self, last_entry: EntryId, cluster_state: ClusterState) -> Callable[[], None]:
+    def begin_batch(self, batch: EntryBatch) -> None:
+        """Note the batch that is applied next, for commit_preceding()."""
+        self._previous_batch = self._batch
+        self._batch = batch
+
+    def after_next_commit(self, callback: Callable[[int], None]) -> None:
+        """Have the next commit() call the callback with the committed index. It replaces an earlier callback."""
+        self._after_commit = callback
+
+    def commit(self, last_entry: EntryId, cluster_state: ClusterState) -> None:
+        """Commit the state after last_entry atomically, and retry while the app raises. Raises Stopped."""
+        self._retrier.call("commit", self._prepare_commit(last_entry, cluster_state), last_entry.index)
+        callback = self._after_commit
+        if callback is not None:
+            self._after_commit = None
+            callback(last_entry.index)
+
+    def commit_without_retries(self, last_entry: EntryId, cluster_state: ClusterState) -> None:
+        """Commit the state after last_entry atomically. Exceptions of the app propagate."""
+        self._prepare_commit(last_entry, cluster_state)()
+
+    def commit_preceding(self, index: int, cluster_state: ClusterState) -> None:
+        """Commit all entries before index, which is in the current batch. Raises Stopped.
+
+        Before a failed entry is retried, this frees memory that the entry may need.
+        """
+        last_entry = self._entry_before(index)
+        if last_entry is None:
+            return
+        self._retrier.call("commit", self._prepare_commit(last_entry, cluster_state), last_entry.index)
+        cluster_state.track_changes()  # the retried entry will change the table again
+
+    def _entry_before(self, index: int) -> EntryId | None:
+        """Return the entry before index; None if it is neither in the current batch nor in the previous one."""
+        if self._batch is not None and index > self._batch.first_index:
+            return EntryId(self._batch.term, index - 1)
+        if self._previous_batch is not None and self._previous_batch.last_index == index - 1:
+            return self._previous_batch.last_entry
+        return None
+
+    def _prepare_commit(self, last_entry: EntryId, cluster_state: ClusterState) -> Callable[[], None]:
         """Return a function that calls the app's commit() for the state after last_entry.
 
         If the returned function raises, it may be called again.
@@ -100,10 +145,6 @@ class AppDisk:
         records: dict[str, bytes | None] = {SESSIONS + name: part for name, part in cluster_state.changes().items()}
         records[POSITION] = position.SerializeToString()
         return partial(self._write, records, last_entry.index)
-
-    def commit(self, last_entry: EntryId, cluster_state: ClusterState) -> None:
-        """Call the app's commit for the state after last_entry. Exceptions of the app propagate."""
-        self.prepare_commit(last_entry, cluster_state)()
 
     def _write(self, records: Mapping[str, bytes | None], index: int) -> None:
         try:

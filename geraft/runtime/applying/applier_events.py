@@ -10,7 +10,8 @@ from geraft.core.entries import EntryTime, StateHash
 from geraft.core.events import AppStateDiverged, DeadlineUpdated, SnapshotFetched, SnapshotFetchFailed, StateHashed
 from geraft.core.raft import Raft
 from geraft.core.snapshots import Snapshot
-from geraft.runtime.applying.applier import Applier, ApplierEvents
+from geraft.runtime.applying.applier import Applier
+from geraft.runtime.applying.callbacks import ApplierEvents
 from geraft.runtime.applying.costly_entries import ClusterView
 from geraft.runtime.loop.loop_events import LoopEvents
 from geraft.runtime.loop.raft_driver import PeerTransport, RaftDriver
@@ -61,7 +62,8 @@ class NodeApplierEvents(ApplierEvents):
             timings.apply.reach(index)
         if self._events.is_open:
             self._applying.reach(index)
-        first_index, self._reported_index = self._reported_index + 1, index
+        first_index = self._reported_index + 1
+        self._reported_index = index
         self._dispatcher.send(signals.applied, first_index=first_index, last_index=index)
 
     def apply_failed(self, index: int, attempt: int, error: BaseException) -> None:

@@ -77,10 +77,6 @@ class CostlyEntries(LeaderFirst):
     def leads(self) -> bool:
         return self.cluster is not None and self.cluster.is_leader()
 
-    def is_refused(self, index: int) -> bool:
-        """Whether the entry at index is the costly entry that was processed last, and its verdict was a refusal."""
-        return self._index == index and self._verdict is False
-
     def accept(self, index: int) -> bool:
         return self._decide(EntryVerdict(index, accepted=True))
 
@@ -88,11 +84,19 @@ class CostlyEntries(LeaderFirst):
         if self.cluster is not None:
             self.cluster.propose(EntryVerdict(index, accepted=False))
 
-    def apply(self, costly: CostlyCommand, index: int, process: Callable[[], Any]) -> Any:
+    def apply(self, costly: CostlyCommand, index: int, process: Callable[[], Any], cluster_state: ClusterState) -> Any:
         """Apply or refuse the command of the entry at index and return the answer. Blocks until there is a verdict.
 
         process: calls process_write again.
+        cluster_state: the state in which a refusal is noted.
         """
+        answer = self._follow_verdict(costly, index, process)
+        is_refused = self._index == index and self._verdict is False
+        if is_refused:
+            cluster_state.refuse(index)
+        return answer
+
+    def _follow_verdict(self, costly: CostlyCommand, index: int, process: Callable[[], Any]) -> Any:
         seconds = POLL_SECONDS
         while (verdict := self._find(index)) is None:
             if not self.leads:
@@ -114,7 +118,8 @@ class CostlyEntries(LeaderFirst):
 
         While this node leads, it proposes the verdict `proposed`.
         """
-        proposed_at, seconds = -REPEAT_SECONDS, POLL_SECONDS
+        proposed_at = -REPEAT_SECONDS
+        seconds = POLL_SECONDS
         while (verdict := self._find(proposed.entry_index)) is None:
             assert self.cluster is not None, "a replay finds a verdict"
             now = monotonic()
@@ -129,8 +134,11 @@ class CostlyEntries(LeaderFirst):
         """Return whether the entry is accepted; None if that is not known yet."""
         if self._index != index:
             if index < self._index:
-                self._searched_index, self._found = 0, {}
-            self._index, self._verdict, self._asked_at = index, None, monotonic()
+                self._searched_index = 0
+                self._found = {}
+            self._index = index
+            self._verdict = None
+            self._asked_at = monotonic()
         if self._verdict is None:
             self._verdict = self._search_log(index)
         if self._verdict is None:
@@ -144,7 +152,8 @@ class CostlyEntries(LeaderFirst):
         """
         committed_index = INDEX_MAX if self.cluster is None else self.cluster.committed_index()
         if self._searched_index <= index:
-            self._searched_index, self._found = index, {}
+            self._searched_index = index
+            self._found = {}
         while index not in self._found and self._searched_index < committed_index:
             batches = read_log(self._storage, self._searched_index + 1, committed_index, READ_BYTES)
             if not batches:

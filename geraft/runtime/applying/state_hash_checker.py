@@ -6,17 +6,42 @@ from collections.abc import Callable
 from functools import partial
 from hashlib import blake2b
 from time import thread_time
+from typing import NamedTuple
 
 from geraft.app import RaftApp, overrides_state_hash
 from geraft.common.logs import Logger
-from geraft.core.entries import HASH_VERSION_BYTES, StateHash, append_state_hash
+from geraft.core.entries import HASH_VERSION_BYTES, EntryId, StateCheck, StateHash, append_state_hash
 from geraft.replicated.app_extras import extras_of
 from geraft.replicated.cluster_state import ClusterState
+from geraft.runtime.applying.app_disk import AppDisk
+from geraft.runtime.applying.callbacks import ApplierEvents, SnapshotMaker
 
 log = Logger(__name__)
 
 HASH_BYTES = 16
 """Maximum length of a state hash. A longer hash from the app is reduced to this size."""
+
+
+class Diverged(Exception):
+    """Raised if the app's state differs from the majority's, so that no further entry may be applied.
+
+    index: the index of the last applied entry.
+    """
+
+    def __init__(self, index: int) -> None:
+        super().__init__()
+        self.index = index
+
+
+class StateHashReady(NamedTuple):
+    """A state hash that was computed in the background.
+
+    replacements: how often the app's state had been replaced when the computation began. If the state was replaced
+    again since, the hash is outdated.
+    """
+
+    made: StateHash
+    replacements: int
 
 
 class StateHashChecker:
@@ -25,8 +50,9 @@ class StateHashChecker:
     Use it only on the applier's thread. The ClusterState stores the hashes, and each snapshot includes the
     ClusterState. So a node that starts from a snapshot of a wrong state also detects the difference.
 
-    beside: a callback that runs a function on another thread, while the applier continues.
-    made: a callback that receives each hash that was computed on that other thread.
+    app_disk: the app's own disk; None if it has none.
+    on_ready: a callback that receives each hash that was computed on another thread, and queues it for the applier.
+    label: the node's name in log messages.
     is_newest_check: a callback that returns whether the log has no later state check.
     sound_index: the index of the last check at which the state matched the majority's.
     differing: the checks at which the state did not match.
@@ -34,11 +60,14 @@ class StateHashChecker:
     """
 
     def __init__(
-        self, app: RaftApp, beside: Callable[[Callable[[], None]], None], made: Callable[[StateHash, int], None]
+        self, app: RaftApp, app_disk: AppDisk | None, on_ready: Callable[[StateHashReady], None], label: str
     ) -> None:
         self._app = app
-        self._beside = beside
-        self._hash_ready = made
+        self._app_disk = app_disk
+        self._on_ready = on_ready
+        self._label = label
+        self._events = ApplierEvents()
+        self._snapshots = SnapshotMaker()
         self._makes = overrides_state_hash(app)
         user_class = None if self._makes else extras_of(app).user_class
         self._default_hash = user_class.default_hash if user_class is not None else None
@@ -48,11 +77,16 @@ class StateHashChecker:
         """The majority's hash from a check of whole states, kept until this node has finished computing its own
         hash."""
         self._error = ""
-        self.states = 0
+        self._replacements = 0
         """Number of times that the app's state was replaced. A hash that was begun before the last replacement is
         discarded."""
         self.sound_index = 0
         self.differing: list[int] = []
+
+    def connect(self, events: ApplierEvents, snapshots: SnapshotMaker) -> None:
+        """Set the receiver of the results, and the owner of the thread for hashes in the background."""
+        self._events = events
+        self._snapshots = snapshots
 
     @property
     def is_advisory(self) -> bool:
@@ -62,9 +96,38 @@ class StateHashChecker:
 
     def reset(self) -> None:
         """Start over, as the app has installed a snapshot."""
-        self.states += 1
+        self._replacements += 1
         self.sound_index = 0
         self._proved = None
+
+    def check(self, cluster_state: ClusterState, check: StateCheck, entry: EntryId) -> None:
+        """Compare the state with the majority's hash, and compute the next hash. Raises Diverged and Stopped.
+
+        entry: the entry that holds the check.
+        """
+        if self.is_wrong(cluster_state, check.agreed) and self._events.quarantines:
+            raise Diverged(entry.index - 1)
+        if check.full and self._app_disk is not None:
+            self._app_disk.commit(entry, cluster_state)  # a hash in the background must see no open transaction
+        made = self._make(entry.index, check.full)
+        if made is not None:
+            self._take_and_report(cluster_state, made)
+
+    def take_ready(self, cluster_state: ClusterState, ready: StateHashReady) -> bool:
+        """Record a hash from the background, unless it is outdated. Return whether the state needs a quarantine."""
+        is_outdated = ready.replacements != self._replacements
+        if is_outdated:
+            return False
+        return self._take_and_report(cluster_state, ready.made) and self._events.quarantines
+
+    def report_divergence(self, index: int, error: str) -> None:
+        """Log and report that the state after index is in quarantine."""
+        log.error("%s: %s", self._label, error)
+        self._events.state_diverged(index, self.sound_index, error)
+
+    def report_repair(self) -> None:
+        """Log that a snapshot has replaced the state that was in quarantine."""
+        log.warning("%s: the state was replaced by that of another node", self._label)
 
     def is_wrong(self, cluster_state: ClusterState, agreed: StateHash | None) -> bool:
         """Whether this node's state certainly differs from the majority's. agreed: the majority's hash at a check."""
@@ -88,7 +151,12 @@ class StateHashChecker:
         proved = self._proved
         return proved is not None and proved.index == made.index and self.is_wrong(cluster_state, proved)
 
-    def make(self, index: int, full: bool) -> StateHash | None:
+    def _take_and_report(self, cluster_state: ClusterState, made: StateHash) -> bool:
+        is_wrong = self.take(cluster_state, made)
+        self._events.state_hashed(made)
+        return is_wrong
+
+    def _make(self, index: int, full: bool) -> StateHash | None:
         """Return the hash of the app's state after the entry at index; None if it is computed in the background or
         unavailable."""
         try:
@@ -96,7 +164,9 @@ class StateHashChecker:
                 return self._make_advisory(index)
             hash = self._app.state_hash(index, full)
             if callable(hash):
-                self._beside(partial(self._make_in_background, hash, index, full, self.states))
+                self._snapshots.run_in_background(
+                    partial(self._make_in_background, hash, index, full, self._replacements)
+                )
                 return None
             return None if hash is None else self._made(hash, index, full)
         except Exception as error:
@@ -115,13 +185,13 @@ class StateHashChecker:
         self.seconds = thread_time() - began
         return None if hash is None else StateHash(index, hash, True)
 
-    def _make_in_background(self, make: Callable[[], bytes], index: int, full: bool, state: int) -> None:
+    def _make_in_background(self, make: Callable[[], bytes], index: int, full: bool, replacements: int) -> None:
         try:
             made = self._made(make(), index, full)
         except Exception as error:
             self._failed(error)
         else:
-            self._hash_ready(made, state)
+            self._on_ready(StateHashReady(made, replacements))
 
     def _made(self, hash: bytes, index: int, full: bool) -> StateHash:
         if not isinstance(hash, bytes):

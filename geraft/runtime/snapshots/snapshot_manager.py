@@ -20,7 +20,8 @@ from geraft.core.snapshots import Snapshot
 from geraft.errors import SnapshotFailed, StorageError, StorageFailed
 from geraft.replicated.app_extras import extras_of
 from geraft.replicated.cluster_state import ClusterState, commands_for_app
-from geraft.runtime.applying.applier import AppliedStateRequest, Applier, SnapshotMaker
+from geraft.runtime.applying.applier import AppliedStateRequest, Applier
+from geraft.runtime.applying.callbacks import SnapshotMaker
 from geraft.runtime.log_io import ForgetSnapshot, LogWriter, read_log
 from geraft.runtime.loop.loop_events import LoopEvents
 from geraft.runtime.reads.feed_retention import FeedLogRetention

@@ -1,0 +1,84 @@
+"""The interfaces through which the applier and its parts call the rest of the node."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from geraft.core.entries import EntryTime, StateHash
+from geraft.core.snapshots import Snapshot
+from geraft.runtime.snapshots.snapshot_fetch import SnapshotFetch
+from geraft.watches.topics import NotifiedBatch
+
+
+class ApplierEvents:
+    """Callbacks through which the applier reports its progress. They run on its thread, and must not block for long.
+
+    This base class does nothing, and is used when an app is replayed without a node. A node uses NodeApplierEvents.
+    """
+
+    quarantines = False
+    """Whether the applier is to stop at a state that differs from the majority's, and call state_diverged."""
+
+    def applied(self, index: int) -> None:
+        """The app has applied the log up to index."""
+
+    def apply_failed(self, index: int, attempt: int, error: BaseException) -> None:
+        """The app has raised an exception, and will be called again."""
+
+    def deadline_changed(self, time: EntryTime, due_us: int) -> None:
+        """The app's next deadline has changed.
+
+        due_us: the elapsed_us at which time_passed must be called; 0 for never. time: the present log time.
+        """
+
+    def wants_topics(self) -> bool:
+        """Whether topics_notified is to be called for the next entries."""
+        return False
+
+    def topics_notified(self, batch: NotifiedBatch) -> None:
+        """The app has notified topics."""
+
+    def state_hashed(self, made: StateHash) -> None:
+        """A hash of the state was computed."""
+
+    def state_diverged(self, index: int, sound_index: int, error: str) -> None:
+        """The state after index differs from the majority's. sound_index: the index of the last check that matched."""
+
+    def fetched(self, fetch: SnapshotFetch, snapshot: Snapshot | None) -> None:
+        """The fetch has ended. snapshot: the snapshot that the app has stored; None if the fetch failed."""
+
+    def installed(self, snapshot: Snapshot) -> None:
+        """The snapshot is the app's state now."""
+
+
+class SnapshotMaker:
+    """The methods of SnapshotManager that the applier calls, on its thread.
+
+    This class makes no snapshots, for an app that is replayed without a node.
+    """
+
+    def log_grew(self, size_bytes: int) -> None:
+        """The app is about to apply a batch of this size."""
+
+    def copied(self, index: int, sessions: bytes, store: Callable[[], None] | None) -> None:
+        """The app has copied its state.
+
+        store: a function that makes the copy durable, to be called on another thread; None if the copy is durable
+        already.
+        """
+
+    def failed(self, index: int, error: Exception) -> None:
+        """The app could not copy its state."""
+
+    def fold(self) -> None:
+        """The app asks for a snapshot that is made from an older snapshot and the commands since (a fold)."""
+
+    def on_fetch_started(self, index: int) -> None:
+        """The app is about to store a snapshot of the leader."""
+
+    def discard(self, index: int, *, fetched: bool) -> None:
+        """The fetched snapshot will not be used, so the part that the app has stored can be deleted."""
+
+    def run_in_background(self, run: Callable[[], None]) -> None:
+        """Run something slow on another thread, while the applier goes on."""
+        run()

@@ -1,0 +1,122 @@
+"""Installer: replaces the app's state as a whole, at the start and with a snapshot of the leader."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from collections.abc import Callable
+
+from geraft.app import RaftApp
+from geraft.common.logs import Logger
+from geraft.core.snapshots import Snapshot
+from geraft.runtime.applying.app_disk import AppDisk
+from geraft.runtime.applying.batches import BatchApplier
+from geraft.runtime.applying.callbacks import ApplierEvents, SnapshotMaker
+from geraft.runtime.applying.pauses import Stopped
+from geraft.runtime.applying.progress import Progress
+from geraft.runtime.applying.retries import Retrier
+from geraft.runtime.reads.recent_entries import RecentEntries
+from geraft.runtime.snapshots.snapshot_fetch import FetchCancelled, SnapshotFetch
+from geraft.storage.base import StoredState
+
+log = Logger(__name__)
+
+
+class Installer:
+    """Resumes from a stored state, and stores and installs fetched snapshots. Use it only on the applier's thread.
+
+    app_disk: the app's own disk; None if it has none.
+    on_replaced: a callback that is called when a fetched snapshot has replaced the state, before that is committed
+    to the app's disk and reported.
+    label: the node's name in log messages.
+    """
+
+    def __init__(
+        self,
+        app: RaftApp,
+        *,
+        app_disk: AppDisk | None,
+        batches: BatchApplier,
+        progress: Progress,
+        recent: RecentEntries,
+        retrier: Retrier,
+        on_replaced: Callable[[], None],
+        label: str,
+    ) -> None:
+        self._app = app
+        self._app_disk = app_disk
+        self._batches = batches
+        self._progress = progress
+        self._recent = recent
+        self._retrier = retrier
+        self._on_replaced = on_replaced
+        self._label = label
+        self._events = ApplierEvents()
+        self._snapshots = SnapshotMaker()
+        self._fetch_error = ""  # of the last failed fetch
+
+    def connect(self, events: ApplierEvents, snapshots: SnapshotMaker) -> None:
+        self._events = events
+        self._snapshots = snapshots
+
+    def resume_from_app_disk(self, state: StoredState) -> bool:
+        """Resume from the state on the app's own disk. Return False if there is no state that fits this log."""
+        found = self._app_disk.open(state) if self._app_disk is not None else None
+        if found is None:
+            return False
+        self._progress.reset_to(found.last_entry.index)
+        self._batches.restore(found.sessions)
+        return True
+
+    def resume_from_snapshot(self, snapshot: Snapshot) -> None:
+        """Continue after a snapshot that the app has installed at the start. Exceptions of the app propagate."""
+        self._progress.reset_to(snapshot.index)
+        self._batches.restore(snapshot.sessions)
+        if self._app_disk is not None:
+            self._app_disk.commit_without_retries(snapshot.last_entry, self._batches.cluster_state)
+
+    def install(self, snapshot: Snapshot) -> None:
+        """Replace the state with a fetched snapshot. Raises Stopped; the next start then installs it again."""
+        self._app.install_snapshot(snapshot.index)
+        self._recent.forget()
+        self._batches.restore(snapshot.sessions)
+        self._on_replaced()
+        cluster_state = self._batches.cluster_state
+        if self._app_disk is not None:
+            self._app_disk.commit(snapshot.last_entry, cluster_state)
+        self._progress.reset_to(snapshot.index)
+        log.info("%s: installed snapshot %d.%d, %d bytes", self._label, *snapshot.last_entry, snapshot.size_bytes)
+        self._batches.deadlines.report(cluster_state.time.entry)  # the log time has changed with the snapshot
+        self._events.applied(snapshot.index)
+        self._events.installed(snapshot)
+        self._recent.wake()
+
+    def save_fetched(self, fetch: SnapshotFetch) -> Snapshot | None:
+        """Store a snapshot while it arrives. Return the snapshot, or None if the fetch failed.
+
+        This blocks the applier, which has nothing to apply until the snapshot is complete.
+        """
+        self._snapshots.on_fetch_started(fetch.last_entry.index)
+        try:
+            snapshot = fetch.save(self._app.save_snapshot)
+        except Exception as error:
+            self._snapshots.discard(fetch.last_entry.index, fetched=True)
+            if isinstance(error, FetchCancelled):
+                log.info("%s: fetching snapshot %d.%d was cancelled", self._label, *fetch.last_entry)
+            else:
+                self._report_failed_fetch(fetch, error)
+            return None
+        self._events.fetched(fetch, snapshot)
+        return snapshot
+
+    def _report_failed_fetch(self, fetch: SnapshotFetch, error: Exception) -> None:
+        """End the fetch, and report its failure after a pause, which delays the next attempt."""
+        fetch.cancel()
+        fetch.error = str(error)
+        level = logging.INFO if fetch.error == self._fetch_error else logging.WARNING  # retries repeat the error
+        self._fetch_error = fetch.error
+        message = "%s: snapshot %d.%d could not be fetched from %s: %s"
+        log.log(level, message, self._label, *fetch.last_entry, fetch.leader, error)
+        with contextlib.suppress(Stopped):
+            self._retrier.pause_once()
+        self._events.fetched(fetch, None)
