@@ -7,6 +7,7 @@ import logging
 import math
 import time
 from collections.abc import Callable, Iterator, Sequence
+from enum import Enum, auto
 from functools import partial
 from typing import Any, NamedTuple, overload
 
@@ -59,7 +60,9 @@ class LoggedCommands(Sequence[bytes]):
         self._length: int | None = None
 
     def __iter__(self) -> Iterator[bytes]:
-        index, table, yield_timer = self._first_index, ClusterState.decode(self._sessions), YieldTimer()
+        index = self._first_index
+        table = ClusterState.decode(self._sessions)
+        yield_timer = YieldTimer()
         while index <= self._last_index:
             batches = read_log(self._storage, index, self._last_index, READ_BYTES)
             if not batches:
@@ -133,6 +136,19 @@ class DeleteWork(NamedTuple):
     snapshot_index: int
 
 
+class ManagerPhase(Enum):
+    """The state of the snapshot manager's thread, as far as requests depend on it. Only that thread changes it."""
+
+    READY = auto()
+    """No copy is being stored. The thread may be folding, deleting or waiting."""
+
+    STORING_COPY = auto()
+    """A copy of the state is being stored, so requests for another copy are postponed."""
+
+    ENDED = auto()
+    """The thread has ended, so callers that ask for a snapshot get an error at once."""
+
+
 class SnapshotManager(WorkerThread, SnapshotMaker):
     """Makes snapshots on its own thread, so that the hub, the log writer and the applier are not blocked.
 
@@ -174,14 +190,13 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
         self._grown_bytes = 0  # growth of the log since the last snapshot was started; the applier's thread only
         self._due_bytes = math.inf  # growth that starts the next one
         self.has_oversized_spare = False  # whether the state has shrunk, so that another snapshot frees much space
+        self._has_background_request = False  # whether a snapshot for which no caller waits has no index yet
         self._guard = native_lock()  # guards the following; never held across a wait
+        self._phase = ManagerPhase.READY
         self._asking: list[Waiter] = []  # callers whose snapshot has no index yet
         self._wanted: dict[int, list[Waiter]] = {}  # callers by the index of the snapshot that they wait for
         self._copy: CopiedState | None = None  # the newest copy that has to be stored; it replaces older ones
-        self._is_storing = False  # whether a copy is being stored
         self._postponed: list[Callable[[int, bytes], None]] = []  # requests that wait until no copy has to be stored
-        self._over = False
-        self._asked = False  # whether a snapshot was started for which no caller waits
 
     # Any thread -------------------------------------------------------------------------------------------------------
 
@@ -228,7 +243,8 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
         """Add the size of a batch to the log's growth, and start a snapshot if one is due. On the applier's thread."""
         self._grown_bytes += size_bytes + BATCH_BYTES
         if self._grown_bytes >= self._due_bytes or self.has_oversized_spare:
-            by_growth, self.has_oversized_spare = not self.has_oversized_spare, False
+            by_growth = not self.has_oversized_spare
+            self.has_oversized_spare = False
             self._ask(None, may_copy=True, by_growth=by_growth)
 
     def copied(self, index: int, sessions: bytes, store: Callable[[], None] | None, *, by_growth: bool = False) -> None:
@@ -293,7 +309,8 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
         freed_bytes = spare.size_bytes - snapshot.size_bytes if spare is not None and self.is_automatic else 0
         self.has_oversized_spare = freed_bytes >= max(FREED_BYTES_MIN, snapshot.size_bytes / 3)
         with self._guard:
-            self._failure, self._failures = "", 0
+            self._failure = ""
+            self._failures = 0
         self._set_due()
         self._answer_waiters(snapshot.index)
         self.catalogue.collect()
@@ -329,15 +346,15 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
 
     def _ask(self, waiter: Waiter | None, *, may_copy: bool, by_growth: bool = False) -> None:
         if waiter is None:
-            if self._asked:
+            if self._has_background_request:
                 return
-            self._asked = True
+            self._has_background_request = True
         else:
             with self._guard:
-                over = self._over
-                if not over:
+                has_ended = self._phase is ManagerPhase.ENDED
+                if not has_ended:
                     self._asking.append(waiter)
-            if over:
+            if has_ended:
                 fail([waiter], SnapshotFailed(ENDED))
                 return
         waiting = (waiter,) if waiter is not None else ()
@@ -375,7 +392,7 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
         would be expensive.
         """
         with self._guard:
-            is_storing = self._is_storing or self._copy is not None
+            is_storing = self._phase is ManagerPhase.STORING_COPY or self._copy is not None
             if is_storing:
                 self._postponed.append(take_state)
         if is_storing:
@@ -450,7 +467,7 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
 
     def after_end(self) -> None:
         with self._guard:
-            self._over = True
+            self._phase = ManagerPhase.ENDED
             waiting = [*self._asking, *(waiter for waiters in self._wanted.values() for waiter in waiters)]
             self._asking.clear()
             self._wanted.clear()
@@ -462,16 +479,18 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
 
     def _store_copy(self) -> None:
         with self._guard:
-            copy, self._copy = self._copy, None
-            self._is_storing = True
+            copy = self._copy
+            self._copy = None
+            self._phase = ManagerPhase.STORING_COPY
         assert copy is not None, "each copy is queued once"
         self._store(*copy)
         del copy  # this frees the copied state
         with self._guard:
-            self._is_storing = False
+            self._phase = ManagerPhase.READY
             postponed: list[Callable[[int, bytes], None]] = []
             if self._copy is None:
-                postponed, self._postponed = self._postponed, postponed
+                postponed = self._postponed
+                self._postponed = []
         for take_state in postponed:
             self._request_applied_state(take_state)
 
@@ -546,7 +565,7 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
     def _assign_index(self, index: int, waiting: Sequence[Waiter]) -> None:
         """Register the callers under the index of their snapshot, now that the index is known."""
         if not waiting:
-            self._asked = False
+            self._has_background_request = False
             return
         with self._guard:
             self._asking = [waiter for waiter in self._asking if waiter not in waiting]
