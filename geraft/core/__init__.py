@@ -14,7 +14,7 @@ This package uses no gevent, gRPC, disk, clock or global random state: time arri
     effects             output of a step, for the runtime to carry out
     log                 terms, configurations and newest entries of the log
     failure_detector    phi accrual: when a silent leader is suspected
-    log_time            the time with which the leader stamps each batch
+    log_time            LogClock and LeaderClock: the time with which the leader stamps each batch
     progress            a leader's record of one follower
 
     leadership          state that only a leader has

@@ -23,6 +23,7 @@ from geraft.core.effects import (
     TransferEnded,
 )
 from geraft.core.entries import StateCheck, StateHash
+from geraft.core.log_time import LeaderClock, LogClock
 from geraft.core.membership import Birth, Configuration, MembershipChange
 from geraft.core.progress import FollowerProgress
 
@@ -203,6 +204,7 @@ class Leadership:
     elected_by: the voters that elected this leader.
     peers: all other members.
     next_index: the index of the no-op that the leader appends after its election.
+    log_clock: the server's view of log time, from which the leader continues.
     """
 
     __slots__ = (
@@ -210,6 +212,7 @@ class Leadership:
         "birth",
         "birth_index",
         "change",
+        "clock",
         "exclusive_configuration_index",
         "departing",
         "elected_by",
@@ -239,9 +242,17 @@ class Leadership:
     )
 
     def __init__(
-        self, *, term: int, elected_by: set[str], peers: Collection[str], next_index: int, now_seconds: float
+        self,
+        *,
+        term: int,
+        elected_by: set[str],
+        peers: Collection[str],
+        next_index: int,
+        now_seconds: float,
+        log_clock: LogClock,
     ) -> None:
         self.term = term
+        self.clock = LeaderClock(log_clock, now_seconds)
         self.began_at_seconds = now_seconds
         self.elected_by = elected_by
         self.progress = {id: FollowerProgress(next_index=next_index, now_seconds=now_seconds) for id in peers}

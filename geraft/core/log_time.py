@@ -50,7 +50,7 @@ CLOCK_SET_US = 1_000
 
 
 class LogClock:
-    """One server's view of log time. It advances by itself only on the leader.
+    """One server's view of log time. It advances with the entries, and with the heartbeats of the leader.
 
     id: the id of this server.
     latest: the time of the last entry, or a later time received from a leader.
@@ -61,7 +61,7 @@ class LogClock:
     """
 
     def __init__(self, *, id: str, latest: EntryTime, settings: Settings, tick_seconds: float = 0.0) -> None:
-        self._id = id
+        self.id = id
         self.latest = latest
         self.due_us = 0
         self.may_step_back = False
@@ -70,21 +70,9 @@ class LogClock:
         self.tick_seconds = tick_seconds
         self._wall_stamped_us = latest.elapsed_us  # elapsed time of the entry that set the calendar last
         # Wall clocks minus our monotonic clock. The difference is stable, so one measurement stays useful for long.
-        self._wall_us: int | None = None
-        self._others_wall_us: dict[str, int | None] = {}  # None for members of releases that do not send it
-
-        # State of a leader.
-        self._began_us = 0
-        self._began_at_seconds = 0.0
-        self._measured: dict[str, float] = {}  # elapsed time by each follower's clock, at its last reply
-        self._evaluated_for: Configuration | None = None  # None after new measurements
-        self._limit_us = math.inf
-        # Latest time that a majority's wall clocks have reached, minus our monotonic clock.
-        self._majority_reached_us = -math.inf
-        self._majority_passed_us = math.inf  # the earliest time that they have not passed, likewise
-        self._ahead_since_seconds: float | None = None  # since when the calendar has been ahead of a majority
-        self._steps_back = False  # whether the calendar steps back with the next entry
-        self.stamped_us = 0  # elapsed time of our last entry
+        self.wall_us: int | None = None
+        self.others_wall_us: dict[str, int | None] = {}  # None for members of releases that do not send it
+        self.revision = 0  # increases whenever a wall clock or a setting changes
 
         # State of a follower.
         self._followed_term = 0
@@ -95,18 +83,26 @@ class LogClock:
 
     def tune(self, settings: Settings) -> None:
         """Use new settings."""
-        self._drift_max = settings.clock_drift_max
-        self._allowance_us = ROUNDS_AHEAD * to_microseconds(settings.heartbeat_interval_seconds)
-        self._tolerated_pause_seconds = settings.election_timeout_seconds + settings.acceptable_pause_seconds
-        self._evaluated_for = None
+        self.drift_max = settings.clock_drift_max
+        self.allowance_us = ROUNDS_AHEAD * to_microseconds(settings.heartbeat_interval_seconds)
+        self.tolerated_pause_seconds = settings.election_timeout_seconds + settings.acceptable_pause_seconds
+        self.revision += 1
 
     def read_clocks(self, now_seconds: float, wall_us: int) -> None:
         """Record our own clocks. wall_us: 0 if the wall clock was not read."""
         if wall_us:
             own_us = wall_us - to_microseconds(now_seconds)
-            if self._wall_us is None or abs(own_us - self._wall_us) > CLOCK_SET_US:
-                self._wall_us = own_us
-                self._evaluated_for = None
+            if self.wall_us is None or abs(own_us - self.wall_us) > CLOCK_SET_US:
+                self.wall_us = own_us
+                self.revision += 1
+
+    def record_wall_clock(self, sender: str, wall_us: int, now_seconds: float) -> None:
+        """Record a member's wall clock. wall_us is 0 if the member's release does not send its clock."""
+        if wall_us:
+            self.others_wall_us[sender] = wall_us - to_microseconds(now_seconds)
+        else:
+            self.others_wall_us.setdefault(sender, None)
+        self.revision += 1
 
     def advance_to(self, time: EntryTime) -> None:
         """Adopt the time of an entry, if it is later than `latest`.
@@ -117,132 +113,6 @@ class LogClock:
         wall_us = time.wall_us if is_last else self.latest.wall_us
         self.latest = EntryTime(max(self.latest.elapsed_us, time.elapsed_us), wall_us)
         self._wall_stamped_us = max(self._wall_stamped_us, time.elapsed_us)
-
-    # Leader
-
-    def start_leading(self, now_seconds: float) -> None:
-        """Let log time advance from now on, as this server leads. The time without a leader is not counted."""
-        self._began_us, self._began_at_seconds = self.latest.elapsed_us, now_seconds
-        self._measured = {}
-        self._evaluated_for = None
-        self._ahead_since_seconds, self._steps_back = None, False
-
-    def exclude_pause(self, seconds: float) -> None:
-        """Subtract a pause of this leader's process from elapsed time, if the pause was too long to keep a lease
-        alive.
-
-        A shorter pause counts as elapsed time, because the followers tolerate it. If every pause were subtracted, log
-        time would run slow on a busy machine.
-        """
-        if seconds > self._tolerated_pause_seconds + self.tick_seconds:
-            self._began_at_seconds += seconds
-
-    def record_wall_clock(self, sender: str, wall_us: int, now_seconds: float) -> None:
-        """Record a member's wall clock. wall_us is 0 if the member's release does not send its clock."""
-        if wall_us:
-            self._others_wall_us[sender] = wall_us - to_microseconds(now_seconds)
-        else:
-            self._others_wall_us.setdefault(sender, None)
-        self._evaluated_for = None
-
-    def record_elapsed(self, sender: str, elapsed_us: int) -> None:
-        """Record the elapsed time that a follower has measured with its own clock; 0 if the follower has no
-        measurement."""
-        self._measured[sender] = elapsed_us or math.inf
-        self._evaluated_for = None
-
-    def elapsed_us(self, now_seconds: float, configuration: Configuration) -> int:
-        """Return how long the cluster has had a leader."""
-        running = self.running_us(now_seconds)
-        latest = self.latest.elapsed_us
-        if latest - running > self._allowance_us:  # the log was ahead of the time that we knew when elected
-            self._began_us, self._began_at_seconds = latest, now_seconds
-            running = latest
-            self._evaluated_for = None
-        if configuration is not self._evaluated_for:
-            self._evaluate(configuration)
-        return max(latest, running if running <= self._limit_us else int(self._limit_us))
-
-    def running_us(self, now_seconds: float) -> int:
-        """Return elapsed time by our own clock alone."""
-        return self._began_us + to_microseconds(now_seconds - self._began_at_seconds)
-
-    def stamp(self, now_seconds: float, configuration: Configuration) -> EntryTime:
-        """Return the time for a new entry: later than that of all entries before it."""
-        latest = self.latest
-        elapsed_us = max(self.elapsed_us(now_seconds, configuration), latest.elapsed_us + 1)
-        self.stamped_us = elapsed_us
-        return EntryTime(min(elapsed_us, INDEX_MAX), min(self._calendar_us(now_seconds), INDEX_MAX))
-
-    def _calendar_us(self, now_seconds: float) -> int:
-        """Return the date and time for a new entry: the time that the wall clocks of a majority have reached.
-
-        The result is not earlier than the date and time already in the log, unless must_step_back() has decided to set
-        them back.
-        """
-        wall_us = self.latest.wall_us
-        if self._majority_reached_us == -math.inf:
-            return wall_us
-        if self._steps_back:
-            self._steps_back = False
-            return max(to_microseconds(now_seconds) + int(self._majority_passed_us), 0)
-        return max(wall_us, to_microseconds(now_seconds) + int(self._majority_reached_us))
-
-    def must_step_back(self, now_seconds: float, configuration: Configuration) -> bool:
-        """Return whether the next entry sets the log's date and time back, because a majority's wall clocks have
-        stayed behind them."""
-        if configuration is not self._evaluated_for:
-            self._evaluate(configuration)
-        ahead_us = self.ahead_us(now_seconds)
-        if not self.may_step_back or ahead_us <= STEP_BACK_US:
-            self._ahead_since_seconds = None
-        elif self._ahead_since_seconds is None:
-            self._ahead_since_seconds = now_seconds
-        since_seconds = self._ahead_since_seconds
-        self._steps_back = since_seconds is not None and now_seconds - since_seconds >= STEP_BACK_AFTER_SECONDS
-        return self._steps_back
-
-    def ahead_us(self, now_seconds: float) -> float:
-        """Return how far the log's date and time are ahead of the wall clocks of a majority; negative if they are
-        behind."""
-        return self.latest.wall_us - to_microseconds(now_seconds) - self._majority_passed_us
-
-    def clock_ahead_seconds(self, id: str) -> float:
-        """Return how far a server's wall clock is ahead of a majority's; 0 if unknown. Any thread may call this."""
-        wall_us, reached_us = (
-            self._wall_us if id == self._id else self._others_wall_us.get(id),
-            self._majority_reached_us,
-        )
-        return 0.0 if wall_us is None or reached_us == -math.inf else (wall_us - reached_us) / 1e6
-
-    def _evaluate(self, configuration: Configuration) -> None:
-        """Compute the times that a majority of each group of voters has reached, from the latest measurements.
-
-        A member whose release does not send its clock is assumed to agree with our clock. A member that has not replied
-        yet is assumed to have reached no time at all. A new leader still has a majority, because the members that
-        elected it have replied.
-        """
-        self._evaluated_for = configuration
-        groups = configuration.quorum_groups
-        began_us = self._began_us
-        agreed = agreed_value(lambda id: math.inf if id == self._id else self._measured.get(id, began_us), groups)
-        self._limit_us = began_us + (agreed - began_us) * (1 + self._drift_max) + self._allowance_us
-        own = self._wall_us
-        if own is not None:
-            walls = {id: own if wall is None else wall for id, wall in self._others_wall_us.items()} | {self._id: own}
-            self._majority_reached_us = agreed_value(lambda id: walls.get(id, -math.inf), groups)
-            self._majority_passed_us = -agreed_value(lambda id: -walls.get(id, math.inf), groups)
-
-    def is_due(self, now_seconds: float, configuration: Configuration) -> bool:
-        """Return whether a new entry is needed, because the app's deadline has passed and all entries have earlier
-        times."""
-        return self.stamped_us < self.due_us <= self.elapsed_us(now_seconds, configuration)
-
-    def due_in_seconds(self, now_seconds: float) -> float | None:
-        """Return the seconds until the app's deadline is due, by the leader's own clock; None for never."""
-        return (self.due_us - self.running_us(now_seconds)) / 1e6 if self.stamped_us < self.due_us else None
-
-    # Follower
 
     def follow_leader(self, term: int, elapsed_us: int, now_seconds: float) -> int:
         """Adopt the elapsed time that the leader of the term has sent, and return our own measurement of it.
@@ -267,11 +137,145 @@ class LogClock:
         if term != self._followed_term or not elapsed_us:
             return False
         passed_us = to_microseconds(now_seconds - self._heard_at_seconds)
-        if elapsed_us - self._heard_us <= passed_us * (1 + 3 * self._drift_max) + LEAP_US:
+        if elapsed_us - self._heard_us <= passed_us * (1 + 3 * self.drift_max) + LEAP_US:
             return False
         self._heard_us, self._heard_at_seconds = elapsed_us, now_seconds
         return True
 
     def wall_now_us(self, now_seconds: float) -> int:
         """Return our wall clock time, to be sent to the leader; 0 if unknown."""
-        return to_microseconds(now_seconds) + self._wall_us if self._wall_us is not None else 0
+        return to_microseconds(now_seconds) + self.wall_us if self.wall_us is not None else 0
+
+
+class LeaderClock:
+    """Log time as one leader advances it. It starts with the election, so the time without a leader is not counted.
+
+    clock: the server's LogClock, which this class only reads. Times are as in that class.
+    """
+
+    def __init__(self, clock: LogClock, now_seconds: float) -> None:
+        self._clock = clock
+        self._began_us = clock.latest.elapsed_us
+        self._began_at_seconds = now_seconds
+        self._measured: dict[str, float] = {}  # elapsed time by each follower's clock, at its last reply
+        self._ahead_since_seconds: float | None = None  # since when the calendar has been ahead of a majority
+        self._steps_back = False  # whether the calendar steps back with the next entry
+        self.stamped_us = 0  # elapsed time of our last entry
+
+        # The results of _evaluate(). They are valid for one configuration and one revision of the LogClock.
+        self._evaluated_for: Configuration | None = None  # None after new measurements
+        self._evaluated_revision = 0
+        self._limit_us = math.inf
+        # Latest time that a majority's wall clocks have reached, minus our monotonic clock.
+        self._majority_reached_us = -math.inf
+        self._majority_passed_us = math.inf  # the earliest time that they have not passed, likewise
+
+    def exclude_pause(self, seconds: float) -> None:
+        """Subtract a pause of this leader's process from elapsed time, if the pause was too long to keep a lease
+        alive.
+
+        A shorter pause counts as elapsed time, because the followers tolerate it. If every pause were subtracted, log
+        time would run slow on a busy machine.
+        """
+        if seconds > self._clock.tolerated_pause_seconds + self._clock.tick_seconds:
+            self._began_at_seconds += seconds
+
+    def record_elapsed(self, sender: str, elapsed_us: int) -> None:
+        """Record the elapsed time that a follower has measured with its own clock; 0 if the follower has no
+        measurement."""
+        self._measured[sender] = elapsed_us or math.inf
+        self._evaluated_for = None
+
+    def elapsed_us(self, now_seconds: float, configuration: Configuration) -> int:
+        """Return how long the cluster has had a leader."""
+        running = self.running_us(now_seconds)
+        latest = self._clock.latest.elapsed_us
+        if latest - running > self._clock.allowance_us:  # the log was ahead of the time that we knew when elected
+            self._began_us = latest
+            self._began_at_seconds = now_seconds
+            running = latest
+            self._evaluated_for = None
+        if configuration is not self._evaluated_for or self._clock.revision != self._evaluated_revision:
+            self._evaluate(configuration)
+        return max(latest, running if running <= self._limit_us else int(self._limit_us))
+
+    def running_us(self, now_seconds: float) -> int:
+        """Return elapsed time by our own clock alone."""
+        return self._began_us + to_microseconds(now_seconds - self._began_at_seconds)
+
+    def stamp(self, now_seconds: float, configuration: Configuration) -> EntryTime:
+        """Return the time for a new entry: later than that of all entries before it."""
+        latest = self._clock.latest
+        elapsed_us = max(self.elapsed_us(now_seconds, configuration), latest.elapsed_us + 1)
+        self.stamped_us = elapsed_us
+        return EntryTime(min(elapsed_us, INDEX_MAX), min(self._calendar_us(now_seconds), INDEX_MAX))
+
+    def _calendar_us(self, now_seconds: float) -> int:
+        """Return the date and time for a new entry: the time that the wall clocks of a majority have reached.
+
+        The result is not earlier than the date and time already in the log, unless must_step_back() has decided to set
+        them back.
+        """
+        wall_us = self._clock.latest.wall_us
+        if self._majority_reached_us == -math.inf:
+            return wall_us
+        if self._steps_back:
+            self._steps_back = False
+            return max(to_microseconds(now_seconds) + int(self._majority_passed_us), 0)
+        return max(wall_us, to_microseconds(now_seconds) + int(self._majority_reached_us))
+
+    def must_step_back(self, now_seconds: float, configuration: Configuration) -> bool:
+        """Return whether the next entry sets the log's date and time back, because a majority's wall clocks have
+        stayed behind them."""
+        if configuration is not self._evaluated_for or self._clock.revision != self._evaluated_revision:
+            self._evaluate(configuration)
+        ahead_us = self.ahead_us(now_seconds)
+        if not self._clock.may_step_back or ahead_us <= STEP_BACK_US:
+            self._ahead_since_seconds = None
+        elif self._ahead_since_seconds is None:
+            self._ahead_since_seconds = now_seconds
+        since_seconds = self._ahead_since_seconds
+        self._steps_back = since_seconds is not None and now_seconds - since_seconds >= STEP_BACK_AFTER_SECONDS
+        return self._steps_back
+
+    def ahead_us(self, now_seconds: float) -> float:
+        """Return how far the log's date and time are ahead of the wall clocks of a majority; negative if they are
+        behind."""
+        return self._clock.latest.wall_us - to_microseconds(now_seconds) - self._majority_passed_us
+
+    def clock_ahead_seconds(self, id: str) -> float:
+        """Return how far a server's wall clock is ahead of a majority's; 0 if unknown. Any thread may call this."""
+        clock = self._clock
+        wall_us = clock.wall_us if id == clock.id else clock.others_wall_us.get(id)
+        reached_us = self._majority_reached_us
+        return 0.0 if wall_us is None or reached_us == -math.inf else (wall_us - reached_us) / 1e6
+
+    def _evaluate(self, configuration: Configuration) -> None:
+        """Compute the times that a majority of each group of voters has reached, from the latest measurements.
+
+        A member whose release does not send its clock is assumed to agree with our clock. A member that has not replied
+        yet is assumed to have reached no time at all. A new leader still has a majority, because the members that
+        elected it have replied.
+        """
+        self._evaluated_for = configuration
+        self._evaluated_revision = self._clock.revision
+        clock = self._clock
+        groups = configuration.quorum_groups
+        began_us = self._began_us
+        agreed = agreed_value(lambda id: math.inf if id == clock.id else self._measured.get(id, began_us), groups)
+        self._limit_us = began_us + (agreed - began_us) * (1 + clock.drift_max) + clock.allowance_us
+        own = clock.wall_us
+        if own is not None:
+            walls = {id: own if wall is None else wall for id, wall in clock.others_wall_us.items()} | {clock.id: own}
+            self._majority_reached_us = agreed_value(lambda id: walls.get(id, -math.inf), groups)
+            self._majority_passed_us = -agreed_value(lambda id: -walls.get(id, math.inf), groups)
+
+    def is_due(self, now_seconds: float, configuration: Configuration) -> bool:
+        """Return whether a new entry is needed, because the app's deadline has passed and all entries have earlier
+        times."""
+        return self.stamped_us < self._clock.due_us <= self.elapsed_us(now_seconds, configuration)
+
+    def due_in_seconds(self, now_seconds: float) -> float | None:
+        """Return the seconds until the app's deadline is due, by the leader's own clock; None for never."""
+        due_us = self._clock.due_us
+        return (due_us - self.running_us(now_seconds)) / 1e6 if self.stamped_us < due_us else None

@@ -23,7 +23,7 @@ IDLE_HEARTBEATS = 2
 """Heartbeat interval of an idle leader, as a multiple of the normal one."""
 
 
-def heartbeat_pause_seconds(raft: RaftState) -> float:
+def heartbeat_pause_seconds(raft: RaftState, leader: Leadership) -> float:
     """Return the time until the leader's next heartbeat.
 
     The time is longer while the group is idle, because heartbeats are most of the cost of an idle cluster. Four
@@ -35,7 +35,7 @@ def heartbeat_pause_seconds(raft: RaftState) -> float:
     if raft.wants_lease or not is_idle(raft) or quiescent_followers(raft) is None:
         return interval_seconds
     idle_seconds = min(IDLE_HEARTBEATS * interval_seconds, settings.election_timeout_seconds / 4)
-    due_in_seconds = raft.clock.due_in_seconds(raft.now)  # by then an entry must advance log time for the app
+    due_in_seconds = leader.clock.due_in_seconds(raft.now)  # by then an entry must advance log time for the app
     return max(interval_seconds, min(idle_seconds, idle_seconds if due_in_seconds is None else due_in_seconds))
 
 
@@ -96,8 +96,8 @@ def implied_heartbeat_reply(raft: RaftState, id: str) -> HeartbeatReply | None:
     The reply reports that the follower is alive and unchanged. It grants no lease, because leases end with the
     heartbeats.
     """
-    progress = raft.progress_of(id)
-    if progress is None:
+    leader = raft.leadership
+    if leader is None or (progress := leader.progress.get(id)) is None:
         return None
     return HeartbeatReply(
         sender=id,
@@ -107,7 +107,7 @@ def implied_heartbeat_reply(raft: RaftState, id: str) -> HeartbeatReply | None:
         last_applied=progress.applied_index,
         silent_seconds=0.0,
         priority=progress.priority,
-        elapsed_us=raft.clock.running_us(raft.now),
+        elapsed_us=leader.clock.running_us(raft.now),
     )
 
 

@@ -200,7 +200,7 @@ class Raft(RaftState):
                 for progress in leader.progress.values():
                     progress.heard_at_seconds += paused
                 if not event.was_quiescent:
-                    self.clock.exclude_pause(paused)
+                    leader.clock.exclude_pause(paused)
         if leader is None:
             election.tick(self)
         else:

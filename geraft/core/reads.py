@@ -80,7 +80,7 @@ def handle_heartbeat_reply(raft: RaftState, leader: Leadership, reply: Heartbeat
     progress.cannot_call = reply.cannot_call
     progress.disk_space = reply.disk_space
     if reply.round:  # a reply to a heartbeat of an earlier term has no clocks, which would count as agreeing with ours
-        raft.clock.record_elapsed(reply.sender, reply.elapsed_us)
+        leader.clock.record_elapsed(reply.sender, reply.elapsed_us)
         raft.clock.record_wall_clock(reply.sender, reply.wall_us, raft.now)
     if reply.round > progress.acked_round:
         progress.acked_round = reply.round

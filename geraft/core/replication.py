@@ -105,7 +105,7 @@ def progress_for_quorum(raft: RaftState, leader: Leadership, id: str) -> Followe
 def send_heartbeats(raft: RaftState, leader: Leadership) -> None:
     """Start the next heartbeat round with all followers. Later rounds for reads go to the followers that answer
     first."""
-    leader.heartbeat_at_seconds = raft.now + heartbeat_pause_seconds(raft)
+    leader.heartbeat_at_seconds = raft.now + heartbeat_pause_seconds(raft, leader)
     send_round(raft, leader, leader.progress)
     leader.full_round = leader.round
 
@@ -119,7 +119,7 @@ def send_round(raft: RaftState, leader: Leadership, ids: Iterable[str]) -> None:
     """Start the next heartbeat round. Our leadership is confirmed once a quorum has replied with its number (6.4)."""
     leader.round += 1
     leader.rounds_sent.append((leader.round, raft.now))
-    elapsed_us = raft.clock.elapsed_us(raft.now, raft.configuration)
+    elapsed_us = leader.clock.elapsed_us(raft.now, raft.configuration)
     lease_seconds = raft.lease_seconds if raft.wants_lease else 0.0
     if len(leader.rounds_sent) > ROUNDS_REMEMBERED:
         leader.rounds_sent.popleft()

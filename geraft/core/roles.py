@@ -71,8 +71,8 @@ def become_leader(raft: RaftState) -> Leadership:
         peers=raft.peer_ids,
         next_index=raft.log.last_entry.index + 1,
         now_seconds=raft.now,
+        log_clock=raft.clock,
     )
-    raft.clock.start_leading(raft.now)
     raft.change_role(Role.LEADER)
     follow(raft, raft.id)
     noop_index = raft.append_own(EntryKind.NOOP, (b"",))

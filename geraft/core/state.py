@@ -436,6 +436,8 @@ class RaftState:
         check: StateCheck | None = None,
     ) -> int:
         """Append entries as the leader, in our current term. Return the index of the first entry."""
+        leader = self.leadership
+        assert leader is not None, "only a leader appends entries of its own"
         first_index = self.log.last_entry.index + 1
         batch = EntryBatch(
             term=self.term,
@@ -443,17 +445,16 @@ class RaftState:
             kind=kind,
             commands=commands,
             configuration=configuration,
-            time=self.clock.stamp(self.now, self.configuration),
+            time=leader.clock.stamp(self.now, self.configuration),
             trace=trace,
             check=check,
         )
         self.append(batch)
-        if (leader := self.leadership) is not None:
-            leader.appended(batch.last_index, batch.size_bytes)
-            interval_seconds = self.settings.heartbeat_interval_seconds
-            if leader.heartbeat_at_seconds > self.now + interval_seconds:
-                # We were idle. The followers need to learn soon that this entry is committed.
-                leader.heartbeat_at_seconds = self.now + interval_seconds / 2
+        leader.appended(batch.last_index, batch.size_bytes)
+        interval_seconds = self.settings.heartbeat_interval_seconds
+        if leader.heartbeat_at_seconds > self.now + interval_seconds:
+            # We were idle. The followers need to learn soon that this entry is committed.
+            leader.heartbeat_at_seconds = self.now + interval_seconds / 2
         return first_index
 
     def configuration_changed(self) -> None:

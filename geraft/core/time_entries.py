@@ -35,10 +35,10 @@ def tick(raft: RaftState, leader: Leadership) -> None:
 
     At most one such entry is appended per heartbeat.
     """
-    clock = raft.clock
+    clock = leader.clock
     returns = clock.must_step_back(raft.now, raft.configuration)
     ahead_us = clock.ahead_us(raft.now)
-    if ahead_us > CLOCK_BEHIND_US and not clock.may_step_back and not leader.warned_of_wall_clock:
+    if ahead_us > CLOCK_BEHIND_US and not raft.clock.may_step_back and not leader.warned_of_wall_clock:
         leader.warned_of_wall_clock = True
         raft.alarm(
             f"the wall clock of {raft.id}, or those of a majority, are {ahead_us / 1e6:.0f} s behind the log: the app's"

@@ -171,21 +171,21 @@ MUTATIONS = (
     Mutation(
         "time without a leader counts",
         "log_time.py",
-        "self._began_us, self._began_at_seconds = self.latest.elapsed_us, now_seconds\n",
-        "self._began_us, self._began_at_seconds = self.latest.elapsed_us, self._heard_at_seconds\n",
+        "clock.latest.elapsed_us\n        self._began_at_seconds = now_seconds\n",
+        "clock.latest.elapsed_us\n        self._began_at_seconds = clock._heard_at_seconds\n",
         ("test_rule_15_new_leader_continues_from_the_latest_known_time",),
     ),
     Mutation(
         "the pause of a leader counts",
         "raft.py",
-        "self.clock.exclude_pause(paused)",
+        "leader.clock.exclude_pause(paused)",
         "pass",
         ("test_rule_15_time_stands_still_while_the_leader_is_suspended",),
     ),
     Mutation(
         "a pause that the followers tolerate does not count",
         "log_time.py",
-        "seconds > self._tolerated_pause_seconds + self.tick_seconds",
+        "seconds > self._clock.tolerated_pause_seconds + self._clock.tick_seconds",
         "True",
         ("test_rule_15_time_stands_still_while_the_leader_is_suspended",),
     ),
@@ -227,7 +227,7 @@ MUTATIONS = (
     Mutation(
         "the calendar steps back where members apply that differently",
         "log_time.py",
-        "        if not self.may_step_back or ahead_us <= STEP_BACK_US:",
+        "        if not self._clock.may_step_back or ahead_us <= STEP_BACK_US:",
         "        if ahead_us <= STEP_BACK_US:",
         ("test_rule_15_calendar_stands_still_until_all_members_allow_a_step_back",),
     ),
@@ -1470,8 +1470,8 @@ MUTATIONS = (
     Mutation(
         "a leader counts as confirmed before it knows what to catch up with",
         "roles.py",
-        "    raft.clock.start_leading(raft.now)\n",
-        "    raft.clock.start_leading(raft.now)\n    raft.standing.is_counted = True\n",
+        "    raft.change_role(Role.LEADER)\n",
+        "    raft.standing.is_counted = True\n    raft.change_role(Role.LEADER)\n",
         ("test_rule_21_store_is_confirmed_only_after_the_index_to_catch_up_with_is_known",),
     ),
     Mutation(

@@ -123,7 +123,7 @@ def test_an_election_timeout_has_room_for_four_heartbeats() -> None:
 def test_deadline_of_the_app_is_met_while_nobody_writes() -> None:
     raft = idle_leader()
     heard_at(raft, 0.25)
-    due_us = raft.clock.running_us(raft.now) + 1_000_000
+    due_us = raft.leadership.clock.running_us(raft.now) + 1_000_000
     step(raft, DeadlineUpdated(time=raft.clock.latest, due_us=due_us))
     last_index, began = raft.log.last_entry.index, raft.now
     while raft.log.last_entry.index == last_index:

@@ -6,7 +6,7 @@ import pytest
 from core_servers import configuration
 
 from geraft.core.entries import EntryTime
-from geraft.core.log_time import LogClock
+from geraft.core.log_time import LeaderClock, LogClock
 from geraft.core.settings import Settings
 
 SECOND_US = 1_000_000
@@ -18,8 +18,7 @@ def clock_of(id: str = "1", elapsed_us: int = 0) -> LogClock:
 
 def test_leaders_time_continues_while_a_minority_is_down() -> None:
     """Otherwise no lock and no session would expire until the minority is back."""
-    clock = clock_of()
-    clock.start_leading(100.0)
+    clock = LeaderClock(clock_of(), 100.0)
     clock.record_elapsed("2", 10 * SECOND_US)
     assert clock.elapsed_us(110.0, configuration("123")) == 10 * SECOND_US
     assert clock.elapsed_us(110.0, configuration("12345")) == pytest.approx(0.3 * SECOND_US), "2 and we are no majority"

@@ -1409,7 +1409,7 @@ def test_rule_07_nothing_is_committed_without_voters() -> None:
     raft = make_raft(log=Log())
     assert pass_time(raft, 10.0) == []
     assert raft.role is Role.FOLLOWER
-    leader = Leadership(term=1, elected_by=set(), peers=(), next_index=1, now_seconds=raft.now)
+    leader = Leadership(term=1, elected_by=set(), peers=(), next_index=1, now_seconds=raft.now, log_clock=raft.clock)
     assert replication.agreed_index(raft, leader, 9) == 0
 
 
@@ -2002,7 +2002,7 @@ def test_rule_15_time_is_no_faster_than_a_majority_measures() -> None:
     for _ in range(20):
         pass_time(raft, 0.5)
         for peer in "23":  # their clocks run at a tenth of our speed
-            answer_round(raft, peer, elapsed_us=raft.clock.running_us(raft.now) // 10 + 1)
+            answer_round(raft, peer, elapsed_us=raft.leadership.clock.running_us(raft.now) // 10 + 1)
     (time,) = stamps(step(raft, Propose(token=1, commands=(b"x",))))
     assert 1_000_000 < time.elapsed_us < 1_500_000
     answer_round(raft, "3", elapsed_us=10_000_000)

@@ -65,6 +65,7 @@ class Bench:
             peers=["n2", "n3"],
             next_index=log.last_entry.index + 1,
             now_seconds=0.0,
+            log_clock=self.raft.clock,
         )
         self.raft.role = Role.LEADER
         self.raft.last_applied = 100

@@ -788,7 +788,7 @@ def test_quiescent_leader_wakes_for_the_apps_next_deadline() -> None:
     """It appends an entry, by which the apps of all nodes get the time. Until then quiescence costs nothing."""
     world = World()
     raft = world.leader.raft
-    due_us = raft.clock.running_us(world.now) + 20_000_000
+    due_us = raft.leadership.clock.running_us(world.now) + 20_000_000
     for node in world.nodes.values():
         node.take(DeadlineUpdated(time=node.raft.clock.latest, due_us=due_us))
     world.fall_asleep()

@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from geraft.core.log_time import LogClock
+from geraft.core.log_time import LeaderClock
 from geraft.structures.coordination.once import OnceState
 from geraft.testing.simulation import Simulation, SimulationFailed
 
@@ -34,7 +34,7 @@ def test_more_seeds_pass() -> None:
 
 
 def test_date_and_time_that_stay_ahead_are_detected(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(LogClock, "must_step_back", lambda *_: False)
+    monkeypatch.setattr(LeaderClock, "must_step_back", lambda *_: False)
     with pytest.raises(SimulationFailed, match="ahead though the clocks are right"):
         play(SEEDS[0])
 

@@ -230,7 +230,8 @@ class Quiescence:
         self._offer_pause_seconds = OFFER_PAUSE_SECONDS
         self._step(Quiesced())
         self._pause()
-        due_in_seconds = self._raft.clock.due_in_seconds(self._clock())
+        leader = self._raft.leadership
+        due_in_seconds = leader.clock.due_in_seconds(self._clock()) if leader is not None else None
         if due_in_seconds is not None:  # the app's next deadline, which needs a log entry
             self._wake_in(max(due_in_seconds, 0.0))
         return True

@@ -269,8 +269,8 @@ class StatusReporter:
             feature_level=parts.applier.cluster_state.feature_level,
             feature_level_supported=FEATURE_LEVEL,
             feature_level_allowed=parts.calls.levels.allowed,
-            clock_ahead_seconds=raft.clock.clock_ahead_seconds(raft.id) if raft.role is Role.LEADER else 0.0,
-            date_ahead_seconds=max(raft.clock.ahead_us(raft.now), 0) / 1e6 if raft.role is Role.LEADER else 0.0,
+            clock_ahead_seconds=leader.clock.clock_ahead_seconds(raft.id) if leader is not None else 0.0,
+            date_ahead_seconds=max(leader.clock.ahead_us(raft.now), 0) / 1e6 if leader is not None else 0.0,
         )
 
     def _fetch_error(self) -> str:
@@ -305,6 +305,7 @@ def peer_statuses(
     carriers: dict[str, str],
     now_seconds: float,
 ) -> tuple[PeerStatus, ...]:
+    leader = raft.leadership
     statuses = []
     for id, member in sorted(configuration.members.items()):
         if id == raft.id:
@@ -322,7 +323,9 @@ def peer_statuses(
                 refusal=refusals.get(id, ""),
                 applied_index=progress.applied_index if progress is not None else 0,
                 carrier=carriers.get(id, ""),
-                clock_ahead_seconds=raft.clock.clock_ahead_seconds(id) if progress is not None else 0.0,
+                clock_ahead_seconds=leader.clock.clock_ahead_seconds(id)
+                if leader is not None and progress is not None
+                else 0.0,
             )
         )
     return tuple(statuses)

@@ -634,7 +634,9 @@ class Simulation(World):
             server = self.servers[raft.id]
             if server.app_under_test is not None:
                 server.app_under_test.compare(raft.last_applied)
-                due, now = server.app_under_test.next_deadline(), leader.clock.running_us(leader.now) / 1_000_000
+                assert leader.leadership is not None
+                due = server.app_under_test.next_deadline()
+                now = leader.leadership.clock.running_us(leader.now) / 1_000_000
                 require(due is None or due > now - OVERDUE_SECONDS, f"{raft.id}: {due} s was due, and it is {now} s")
         for asked, life, admin_request in self._admin_requests:
             require(
