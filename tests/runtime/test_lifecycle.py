@@ -26,6 +26,7 @@ from runtime_parts import (
 
 from geraft import MemoryStorage, RaftNode, SqliteStorage, signals
 from geraft.calls.requests import Call, CallKind, TransferRequest
+from geraft.core.events import NewcomerMarkChanged
 from geraft.errors import (
     AddressInUse,
     BootstrapRefused,
@@ -570,3 +571,14 @@ def test_memory_does_not_grow_while_the_app_is_stuck(monkeypatch: pytest.MonkeyP
     assert node.apply(b"y", 30)
     assert len(app.commands) == 22
     node.stop()
+
+
+def test_greenlet_that_waits_for_its_event_continues_after_the_core_has_processed_it() -> None:
+    with lone_node() as node:
+        parts = node._runtime.parts
+
+        def mark() -> bool:
+            parts.events.put_and_wait(NewcomerMarkChanged(is_set=True))
+            return parts.raft.standing.is_newcomer
+
+        assert node._runtime.hub.call(mark, timeout_seconds=30)
