@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 import pytest
+from stub_clusters import StubCluster
 
 from geraft.client import gateway, leader_search, poller, retry, session
 from geraft.security.tls import Tls
@@ -17,6 +20,14 @@ class PatientDialer(Dialer):
         late = dict.fromkeys(["min_reconnect_backoff_ms", "keepalive_timeout_ms", "http2.ping_timeout_ms"], LATE_MS)
         ours = dict(channel_options(message_bytes_max, keepalive_ms))
         self._options = list({**ours, **{f"grpc.{name}": value for name, value in late.items()}}.items())
+
+
+@pytest.fixture
+def cluster() -> Iterator[StubCluster]:
+    cluster = StubCluster()
+    yield cluster
+    for peer in cluster.peers.values():
+        peer.stop()
 
 
 @pytest.fixture

@@ -79,7 +79,9 @@ class Host:
         run_in_grpc(lambda: self.server.stop(0.2).wait(10))
 
 
-class Cluster:
+class HostCluster:
+    """Three real nodes, each within a gRPC server of the user."""
+
     def __init__(self, stack: ExitStack) -> None:
         self.voters = dict(zip(["n1", "n2", "n3"], free_addresses(3), strict=True))
         self.hosts = {id: Host(id, self.voters) for id in self.voters}
@@ -105,16 +107,16 @@ class Cluster:
 
 
 @pytest.fixture(scope="module")
-def cluster() -> Iterator[Cluster]:
+def cluster() -> Iterator[HostCluster]:
     with ExitStack() as stack:
-        cluster = Cluster(stack)
+        cluster = HostCluster(stack)
         for host in cluster.hosts.values():
             host.node.wait_for_leader(30)
         yield cluster
 
 
 @pytest.fixture
-def client(cluster: Cluster) -> Iterator[Client]:
+def client(cluster: HostCluster) -> Iterator[Client]:
     with Client(cluster.voters.values()) as client:
         yield client
 
@@ -128,7 +130,7 @@ def code_of(call: Any) -> grpc.StatusCode:
 
 @pytest.mark.slow
 def test_all_kinds_of_channel_calls_follow_the_leader(
-    cluster: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch
+    cluster: HostCluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("geraft.client.poller.POLL_SECONDS", 0.05)
     channel = client.channel()
@@ -145,7 +147,7 @@ def test_all_kinds_of_channel_calls_follow_the_leader(
 
 
 def test_idle_client_looks_for_the_leader_before_a_channel_call(
-    cluster: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch
+    cluster: HostCluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("geraft.client.poller.POLL_SECONDS", 0.01)
     monkeypatch.setattr("geraft.client.poller.POLL_IDLE_SECONDS", 0.0)
@@ -157,7 +159,7 @@ def test_idle_client_looks_for_the_leader_before_a_channel_call(
 
 
 def test_unavailable_server_is_not_called_again_before_a_leader_check(
-    cluster: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch
+    cluster: HostCluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("geraft.client.poller.POLL_SECONDS", 60.0)
     ask = client.channel().unary_unary("/example.Host/Ask")
@@ -175,7 +177,7 @@ def test_unavailable_server_is_not_called_again_before_a_leader_check(
 @pytest.mark.slow
 def test_channel_call_does_not_wait_for_a_dead_leader() -> None:
     with ExitStack() as stack:
-        cluster = Cluster(stack)
+        cluster = HostCluster(stack)
         client = stack.enter_context(Client(cluster.voters.values()))
         ask = client.channel().unary_unary("/example.Host/Ask")
         old = cluster.leader
@@ -189,7 +191,7 @@ class Signed(grpc.UnaryUnaryClientInterceptor):  # type: ignore[type-arg]
         return continuation(client_call_details, "signed " + request)
 
 
-def test_channel_supports_interceptors_and_stub_options(cluster: Cluster, client: Client) -> None:
+def test_channel_supports_interceptors_and_stub_options(cluster: HostCluster, client: Client) -> None:
     channel = grpc.intercept_channel(client.channel(), Signed())
     ask = channel.unary_unary(
         "/example.Host/Ask", request_serializer=str.encode, response_deserializer=bytes.decode, _registered_method=True
@@ -203,7 +205,7 @@ def test_channel_supports_interceptors_and_stub_options(cluster: Cluster, client
 
 
 def test_stream_requests_run_in_the_callers_hub_and_interrupted_reads_lose_nothing(
-    cluster: Cluster, client: Client
+    cluster: HostCluster, client: Client
 ) -> None:
     if not monkey.is_module_patched("threading"):
         pytest.skip("gRPC has a hub of its own in patched processes only")
@@ -225,7 +227,7 @@ def test_stream_requests_run_in_the_callers_hub_and_interrupted_reads_lose_nothi
     assert talk.code() is grpc.StatusCode.OK
 
 
-def test_garbage_collected_stream_is_cancelled(cluster: Cluster, client: Client) -> None:
+def test_garbage_collected_stream_is_cancelled(cluster: HostCluster, client: Client) -> None:
     ended = cluster.hosts[cluster.leader].ended
     ended.clear()
     for _ in client.channel().unary_stream("/example.Host/Watch")(b""):
@@ -234,7 +236,7 @@ def test_garbage_collected_stream_is_cancelled(cluster: Cluster, client: Client)
     wait_until("the server knows that nobody listens", lambda: ended)
 
 
-def test_channel_call_blocks_only_its_greenlet(cluster: Cluster, client: Client) -> None:
+def test_channel_call_blocks_only_its_greenlet(cluster: HostCluster, client: Client) -> None:
     slow = client.channel().unary_unary("/example.Host/Slow")
     call = gevent.spawn(slow, b"x", timeout=20)
     for _ in range(30):
@@ -245,7 +247,7 @@ def test_channel_call_blocks_only_its_greenlet(cluster: Cluster, client: Client)
     assert call.get(timeout=20) == b"x"
 
 
-def test_closing_a_channel_ends_its_streams_but_not_the_client(cluster: Cluster, client: Client) -> None:
+def test_closing_a_channel_ends_its_streams_but_not_the_client(cluster: HostCluster, client: Client) -> None:
     with client.channel() as channel:
         updates = channel.unary_stream("/example.Host/Watch")(b"")
         assert next(updates) == next(updates) == cluster.leader.encode()

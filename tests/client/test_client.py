@@ -9,7 +9,6 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
@@ -19,7 +18,8 @@ import gevent
 import pytest
 
 sys.path.insert(0, str(Path(__file__).parent.parent / "transport"))
-from transport_harness import Peer, wait_until
+from stub_clusters import StubCluster, assert_fails, free_address
+from transport_harness import wait_until
 
 from geraft import kv
 from geraft.calls.requests import CallKind, Consistency, timeout_in_ms
@@ -28,78 +28,20 @@ from geraft.client.gateway import parse_seeds
 from geraft.client.retry import exponential_pause
 from geraft.errors import (
     ConfigError,
-    GeraftError,
     NodeStopped,
     NoLeader,
-    NotLeader,
     OutcomeUnknown,
     ProposalDropped,
     ReadFailed,
     ReadTimeout,
     Unreachable,
 )
-from geraft.testing.cluster import free_addresses
 from geraft.threads.waiters import TIMEOUT_SECONDS_MAX, finish
-
-
-class Cluster:
-    """Three servers, one of which leads; the others answer with its address."""
-
-    def __init__(self) -> None:
-        self.peers = {id: Peer(id) for id in ("n1", "n2", "n3")}
-        self.lead("n1")
-
-    def lead(self, leader: str) -> None:
-        for id, peer in self.peers.items():
-            address = self.peers[leader].address if leader else ""
-            peer.leader = (leader, address)
-            peer.members = {other: self.peers[other].address for other in self.peers}
-            peer.call_error = NotLeader(f"{id} does not lead", leader_id=leader, leader_address=address)
-            if not leader:
-                peer.call_error = NoLeader(f"{id} knows no leader")
-        if leader:
-            self.peers[leader].call_error = None
-
-    @property
-    def seeds(self) -> list[str]:
-        return [peer.address for peer in self.peers.values()]
-
-
-@pytest.fixture
-def cluster() -> Iterator[Cluster]:
-    cluster = Cluster()
-    yield cluster
-    for peer in cluster.peers.values():
-        peer.stop()
-
-
-def free_address() -> str:
-    return free_addresses(1)[0]
-
-
-def assert_fails(
-    call: Callable[[], object],
-    kind: type[GeraftError],
-    *parts: str,
-    late: tuple[type[GeraftError], ...] = (NoLeader, Unreachable),
-) -> None:
-    """Check that the call raises an error of this kind with these texts when its time is up.
-
-    If a server was late with its last answer, the error may be one of `late`, or have fewer texts: then the call is
-    repeated.
-    """
-    for _ in range(10):
-        with pytest.raises((kind, *late)) as caught:
-            call()
-        if isinstance(caught.value, kind) and all(part in str(caught.value) for part in parts):
-            return
-    raise AssertionError(f"it is no {kind.__name__} that says {parts}") from caught.value
-
 
 # Calls and their answers
 
 
-def test_garbage_collected_client_closes_its_connections(cluster: Cluster) -> None:
+def test_garbage_collected_client_closes_its_connections(cluster: StubCluster) -> None:
     client = Client(cluster.seeds, 30.0)
     client.read(b"r")
     gateway = client._gateway
@@ -117,7 +59,7 @@ def test_retry_pauses_double_up_to_a_limit() -> None:
 
 
 @pytest.mark.usefixtures("patient")
-def test_writes_and_reads_reach_the_leader_from_any_seed(cluster: Cluster) -> None:
+def test_writes_and_reads_reach_the_leader_from_any_seed(cluster: StubCluster) -> None:
     for seed in cluster.seeds:
         with Client(seed, 30.0) as client:
             assert client.apply(b"w") == b"echo w"
@@ -131,7 +73,7 @@ def test_writes_and_reads_reach_the_leader_from_any_seed(cluster: Cluster) -> No
     assert all(call.forwarded for call in leader.calls)  # they were addressed to the leader itself
 
 
-def test_client_refuses_to_apply_a_query(cluster: Cluster) -> None:
+def test_client_refuses_to_apply_a_query(cluster: StubCluster) -> None:
     """kv.get("a") has the bytes of a command that clears a, and kv.list_pairs("a") of one that deletes it."""
     with Client(cluster.seeds, 30.0) as client:
         for write in (client.apply, client.commit, lambda query: client.apply_many([b"x", query])):
@@ -143,7 +85,7 @@ def test_client_refuses_to_apply_a_query(cluster: Cluster) -> None:
 
 
 @pytest.mark.slow
-def test_many_threads_share_one_stream(cluster: Cluster) -> None:
+def test_many_threads_share_one_stream(cluster: StubCluster) -> None:
     commands = [[b"%d.%d" % (name, number) for number in range(20)] for name in range(50)]
     all_started = threading.Barrier(len(commands))
     with Client(cluster.seeds, 30.0) as client, ThreadPoolExecutor(len(commands)) as threads:
@@ -159,7 +101,7 @@ def test_many_threads_share_one_stream(cluster: Cluster) -> None:
     assert caller is not None
 
 
-def test_client_calls_block_only_their_greenlets(cluster: Cluster) -> None:
+def test_client_calls_block_only_their_greenlets(cluster: StubCluster) -> None:
     leader = cluster.peers["n1"]
     with Client(cluster.seeds, 30.0) as client:
         client.apply(b"first")
@@ -177,7 +119,7 @@ def test_client_calls_block_only_their_greenlets(cluster: Cluster) -> None:
 
 
 @pytest.mark.usefixtures("patient")
-def test_stale_read_goes_to_the_given_server_or_any(cluster: Cluster) -> None:
+def test_stale_read_goes_to_the_given_server_or_any(cluster: StubCluster) -> None:
     third = cluster.peers["n3"]
     third.call_error = None
     with Client(cluster.seeds, 30.0) as client:
@@ -190,7 +132,7 @@ def test_stale_read_goes_to_the_given_server_or_any(cluster: Cluster) -> None:
             client.read(b"r", "sometimes")
 
 
-def test_status_and_cluster_info(cluster: Cluster) -> None:
+def test_status_and_cluster_info(cluster: StubCluster) -> None:
     with Client(cluster.seeds[1]) as client:
         info = client.cluster_info()
         assert (info.cluster_id, info.leader_id) == ("c1", "n1")
@@ -204,7 +146,7 @@ def test_status_and_cluster_info(cluster: Cluster) -> None:
 # Following the leader
 
 
-def test_client_follows_leader_hints_and_elections(cluster: Cluster) -> None:
+def test_client_follows_leader_hints_and_elections(cluster: StubCluster) -> None:
     with Client(cluster.seeds[0]) as client:
         client.apply(b"1")
         cluster.lead("n2")
@@ -215,7 +157,7 @@ def test_client_follows_leader_hints_and_elections(cluster: Cluster) -> None:
         assert [call.message for call in cluster.peers["n3"].calls if call.error is None] == [b"3"]
 
 
-def test_client_works_after_its_only_seed_has_stopped(cluster: Cluster) -> None:
+def test_client_works_after_its_only_seed_has_stopped(cluster: StubCluster) -> None:
     with Client(cluster.seeds[0]) as client:
         client.apply(b"1")
         cluster.peers["n1"].transport.stop()
@@ -227,7 +169,7 @@ def test_client_works_after_its_only_seed_has_stopped(cluster: Cluster) -> None:
         assert answer == b"echo 2"
 
 
-def test_client_keeps_seeds_and_ignores_empty_member_lists(cluster: Cluster) -> None:
+def test_client_keeps_seeds_and_ignores_empty_member_lists(cluster: StubCluster) -> None:
     with Client([cluster.seeds[0], free_address()]) as client:
         client.apply(b"1")
         gateway = client._gateway
@@ -243,7 +185,7 @@ def test_client_keeps_seeds_and_ignores_empty_member_lists(cluster: Cluster) -> 
 
 
 @pytest.mark.slow
-def test_unreachable_leader_is_called_through_another_member(cluster: Cluster) -> None:
+def test_unreachable_leader_is_called_through_another_member(cluster: StubCluster) -> None:
     for peer in cluster.peers.values():
         peer.leader = ("n9", "127.0.0.1:1")
         peer.call_error = None
@@ -257,7 +199,7 @@ def test_unreachable_leader_is_called_through_another_member(cluster: Cluster) -
 
 
 @pytest.mark.slow
-def test_call_without_leader_ends_in_time_with_a_description(cluster: Cluster) -> None:
+def test_call_without_leader_ends_in_time_with_a_description(cluster: StubCluster) -> None:
     cluster.lead("")
     cluster.peers["n3"].transport.stop()
     with Client(cluster.seeds, 30.0) as client:
@@ -284,7 +226,7 @@ def test_call_without_any_server_raises_unreachable_in_time() -> None:
 
 
 @pytest.mark.slow
-def test_write_that_was_not_sent_is_retried(cluster: Cluster) -> None:
+def test_write_that_was_not_sent_is_retried(cluster: StubCluster) -> None:
     leader = cluster.peers["n1"]
     leader.call_error = ProposalDropped("leadership is being handed over")
     with Client(cluster.seeds, 30.0) as client:
@@ -304,7 +246,7 @@ def test_write_that_was_not_sent_is_retried(cluster: Cluster) -> None:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("patient")
-def test_write_of_unknown_outcome_is_not_retried(cluster: Cluster) -> None:
+def test_write_of_unknown_outcome_is_not_retried(cluster: StubCluster) -> None:
     leader = cluster.peers["n1"]
     leader.call_error = OutcomeUnknown("leadership was lost")
     with Client(cluster.seeds, 30.0) as client:
@@ -333,7 +275,7 @@ def test_write_of_unknown_outcome_is_not_retried(cluster: Cluster) -> None:
 
 
 @pytest.mark.usefixtures("patient")
-def test_closed_client_raises_node_stopped(cluster: Cluster) -> None:
+def test_closed_client_raises_node_stopped(cluster: StubCluster) -> None:
     client = Client(cluster.seeds, 30.0)
     cluster.peers["n1"].answer_calls = False
     ended: list[BaseException] = []
@@ -360,7 +302,7 @@ def test_closed_client_raises_node_stopped(cluster: Cluster) -> None:
         client.status()
 
 
-def test_client_works_in_a_forked_child(cluster: Cluster) -> None:
+def test_client_works_in_a_forked_child(cluster: StubCluster) -> None:
     with Client(cluster.seeds) as client, Client(cluster.seeds, exactly_once=True) as numbering:
         client.apply(b"1")
         numbering.apply(b"1")

@@ -9,8 +9,8 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 
 import pytest
-from test_client import Cluster, assert_fails, free_address, wait_until
-from transport_harness import CLUSTER, Peer
+from stub_clusters import StubCluster, assert_fails, free_address
+from transport_harness import CLUSTER, Peer, wait_until
 
 from geraft.client import Client, cluster_view, gateway, leader_search, poller
 from geraft.errors import ConfigError, GeraftError, NodeFull, NothingHappened, Unreachable
@@ -19,14 +19,6 @@ from geraft.transport.clients.call_server_frames import FramedCallService
 from geraft.transport.protocol.frames import FrameConnection
 from geraft.transport.protocol.wire import BadMessage
 from geraft.transport.serving import port
-
-
-@pytest.fixture
-def cluster() -> Iterator[Cluster]:
-    cluster = Cluster()
-    yield cluster
-    for peer in cluster.peers.values():
-        peer.stop()
 
 
 @pytest.fixture
@@ -62,7 +54,7 @@ def black_hole() -> Iterator[str]:
 
 
 @pytest.mark.usefixtures("quick_polls")
-def test_polling_follows_members_and_leader_without_failed_calls(cluster: Cluster) -> None:
+def test_polling_follows_members_and_leader_without_failed_calls(cluster: StubCluster) -> None:
     added = free_address()
     with Client(cluster.seeds[0]) as client:
         client.apply(b"1")
@@ -79,7 +71,7 @@ def test_polling_follows_members_and_leader_without_failed_calls(cluster: Cluste
 
 
 @pytest.mark.usefixtures("quick_polls")
-def test_dead_leader_does_not_delay_the_next_call(cluster: Cluster) -> None:
+def test_dead_leader_does_not_delay_the_next_call(cluster: StubCluster) -> None:
     with Client(cluster.seeds) as client:
         client.apply(b"1")
         cluster.peers["n1"].transport.stop()
@@ -90,7 +82,7 @@ def test_dead_leader_does_not_delay_the_next_call(cluster: Cluster) -> None:
 
 
 @pytest.mark.usefixtures("quick_polls")
-def test_polling_stops_without_calls(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_polling_stops_without_calls(cluster: StubCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     with Client(cluster.seeds) as client:
         gateway_of_client = client._gateway
         assert not gateway_of_client.poller.is_running
@@ -158,7 +150,7 @@ def test_request_ends_at_its_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
         assert len(answers) == 1
 
 
-def test_removed_server_does_not_restore_its_old_member_list(cluster: Cluster) -> None:
+def test_removed_server_does_not_restore_its_old_member_list(cluster: StubCluster) -> None:
     with Client(cluster.seeds) as client:
         client.apply(b"1")
         known = client._gateway.view
@@ -176,7 +168,7 @@ def test_removed_server_does_not_restore_its_old_member_list(cluster: Cluster) -
 
 @pytest.mark.usefixtures("patient")
 @pytest.mark.parametrize("place", [mute, black_hole])
-def test_unresponsive_seeds_delay_no_call(cluster: Cluster, place: object) -> None:
+def test_unresponsive_seeds_delay_no_call(cluster: StubCluster, place: object) -> None:
     seed = cluster.seeds[1]
     with place() as silent, place() as other, Client([silent, other, seed], 30.0) as client:  # type: ignore[operator]
         began = time.monotonic()
@@ -188,7 +180,7 @@ def test_unresponsive_seeds_delay_no_call(cluster: Cluster, place: object) -> No
 @pytest.mark.slow
 @pytest.mark.parametrize("place", [mute, black_hole])
 def test_unresponsive_leader_delays_a_call_for_a_bounded_time(
-    cluster: Cluster, place: object, monkeypatch: pytest.MonkeyPatch
+    cluster: StubCluster, place: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(gateway, "DETOUR_SECONDS", 8.0)  # more than the delay of a busy machine
     with place() as silent:  # type: ignore[operator]
@@ -222,7 +214,7 @@ def test_call_ends_in_time_if_no_server_ever_answers(
 
 
 @pytest.mark.usefixtures("patient")
-def test_seeds_are_probed_concurrently(cluster: Cluster) -> None:
+def test_seeds_are_probed_concurrently(cluster: StubCluster) -> None:
     with ExitStack() as stack:
         silent = [stack.enter_context(mute()) for _ in range(30)]
         client = stack.enter_context(Client([*silent, *free_addresses(30), cluster.seeds[2]], 30.0))
@@ -235,7 +227,7 @@ def test_seeds_are_probed_concurrently(cluster: Cluster) -> None:
 
 
 @pytest.mark.usefixtures("patient")  # polls are distributed in the same way
-def test_reads_from_any_rotate_among_the_members(cluster: Cluster) -> None:
+def test_reads_from_any_rotate_among_the_members(cluster: StubCluster) -> None:
     for peer in cluster.peers.values():
         peer.call_error = None
     with Client(cluster.seeds, 30.0, read_from="any") as client:
@@ -255,7 +247,7 @@ def test_reads_from_any_rotate_among_the_members(cluster: Cluster) -> None:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("quick_polls")
-def test_reads_from_any_skip_unresponsive_members_until_they_are_back(cluster: Cluster) -> None:
+def test_reads_from_any_skip_unresponsive_members_until_they_are_back(cluster: StubCluster) -> None:
     for peer in cluster.peers.values():
         peer.call_error = None
     third = cluster.peers["n3"]
@@ -289,7 +281,9 @@ def test_reads_from_any_skip_unresponsive_members_until_they_are_back(cluster: C
 # Full servers
 
 
-def test_calls_to_a_full_leader_go_through_another_member(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_calls_to_a_full_leader_go_through_another_member(
+    cluster: StubCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(cluster_view, "FULL_SECONDS", 20.0)
     leader = cluster.peers["n1"]
     leader.transport.server_limits.clients.slots_max = 0

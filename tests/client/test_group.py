@@ -12,7 +12,7 @@ import pytest
 
 sys.path.insert(0, str(Path(__file__).parent.parent / "transport"))
 from group_server import GroupServer
-from test_client import assert_fails, free_address
+from stub_clusters import assert_fails, free_address
 from transport_harness import Peer, wait_until
 
 from geraft.calls.requests import CallKind

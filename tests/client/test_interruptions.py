@@ -6,26 +6,23 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
-from itertools import count
 
 import pytest
 from interruptions import Interrupted, interrupted_at
+from stub_clusters import SessionCluster
 
 from geraft.app import LogTime
-from geraft.calls.requests import CallKind, SessionWrite
 from geraft.client import Client
-from geraft.client.session import WriteSession
-from geraft.errors import GeraftError, NothingHappened
+from geraft.errors import GeraftError
 from geraft.feeds.feed import Feed
 from geraft.feeds.items import FeedItem, FeedPage, FeedRequest, FeedSource
 from geraft.node.raft_node import RaftNode
-from geraft.pb import geraft_pb2 as pb
 from geraft.simple import MemoryRepository, SimpleRaftApp, to_raft_app
 from geraft.storage import MemoryStorage
 from geraft.testing.cluster import free_addresses
-from geraft.threads.native import monotonic
 
 WRITES_MAX = 20
+WRITE_SECONDS = 1.5
 TIMEOUT_SECONDS = 30.0
 LATE_SECONDS = 10.0
 """More than a busy machine needs, and less than the timeout, after which a blocked call would end."""
@@ -52,26 +49,8 @@ def interrupt_everywhere(call: Callable[[], object], then: Callable[[], object],
         point += every
 
 
-class Cluster:
-    """Applies writes like the sessions of the replicated state, with a small window."""
-
-    def __init__(self) -> None:
-        self.names = count(1)
-        self.session = WriteSession(self.attempt, lambda error: isinstance(error, NothingHappened))
-
-    def attempt(self, kind: CallKind, command: bytes, name: SessionWrite, deadline: float) -> bytes:
-        if kind is CallKind.OPEN_SESSION:
-            return pb.OpenSessionRep(session=next(self.names), index=1).SerializeToString()
-        if name.number - name.answered_below >= WRITES_MAX:
-            raise NothingHappened(f"{name} is too far ahead")
-        return b"%d" % name.number
-
-    def write(self) -> None:
-        self.session.write(CallKind.APPLY, b"c", monotonic() + 1.5)
-
-
 def test_interrupted_write_does_not_block_its_session() -> None:
-    cluster = Cluster()
+    cluster = SessionCluster(writes_max=WRITES_MAX, write_seconds=WRITE_SECONDS)
     cluster.write()
     assert interrupt_everywhere(cluster.write, cluster.write) > 5
     for _ in range(2 * WRITES_MAX):
@@ -79,11 +58,11 @@ def test_interrupted_write_does_not_block_its_session() -> None:
 
 
 def test_next_caller_opens_the_session_after_an_interruption() -> None:
-    clusters = [Cluster()]
+    clusters = [SessionCluster(writes_max=WRITES_MAX, write_seconds=WRITE_SECONDS)]
 
     def then() -> None:
         clusters[-1].write()
-        clusters.append(Cluster())
+        clusters.append(SessionCluster(writes_max=WRITES_MAX, write_seconds=WRITE_SECONDS))
 
     assert interrupt_everywhere(lambda: clusters[-1].write(), then) > 20
 

@@ -4,83 +4,47 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable
 from typing import Any
 
 import gevent
 import pytest
+from stub_clusters import SessionCluster
 
 from geraft.calls.requests import Call, CallKind, SessionWrite
-from geraft.client.session import WriteSession
 from geraft.errors import (
     AccessDenied,
     CommandTooLarge,
     GeraftError,
     NodeStopped,
     NoLeader,
-    NothingHappened,
     OutcomeUnknown,
     ProposalDropped,
     Rejected,
     SessionExpired,
 )
-from geraft.pb import geraft_pb2 as pb
 from geraft.threads.native import monotonic
 
 
-class Cluster:
-    """Answers with the items of `outcomes`, by default with the number of the write. sent: all received calls."""
-
-    def __init__(self) -> None:
-        self.sent: list[tuple[CallKind, SessionWrite]] = []
-        self.outcomes: list[Any] = []
-        self.on_send: Callable[[CallKind, SessionWrite], None] = lambda kind, name: None
-        self.session = WriteSession(self._attempt, lambda error: isinstance(error, NothingHappened))
-
-    def _attempt(self, kind: CallKind, command: bytes, name: SessionWrite, deadline: float) -> Any:
-        self.sent.append((kind, name))
-        self.on_send(kind, name)
-        if kind is CallKind.OPEN_SESSION:
-            outcome: Any = pb.OpenSessionRep(session=len(self.sent) * 10).SerializeToString()
-        elif kind is CallKind.CLOSE_SESSION:
-            outcome = 0
-        else:
-            outcome = self.outcomes.pop(0) if self.outcomes else b"%d" % name.number
-        if isinstance(outcome, GeraftError):
-            raise outcome
-        return outcome
-
-    def write(self, seconds: float = 20.0) -> Any:
-        return self.session.write(CallKind.APPLY, b"c", monotonic() + seconds)
-
-    @property
-    def writes(self) -> list[SessionWrite]:
-        return [name for kind, name in self.sent if kind is CallKind.APPLY]
-
-    def opened(self) -> int:
-        return sum(kind is CallKind.OPEN_SESSION for kind, _ in self.sent)
-
-
 @pytest.fixture
-def cluster() -> Cluster:
-    return Cluster()
+def cluster() -> SessionCluster:
+    return SessionCluster()
 
 
-def test_first_write_opens_the_session_and_each_acknowledges_earlier_ones(cluster: Cluster) -> None:
+def test_first_write_opens_the_session_and_each_acknowledges_earlier_ones(cluster: SessionCluster) -> None:
     assert not cluster.sent
     assert [cluster.write() for _ in range(3)] == [b"1", b"2", b"3"]
     assert cluster.sent[0] == (CallKind.OPEN_SESSION, SessionWrite(0, 0, 0))
     assert cluster.writes == [SessionWrite(10, 1, 1), SessionWrite(10, 2, 2), SessionWrite(10, 3, 3)]
 
 
-def test_write_of_unknown_outcome_is_repeated_with_the_same_number(cluster: Cluster) -> None:
+def test_write_of_unknown_outcome_is_repeated_with_the_same_number(cluster: SessionCluster) -> None:
     cluster.outcomes = [OutcomeUnknown("leadership was lost"), NoLeader("none"), OutcomeUnknown("it broke"), b"done"]
     assert cluster.write() == b"done"
     assert cluster.writes == [SessionWrite(10, 1, 1)] * 4
     assert cluster.write() == b"2"
 
 
-def test_refused_write_is_not_repeated(cluster: Cluster) -> None:
+def test_refused_write_is_not_repeated(cluster: SessionCluster) -> None:
     cluster.outcomes = [Rejected("no such thing")]
     with pytest.raises(Rejected):
         cluster.write()
@@ -88,7 +52,9 @@ def test_refused_write_is_not_repeated(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("kind", [AccessDenied, CommandTooLarge])
-def test_refused_repetition_does_not_prove_that_nothing_happened(cluster: Cluster, kind: type[GeraftError]) -> None:
+def test_refused_repetition_does_not_prove_that_nothing_happened(
+    cluster: SessionCluster, kind: type[GeraftError]
+) -> None:
     """The reason may be an expired certificate, or a new rule for keys."""
     cluster.outcomes = [OutcomeUnknown("leadership was lost"), kind("no more")]
     with pytest.raises(OutcomeUnknown, match="leadership was lost; last error: no more"):
@@ -100,7 +66,7 @@ def test_refused_repetition_does_not_prove_that_nothing_happened(cluster: Cluste
 
 
 @pytest.mark.slow
-def test_timeout_error_says_whether_the_write_may_have_been_applied(cluster: Cluster) -> None:
+def test_timeout_error_says_whether_the_write_may_have_been_applied(cluster: SessionCluster) -> None:
     cluster.outcomes = [NoLeader("none")] * 1000
     with pytest.raises(NoLeader):
         cluster.write(0.2)
@@ -113,7 +79,7 @@ def test_timeout_error_says_whether_the_write_may_have_been_applied(cluster: Clu
     assert cluster.writes[-1] == SessionWrite(10, 3, 3)  # does not block others
 
 
-def test_first_attempt_in_an_expired_session_is_repeated_in_a_new_one(cluster: Cluster) -> None:
+def test_first_attempt_in_an_expired_session_is_repeated_in_a_new_one(cluster: SessionCluster) -> None:
     cluster.write()
     cluster.outcomes = [SessionExpired("session 10 has expired"), b"done"]
     assert cluster.write() == b"done"
@@ -121,7 +87,7 @@ def test_first_attempt_in_an_expired_session_is_repeated_in_a_new_one(cluster: C
     assert cluster.opened() == 2
 
 
-def test_repeated_attempt_in_an_expired_session_has_unknown_outcome(cluster: Cluster) -> None:
+def test_repeated_attempt_in_an_expired_session_has_unknown_outcome(cluster: SessionCluster) -> None:
     cluster.write()
     cluster.outcomes = [OutcomeUnknown("leadership was lost"), SessionExpired("session 10 has expired")]
     with pytest.raises(SessionExpired, match=r"an earlier attempt may have been.*leadership was lost") as expired:
@@ -132,7 +98,7 @@ def test_repeated_attempt_in_an_expired_session_has_unknown_outcome(cluster: Clu
     assert cluster.opened() == 2
 
 
-def test_failed_opening_of_a_session_means_that_nothing_was_written(cluster: Cluster) -> None:
+def test_failed_opening_of_a_session_means_that_nothing_was_written(cluster: SessionCluster) -> None:
     def fail(kind: CallKind, name: SessionWrite) -> None:
         raise OutcomeUnknown("leadership was lost")
 
@@ -144,7 +110,7 @@ def test_failed_opening_of_a_session_means_that_nothing_was_written(cluster: Clu
     assert cluster.write() == b"1"
 
 
-def test_concurrent_writes_open_one_session_and_acknowledge_only_answered_ones(cluster: Cluster) -> None:
+def test_concurrent_writes_open_one_session_and_acknowledge_only_answered_ones(cluster: SessionCluster) -> None:
     under_way: set[int] = set()
     lock = threading.Lock()
     wrong: list[str] = []
@@ -174,7 +140,7 @@ def test_concurrent_writes_open_one_session_and_acknowledge_only_answered_ones(c
     assert cluster.writes[-1] == SessionWrite(10, 401, 401)
 
 
-def test_greenlets_wait_for_one_opening_without_blocking_their_hub(cluster: Cluster) -> None:
+def test_greenlets_wait_for_one_opening_without_blocking_their_hub(cluster: SessionCluster) -> None:
     cluster.on_send = lambda kind, name: gevent.sleep(0.05) if kind is CallKind.OPEN_SESSION else None
     greenlets = [gevent.spawn(cluster.write) for _ in range(10)]
     gevent.joinall(greenlets, timeout=20, raise_error=True)
@@ -182,7 +148,7 @@ def test_greenlets_wait_for_one_opening_without_blocking_their_hub(cluster: Clus
     assert cluster.opened() == 1
 
 
-def test_waiting_callers_open_the_session_after_an_interruption(cluster: Cluster) -> None:
+def test_waiting_callers_open_the_session_after_an_interruption(cluster: SessionCluster) -> None:
     first = [True]
 
     def on_send(kind: CallKind, name: SessionWrite) -> None:
@@ -200,7 +166,7 @@ def test_waiting_callers_open_the_session_after_an_interruption(cluster: Cluster
     assert cluster.opened() == 2
 
 
-def test_only_failed_writes_of_a_batch_are_repeated(cluster: Cluster) -> None:
+def test_only_failed_writes_of_a_batch_are_repeated(cluster: SessionCluster) -> None:
     sent: list[list[int]] = []
 
     def attempt_all(calls: list[Call]) -> list[Any]:
@@ -219,17 +185,17 @@ def test_only_failed_writes_of_a_batch_are_repeated(cluster: Cluster) -> None:
     assert cluster.write() == b"7" and cluster.writes[-1].answered_below == 7, "none of them is waited for"
 
 
-def test_closed_session_refuses_writes(cluster: Cluster) -> None:
+def test_closed_session_refuses_writes(cluster: SessionCluster) -> None:
     cluster.session.close()
     assert not cluster.sent  # no session was opened
     with pytest.raises(NodeStopped):
         cluster.write(0.2)
-    other = Cluster()
+    other = SessionCluster()
     other.write()
     other.session.close()
     other.session.close()
     assert other.sent[-1] == (CallKind.CLOSE_SESSION, SessionWrite(10, 0, 0)) and len(other.sent) == 3
-    failing = Cluster()
+    failing = SessionCluster()
     failing.write()
 
     def fail(kind: CallKind, name: SessionWrite) -> None:
