@@ -101,9 +101,12 @@ class PrintingProgram:
     ) -> None:
         self.end()
 
-    def end(self) -> None:
+    def ask_to_end(self) -> None:
         assert self.process.stdin is not None
         self.process.stdin.close()
+
+    def end(self) -> None:
+        self.ask_to_end()
         try:
             self.process.wait(60)
         finally:

@@ -83,6 +83,10 @@ def test_feed_delivers_every_command_while_processes_are_killed(tmp_path: Path) 
 
         with client.feed("judge") as feed:  # the others keep writing, so there is always a next item
             items = list(takewhile(lambda item: item.index <= last, feed))
+        for feeder in feeders:
+            feeder.end()
+        for writer in writers:  # all at once, because a write of the last node would wait 30 s for a majority
+            writer.ask_to_end()
     right = [
         f"{item.index} {call.arguments[0]}"
         for item in items

@@ -101,5 +101,7 @@ def test_another_process_takes_the_node_over_when_its_owner_is_killed(
             max(after - before for before, after in pairwise(written) if died_at < after and before < died_at + 5.0)
             for died_at in deaths
         ]
+        for each in living():  # all at once, because a write of the last node would wait 30 s for a majority
+            each.ask_to_end()
     with capsys.disabled():
         print(f"\n{len(acknowledged)} writes; longest gap over a killed owner: {max(gaps):.2f} s")
