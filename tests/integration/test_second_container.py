@@ -23,6 +23,7 @@ from geraft.testing.namespaces import unavailable
 from geraft.transport.serving.unix_socket import listen_unix
 
 
+@pytest.mark.slow
 @pytest.mark.linux
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize(("ids", "role"), [("n1", "spawn"), ("n1 n2 n3", "")])

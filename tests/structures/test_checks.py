@@ -132,6 +132,7 @@ def test_work_of_a_batch_is_limited(app: ObjectApp, monkeypatch: pytest.MonkeyPa
     assert read_answer(app.process_write(call("list_remove", "l", 0), 3)) is True
 
 
+@pytest.mark.slow
 def test_last_key_is_found_fast_after_many_deletions(app: ObjectApp) -> None:
     """A search from the end would pass each deleted key: with 100,000 of them it took 20 seconds."""
     app.process_write(call("set_add", "s", list(range(100_000))), 1)
