@@ -16,9 +16,10 @@ PLUGINS := $(addprefix -e ,$(dir $(wildcard plugins/*/setup.cfg)))
 SETTINGS := setup.cfg pyproject.toml $(wildcard plugins/*/setup.cfg)
 # With --dry-run, make still runs each recipe line that names the variable MAKE itself. This other name prevents that.
 SUBMAKE := $(MAKE) --no-print-directory --silent
-# Five processes share the test files, since many tests spend most of their time waiting. One process runs all tests of a
+# Several processes share the test files, since many tests spend most of their time waiting. One process runs all tests of a
 # file, because they may share a cluster. tests/conftest.py orders the files.
-SIDE_BY_SIDE := -n 5 --dist loadfile --no-loadscope-reorder --max-worker-restart 2
+PROCESSES := 5
+SIDE_BY_SIDE := -n $(PROCESSES) --dist loadfile --no-loadscope-reorder --max-worker-restart 2
 
 .DEFAULT_GOAL := help
 .PHONY: help demo page test tests test-fast test-guards test-rest test-all test-long test-pythons test-lowest \
@@ -34,15 +35,15 @@ page: $(VENV)/runtime ## Three temporary nodes and their web page, until Ctrl-C
 	@$(BIN)/python -c "import geraft_web" 2>/dev/null || PYTHONWARNINGS=ignore $(BIN)/python $(INSTALL) -e plugins/geraft-web
 	$(BIN)/geraft web --try --open
 
-test: $(VENV)/dev ## Lint, types, and the most important tests: about four minutes on two cores
+test: $(VENV)/dev ## Lint, types, and the most important tests: about three minutes on two cores
 	@$(MAKE) --no-print-directory --jobs 2 lint types tests
 
-# Without bytecode, each of the five processes would compile all modules at the first run.
+# Without bytecode, each of the processes would compile all modules at the first run.
 tests: $(VENV)/dev
 	@[ -d tests/__pycache__ ] || $(BIN)/python -m pytest -q --collect-only >/dev/null || true
-	$(BIN)/python -m pytest -q -m "not long and (not slow or essential)" $(SIDE_BY_SIDE)
+	$(BIN)/python -m pytest -q -m "$(or $(MARKS),not long and (not slow or essential))" $(SIDE_BY_SIDE)
 
-test-guards: $(VENV)/dev ## The slower tests that CI runs after `make test`: about seven minutes
+test-guards: $(VENV)/dev ## The slower tests that CI adds to those of `make test`: about eight minutes
 	$(BIN)/python -m pytest -q -m "slow and not essential and not long and not extended" $(SIDE_BY_SIDE)
 
 test-rest: $(VENV)/dev ## The same, and those of tests/not_in_ci.txt: about 15 minutes

@@ -45,13 +45,15 @@ settings.load_profile("geraft")
 
 LONGEST_FIRST = (
     *("test_web.py", "test_simulation.py", "test_storages.py", "test_tutorials.py", "test_chaos.py", "test_groups.py"),
-    *("test_found_mutations.py", "test_hosts.py", "test_situations.py", "test_membership.py", "test_own_or_attach.py"),
+    *("test_found_mutations.py", "test_hosts.py", "test_situations.py", "test_membership.py"),
     *("test_snapshots.py", "test_exactly_once.py", "test_cluster_crashes.py", "test_patched_host.py", "test_host.py"),
     *("test_docs.py", "test_upgrades.py", "test_structures_under_kills.py", "test_models.py", "test_sqlite_damage.py"),
     *("test_power_loss.py", "test_jobs_guarantees.py", "test_site_on_three_machines.py", "test_stores.py"),
     *("test_differential.py", "test_held_levels.py", "test_secret_cluster.py", "test_example_programs.py"),
     *("test_jobs_results.py", "test_jobs_kombu.py", "test_jobs_outages.py", "test_jobs_celery_workers.py"),
-    *("test_django_under_kills.py", "test_gateway.py", "test_feed_crashes.py"),
+    *("test_django_under_kills.py", "test_gateway.py", "test_node_process.py"),
+    *("test_listed_entry.py", "test_outdated_directories.py", "test_settings_of_the_readme.py", "test_edited_class.py"),
+    *("test_continuous_backup.py", "test_node_with_web_server.py", "test_jobs_under_kills.py", "test_jobs_tasks.py"),
 )
 """Test files that take from half a minute to minutes. If one began last, all other processes would be idle."""
 
