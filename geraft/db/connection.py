@@ -48,7 +48,7 @@ from geraft.errors import ConfigError, StorageError
 from geraft.pages.commands import check_name
 from geraft.pages.deltas import PAGE_BYTES
 from geraft.threads.native import fork_generation, monotonic
-from geraft.threads.signal_handlers import passed_signal_handler
+from geraft.threads.signal_handlers import interrupt_in
 from geraft.threads.yield_timer import YieldTimer
 
 T = TypeVar("T")
@@ -562,7 +562,7 @@ def _translate(error: BaseException, *, is_committed: bool) -> BaseException:
 
     is_committed: whether the cluster had accepted the statement's commit before the error.
     """
-    if isinstance(error, sqlite3.Error) or passed_signal_handler(error):
+    if isinstance(error, sqlite3.Error) or interrupt_in(error) is not None:
         return error
     if is_committed and isinstance(error, apsw.Error | StorageError | OSError):
         return CommitUnknown(f"the replicated tables are committed, but local ones may not be: {error}")

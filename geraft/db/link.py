@@ -69,7 +69,7 @@ from geraft.pages.state import Head
 from geraft.pb import geraft_pb2 as pb
 from geraft.structures.store import Structures
 from geraft.threads.native import fork_generation, fork_lock, monotonic
-from geraft.threads.signal_handlers import passed_signal_handler
+from geraft.threads.signal_handlers import raise_interrupt
 from geraft.threads.waiters import Waiter
 from geraft.watches.notifications import wait_for
 
@@ -198,8 +198,7 @@ class DatabaseLink:
             answer = self.node.read(encode_request(Kind.QUERY, self.name, token), timeout_seconds=seconds, **options)
             return self._take(answer)
         except (ReadFailed, ValueError) as error:
-            if passed_signal_handler(error):  # the node of this process answers on the caller's thread
-                raise error.__cause__ or error from None
+            raise_interrupt(error)
             raise sqlite3.NotSupportedError(
                 f"the cluster has no databases, which need the app Structures and release 0.3.0 on all nodes: {error}"
             ) from None

@@ -121,10 +121,6 @@ def raised_by_signal_handler(error: BaseException | None) -> bool:
     return monkey.is_module_patched("threading") and interrupt_in(error) is not None
 
 
-def passed_signal_handler(error: BaseException | None) -> bool:
-    return interrupt_in(error) is not None
-
-
 def _chain_of(error: BaseException | None) -> Iterator[BaseException]:
     """Yield the exception and its causes, except those that the callers were already handling.
 
