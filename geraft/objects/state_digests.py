@@ -22,12 +22,12 @@ class StateDigests:
     The digest of an attribute is a pair: its checksum, and whether it has changed since begin(). Private attributes
     have no digest, as they may be caches.
 
-    digest_hash: a function that returns the digest HASH of a state; an empty dict if there is none.
+    own_hash: a function that returns the class's own hash of a state; None if there is none.
     hash_version: the class's state_hash_version.
     """
 
-    def __init__(self, digest_hash: Callable[[Any], Digests], hash_version: int) -> None:
-        self._digest_hash = digest_hash
+    def __init__(self, own_hash: Callable[[Any], bytes | None], hash_version: int) -> None:
+        self._own_hash = own_hash
         fields = sorted((name, registered.fields) for name, registered in by_name.copy().items() if registered.fields)
         self._hash_format = crc32(repr((hash_version, fields)).encode())  # a new field may change the hash
         self._first: dict[str, int] = {}
@@ -39,6 +39,9 @@ class StateDigests:
     def of_hash(self, hash: object) -> Digests:
         """Return the digest for a result of the class's own state_hash: a number for its format, and its checksum."""
         return {HASH: (self._hash_format, crc32(hash))} if isinstance(hash, bytes) else {}
+
+    def of_own_hash(self, state: Any) -> Digests:
+        return self.of_hash(self._own_hash(state))
 
     def of_attributes(self, state: Any) -> Digests:
         return self.of_checksums(_checksums_of(state))
@@ -57,7 +60,7 @@ class StateDigests:
             (checksum, was_changed), (now, is_changed) = recorded[name], present[name]
             if checksum != now and (was_changed or is_changed):
                 return f"leaves another value in the attribute {name} than in the first run"
-        hash = self._digest_hash(state).get(HASH) if HASH in recorded else None
+        hash = self.of_own_hash(state).get(HASH) if HASH in recorded else None
         if hash and hash[0] == recorded[HASH][0] and hash[1] != recorded[HASH][1]:
             return "leaves a state with another hash than in the first run"
         return ""

@@ -7,28 +7,34 @@ from typing import Protocol
 
 
 class UserClassApp(Protocol):
-    """Implemented by objects.app.ObjectApp. The node calls the methods on the applier's thread, and only if the app has
-    user code."""
+    """Implemented by objects.state_machine.user_class.UserClassChecks. The node calls the methods on the applier's
+    thread, and only if the app has user code."""
 
-    object_name: str
-    """The name under which the class is replicated."""
+    @property
+    def object_name(self) -> str:
+        """The name under which the class is replicated."""
 
-    has_user_code: bool
-    """Whether the user's class defines commands or time_passed."""
+    @property
+    def has_user_code(self) -> bool:
+        """Whether the user's class defines commands or time_passed."""
 
-    default_hash: Callable[[], bytes | None] | None
-    """Function that returns a hash of the whole state, prefixed with the hash's version. It is None if the user's
-    class defines its own state_hash."""
+    @property
+    def default_hash(self) -> Callable[[], bytes | None] | None:
+        """Function that returns a hash of the whole state, prefixed with the hash's version. It is None if the user's
+        class defines its own state_hash."""
 
-    describe_variables: Callable[[], str]
-    """Function that returns a warning about the class attributes and global variables that commands have changed, or
-    "". Any thread may call it."""
+    @property
+    def describe_variables(self) -> Callable[[], str]:
+        """Function that returns a warning about the class attributes and global variables that commands have changed,
+        or "". Any thread may call it."""
 
-    command_index: int
-    """The last entry that has called a command of the user."""
+    @property
+    def command_index(self) -> int:
+        """The last entry that has called a command of the user."""
 
-    state_bytes: int
-    """The size of the state when it was last encoded."""
+    @property
+    def state_bytes(self) -> int:
+        """The size of the state when it was last encoded."""
 
     def expect(self, batches: Iterable[bytes], last_index: int, store_id: str, *, is_alone: bool) -> None:
         """Compare the entries up to last_index with their first run. The app raises ClassEdited at one that differs.

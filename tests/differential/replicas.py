@@ -25,7 +25,7 @@ DIRECTORY = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
 """A directory in memory if there is one, as syncs would take most of the time."""
 POSITION = "position"
 """The record of an app on disk that holds the number of applied entries."""
-STEP_LIMITS = ("geraft.objects.app.STEP_SECONDS", "geraft.structures.base.snapshots.STEP_SECONDS")
+STEP_LIMITS = ("geraft.objects.state_machine.copier.STEP_SECONDS", "geraft.structures.base.snapshots.STEP_SECONDS")
 SNAPSHOTS_KEPT = 3
 ENTRIES_PER_COMMIT = 3
 """Few, as an app on disk may repeat all entries since its last commit when one fails."""
@@ -49,7 +49,7 @@ def paced(step_seconds: float) -> Iterator[None]:
     with ExitStack() as stack:
         for name in STEP_LIMITS:
             stack.enter_context(patch(name, step_seconds))
-        stack.enter_context(patch("geraft.objects.app.REST_SECONDS", 0.0))
+        stack.enter_context(patch("geraft.objects.state_machine.copier.REST_SECONDS", 0.0))
         stack.enter_context(patch.object(BackgroundWork, "pause_if_due", pause))
         stack.callback(logging.disable, logging.root.manager.disable)
         logging.disable()  # apps log each command that raises

@@ -13,10 +13,11 @@ import pytest
 import geraft
 from geraft import ReplicatedObject
 from geraft.errors import ArgumentRefused, ReadFailed, Refused
-from geraft.objects.app import ANSWERS_BYTES_MAX, ObjectApp
+from geraft.objects.app import ObjectApp
 from geraft.objects.bounded import BoundedReader, TooCostly, check_lengths
 from geraft.objects.calls import describe_call, pack_batch, read_answer, seal_method
 from geraft.objects.history import method_calls
+from geraft.objects.state_machine.dispatcher import ANSWERS_BYTES_MAX
 from geraft.objects.values import Malformed, pack
 from geraft.testing.memory import MemoryCluster
 

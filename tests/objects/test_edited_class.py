@@ -330,7 +330,7 @@ def test_attributes_are_compared_at_the_state_checks_of_a_cluster(tmp_path: Path
         index = bank.with_options(timeout_seconds=30).deposit.commit("bob", 5)
         parts = bank.node.raft_node._runtime.parts
         bank.wait_until_applied(index)
-        parts.applier.run(lambda: parts.app.app.default_hash(), 10, TimeoutError)  # as a state check does
+        parts.applier.run(lambda: parts.user_class.default_hash(), 10, TimeoutError)  # as a state check does
         bank.wait_until_applied(bank.close.commit("bob"))
         first.crash()
     with pytest.raises(ClassEdited, match="another value in the attribute balances"):

@@ -26,11 +26,12 @@ from geraft.errors import (
     StorageCorrupt,
     StorageForeign,
 )
-from geraft.objects import app as app_module
 from geraft.objects.app import ObjectApp
 from geraft.objects.calls import pack_batch, pack_version_query, read_answer, seal_method
+from geraft.objects.exact_copy import ExactCopy
 from geraft.objects.methods import on_caller
 from geraft.objects.snapshots import items_of, load, save
+from geraft.objects.state_machine import live_object
 from geraft.objects.values import DEPTH_MAX, ClassMismatch, pack
 from geraft.structures import Structures
 
@@ -261,7 +262,7 @@ def test_failed_undo_is_repeated_before_the_next_operation(
         raise MemoryError
 
     with monkeypatch.context() as patched:
-        patched.setattr(app_module.ExactCopy, "load", no_memory)
+        patched.setattr(ExactCopy, "load", no_memory)
         for _ in range(2):
             with pytest.raises(MemoryError):
                 bank.transfer("ann", "nobody", 5)
@@ -607,11 +608,11 @@ def test_state_is_copied_less_often_as_it_grows(monkeypatch: pytest.MonkeyPatch)
         written.append(len(saved := save(*arguments)))
         return saved
 
-    monkeypatch.setattr(app_module, "save", counted)
+    monkeypatch.setattr(live_object, "save", counted)
     bank = Bank.over(Alone())
     for number in range(5000):
         bank.deposit(f"account {number}", 1, note="x" * 100)
-    assert sum(written) < 3 * 5000 * 300
+    assert 0 < sum(written) < 3 * 5000 * 300
 
 
 def test_parameter_added_with_a_default_is_compatible() -> None:
@@ -644,7 +645,7 @@ def test_parameter_added_with_a_default_is_compatible() -> None:
     old, new = Alone(Old), Alone(New)
     assert Old.over(new).sell("bread") == 1  # an older caller, or an older entry of the log
     assert New.over(new).sell("bread", 2) == 2
-    assert vars(new.app._state) == {"sold": [("bread", 1), ("bread", 2)]}
+    assert vars(new.app._live.state) == {"sold": [("bread", 1), ("bread", 2)]}
     Old.over(old).sell("salt")
     newer = New.over(old)
     assert newer.sell("bread") == 2, "who does not give it need not wait for the nodes"
@@ -666,7 +667,7 @@ def test_parameter_added_with_a_default_is_compatible() -> None:
     for entry in (new.requests[1], pack_batch([old.requests[0], new.requests[1]])):
         with pytest.raises(ClassMismatch):  # calls sent together all wait, or none does
             old.apply(entry)
-    assert vars(old.app._state) == {"sold": ["salt", *["bread"] * 5]}
+    assert vars(old.app._live.state) == {"sold": ["salt", *["bread"] * 5]}
 
 
 def test_newest_version_used_survives_snapshots_and_undone_commands() -> None:

@@ -17,7 +17,7 @@ from restarts import Machine
 
 import geraft
 from geraft.errors import ClassEdited, CommandFailed, Refused
-from geraft.objects import app
+from geraft.objects.state_machine import user_class
 from geraft.structures import Structures
 
 Numbers = tuple[int, ...]
@@ -140,7 +140,7 @@ def check_history(program: Program, base: Any, attribute: str, runs: list[Any]) 
 @pytest.mark.slow
 @pytest.mark.parametrize("examples", [12, pytest.param(500, marks=pytest.mark.long)])
 def test_rule_20_start_has_every_acknowledged_result_or_raises(examples: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(app, "SMALL_STATE_SHARE", 1000)  # the model expects a digest after every call
+    monkeypatch.setattr(user_class, "SMALL_STATE_SHARE", 1000)  # the model expects a digest after every call
 
     @settings(max_examples=examples)
     @given(st.fixed_dictionaries(HISTORIES))

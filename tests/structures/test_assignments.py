@@ -118,7 +118,7 @@ def test_no_message_is_lost_if_the_answer_to_the_wait_is(cluster: Any, store: St
 
 def line_of(cluster: Any, name: str) -> list[bytes]:
     """Return the claims that wait in the queue."""
-    return list(getattr(cluster.app._state._held.get(name), "waiting", ()))
+    return list(getattr(cluster.app._live.state._held.get(name), "waiting", ()))
 
 
 def count_commands(cluster: Any, name: bytes) -> list[bytes]:

@@ -63,7 +63,7 @@ WRONG = [
 def test_invalid_arguments_are_refused_before_the_command_runs(
     app: ObjectApp, command: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(app, "_undo", lambda: pytest.fail("the state is made again"))
+    monkeypatch.setattr(app._undo, "roll_back", lambda: pytest.fail("the state is made again"))
     with pytest.raises(Refused):
         app.process_write(command, 1)
 
@@ -125,7 +125,7 @@ def test_argument_checks_do_not_depend_on_earlier_calls() -> None:
 
 
 def test_work_of_a_batch_is_limited(app: ObjectApp, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("geraft.objects.app.WORK_MAX", 10_000)
+    monkeypatch.setattr("geraft.objects.state_machine.dispatcher.WORK_MAX", 10_000)
     app.process_write(call("list_insert", "l", [0] * 1000, None), 1)
     outcomes = read_answer(app.process_write(pack_batch([call("list_remove", "l", 1)] * 50), 2))
     assert outcomes[:5] == [False] * 5 and "took too long" in str(outcomes[-1])

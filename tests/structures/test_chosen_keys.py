@@ -22,7 +22,7 @@ def _small_dicts(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def plain_dicts_of_numbers(app: ObjectApp) -> Iterator[str]:
-    for name, held in app._state._held.items():
+    for name, held in app._live.state._held.items():
         for attribute, items in {**vars(held), "_before": held._hash and held._hash._before}.items():
             if type(items) is dict and sum(type(key) is int for key in items) > MAX:
                 yield f"{name}.{attribute}"
@@ -56,5 +56,5 @@ def test_numbers_are_kept_in_seeded_dicts() -> None:
     restored = ObjectApp(Structures)
     restored.restore(made)
     assert list(plain_dicts_of_numbers(restored)) == []
-    assert restored._state.set_length("set") == 200
+    assert restored._live.state.set_length("set") == 200
     assert cluster.app.state_hash(0, False) == cluster.app.state_hash(0, True)

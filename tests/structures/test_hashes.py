@@ -10,6 +10,7 @@ from structure_models import Model
 from test_models import MODELS
 
 from geraft.errors import CommandFailed, Refused
+from geraft.objects.state_machine import copier
 from geraft.replicated.background_work import BackgroundWork
 from geraft.structures import Structures
 from geraft.testing.memory import MemoryCluster
@@ -41,12 +42,12 @@ def test_incremental_hash_equals_the_full_hash(model: type[Model]) -> None:
 
 
 def test_state_hash_of_a_large_dict_costs_only_its_changes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("geraft.objects.app.STEP_SECONDS", 60.0)  # no copy is under way after a command
+    monkeypatch.setattr(copier, "STEP_SECONDS", 60.0)  # no copy is under way after a command
     cluster = MemoryCluster(Structures)
     store = cluster.object()
     store.dict("large").update(dict.fromkeys(range(5000), "x"))
     before = cluster.app.state_hash(1, False)
-    held = cluster.app._state._held["large"]
+    held = cluster.app._live.state._held["large"]
     looked_at: list[object] = []
     hash_of_item = held._hash._hash_of
     held._hash._hash_of = lambda key: (looked_at.append(key), hash_of_item(key))[1]
@@ -95,7 +96,7 @@ def test_hash_of_large_structures_is_computed_beside_commands(
             assert cluster.app.state_hash(step, False) is None
             hash = hash()
         assert hash == expected
-    assert gradually or not any(kind.items_attribute for kind in map(type, cluster.app._state._held.values()))
+    assert gradually or not any(kind.items_attribute for kind in map(type, cluster.app._live.state._held.values()))
 
 
 def test_deleted_structure_leaves_the_hash() -> None:

@@ -105,7 +105,7 @@ class Shop(Structures):
 
 
 def stored_values(cluster: MemoryCluster[Shop]) -> list[Any]:
-    held = cluster.app._state._held
+    held = cluster.app._live.state._held
     return [*held["d"].items.values(), *held["l"].items, *(held["q"].messages.values() if "q" in held else ())]
 
 
@@ -135,7 +135,7 @@ def test_drawn_commands_have_the_same_effect_as_at_the_level_before(
             except CommandFailed:
                 effects.append("failed")
                 continue
-            state = cluster.app._state
+            state = cluster.app._live.state
             stored = [part for value in stored_values(cluster) for part in containers_in(value)]
             assert {type(part) for part in stored} <= {list, dict}, seed
             assert len({*map(id, stored)} - ids_in(state.kept)) == len(stored), f"a value is shared: {seed}"

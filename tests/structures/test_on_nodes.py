@@ -217,8 +217,8 @@ def test_command_of_a_subclass_can_change_several_structures() -> None:
     with pytest.raises(Refused, match="no tea"):
         shop.sell("tea")
     assert (shop.dict("stock")["tea"], shop.counter("sold").value, shop.queue("parcels").qsize()) == (0, 300, 1)
-    kept = cluster.app._state.state_hash(False)
-    assert kept == cluster.app._state.state_hash(True)
+    kept = cluster.app._live.state.state_hash(False)
+    assert kept == cluster.app._live.state.state_hash(True)
 
 
 def test_deadlines_are_equal_after_a_snapshot(cluster: Any) -> None:
@@ -241,4 +241,4 @@ def test_deadlines_are_equal_after_a_snapshot(cluster: Any) -> None:
         assert late.app.snapshot() == cluster.app.snapshot()
         assert late.app.next_deadline() == cluster.app.next_deadline()
     assert len(states) > 10
-    assert len(cluster.app._state._due) < 200
+    assert len(cluster.app._live.state._due) < 200

@@ -73,14 +73,14 @@ def filled(level: int) -> MemoryCluster[Shop]:
 
 
 def structures_of(cluster: MemoryCluster[Shop]) -> bytes:
-    held = cluster.app._state._held
+    held = cluster.app._live.state._held
     return pack({name: {k: v for k, v in sorted(vars(one).items()) if k[0] != "_"} for name, one in held.items()})
 
 
 @pytest.fixture(autouse=True)
 def without_copies_for_undo(monkeypatch: pytest.MonkeyPatch) -> None:
     """Snapshots begin only where a test begins them."""
-    monkeypatch.setattr("geraft.objects.app.STEP_SECONDS", 60.0)
+    monkeypatch.setattr("geraft.objects.state_machine.copier.STEP_SECONDS", 60.0)
 
 
 @pytest.fixture(autouse=True)
@@ -319,10 +319,10 @@ def test_short_change_of_a_long_list_visits_few_items() -> None:
             return super().__getitem__(index)
 
     cluster = filled(3)
-    items = cluster.app._state._held["l"].items = Counting(range(1000))
+    items = cluster.app._live.state._held["l"].items = Counting(range(1000))
     run(cluster, lambda shop: (shop.list("l").append(shop.kept), shop.list("l").pop(0), shop.list("l").insert(0, [])))
     assert items.reads < 20
-    assert items[-1] is not cluster.app._state.kept
+    assert items[-1] is not cluster.app._live.state.kept
 
 
 @pytest.fixture

@@ -53,7 +53,7 @@ def test_a_page_costs_what_it_holds_wherever_it_begins(
 ) -> None:
     count = 20_000
     made = fill(store, kind, list(range(count)))
-    held = cluster.app._state._held[kind]
+    held = cluster.app._live.state._held[kind]
     keys = CountedDict(getattr(held, attribute))
     setattr(held, attribute, keys)
     found = []

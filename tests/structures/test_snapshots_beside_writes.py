@@ -14,6 +14,7 @@ from test_models import MODELS
 
 from geraft.errors import CommandFailed, Refused
 from geraft.objects.app import ObjectApp
+from geraft.objects.state_machine import copier
 from geraft.replicated.app_extras import extras_of
 from geraft.replicated.background_work import BackgroundWork
 from geraft.replicated.layered_dict import LayeredDict
@@ -32,7 +33,7 @@ def between_steps(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Callable[[],
     monkeypatch.setattr(snapshots, "ITEMS_AT_ONCE", 2)
     monkeypatch.setattr(snapshots, "ITEMS_FIRST", 1)
     monkeypatch.setattr(snapshots, "STEP_SECONDS", 0.0)
-    monkeypatch.setattr("geraft.objects.app.CHANGES_AT_ONCE", 2)
+    monkeypatch.setattr(copier, "CHANGES_AT_ONCE", 2)
     monkeypatch.setattr("geraft.replicated.layered_dict.UNSEEDED_MAX", 2)
     yield run
 
@@ -70,11 +71,11 @@ def test_snapshot_equals_the_state_of_its_entry(model: type[Model], between_step
         copy.restore(made)
         assert copy.snapshot() == expected == made
         assert cluster.app.state_hash(0, False) == same.app.state_hash(0, True)
-        assert type(cluster.app._state._held) is dict, "the state is as before once the snapshot is made"
+        assert type(cluster.app._live.state._held) is dict, "the state is as before once the snapshot is made"
 
 
 def test_commands_neither_encode_nor_copy_a_large_structure(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("geraft.objects.app.STEP_SECONDS", 60.0)  # no copy is under way after a command
+    monkeypatch.setattr(copier, "STEP_SECONDS", 60.0)  # no copy is under way after a command
     cluster = MemoryCluster(Structures)
     store = cluster.object()
     attributes = {"dict": "items", "set": "values", "list": "items", "queue": "messages"}
@@ -82,7 +83,7 @@ def test_commands_neither_encode_nor_copy_a_large_structure(monkeypatch: pytest.
     store.set("set").update(range(20_000))
     store.list("list").extend(range(20_000))
     store.queue_put("queue", list(range(20_000)))
-    held = cluster.app._state._held
+    held = cluster.app._live.state._held
     before = [getattr(held[name], attribute) for name, attribute in attributes.items()]
     encoded: list[int] = []
     pack = snapshots.pack
@@ -110,7 +111,7 @@ def test_commands_neither_encode_nor_copy_a_large_structure(monkeypatch: pytest.
         assert encoded.count(applier) == 1 < len(encoded)
     copy = ObjectApp(Structures)
     copy.restore(b"".join(made))
-    assert [copy._state.dict_length("dict"), copy._state.set_length("set")] == [20_000, 20_000]
+    assert [copy._live.state.dict_length("dict"), copy._live.state.set_length("set")] == [20_000, 20_000]
 
 
 def test_snapshot_waits_until_changes_beside_an_earlier_copy_are_merged(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -118,17 +119,17 @@ def test_snapshot_waits_until_changes_beside_an_earlier_copy_are_merged(monkeypa
     cluster = MemoryCluster(Structures)
     store = cluster.object()
     store.dict("dict").update(dict.fromkeys(range(20_000), "x"))
-    monkeypatch.setattr("geraft.objects.app.STEP_SECONDS", 0.0)  # one step of a copy after each command
+    monkeypatch.setattr(copier, "STEP_SECONDS", 0.0)  # one step of a copy after each command
     for number in range(20_000):
         store.dict("dict")[number] = "x" * 100
-        if cluster.app._renewal is not None:
+        if cluster.app._copier._renewal is not None:
             break
     for number in range(1000):
         store.dict("dict")[number] = "y"
     assert not extras_of(cluster.app).prepare_snapshot()
     while not extras_of(cluster.app).prepare_snapshot():
         pass
-    assert not isinstance(cluster.app._state._held["dict"].items, LayeredDict)
+    assert not isinstance(cluster.app._live.state._held["dict"].items, LayeredDict)
     merged: list[int] = []
     with monkeypatch.context() as patches:
         patches.setattr(LayeredDict, "merge", lambda self, changes_max: merged.append(changes_max))
@@ -136,7 +137,7 @@ def test_snapshot_waits_until_changes_beside_an_earlier_copy_are_merged(monkeypa
     assert not merged
     copy = ObjectApp(Structures)
     copy.restore(b"".join(make()))
-    assert copy._state.dict_length("dict") == 20_000
+    assert copy._live.state.dict_length("dict") == 20_000
 
 
 def test_second_snapshot_may_begin_before_the_first_one_is_made() -> None:
@@ -211,5 +212,5 @@ def test_commands_are_not_kept_for_ever_after_a_snapshot_fails() -> None:
             make()
     for number in range(3000):
         store.dict("d")[number] = "x" * 100
-    assert len(cluster.app._older) + len(cluster.app._since) < 3000
+    assert len(cluster.app._undo._older) + len(cluster.app._undo._since) < 3000
     assert raised.value.__traceback__ is not None

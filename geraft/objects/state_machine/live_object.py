@@ -1,0 +1,68 @@
+"""LiveObject: the present instance of a replicated class on a node, and the lock that guards it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from typing import Any
+
+from geraft.errors import ConfigError
+from geraft.objects.context import Context
+from geraft.objects.replicated import RESERVED_NAMES, ReplicatedObject
+from geraft.objects.snapshots import check_round_trip, has_snapshot_methods, load, save
+from geraft.objects.values import Unserializable
+
+
+class LiveObject:
+    """Holds the instance that commands change. An undo or a restore replaces it, so no other part keeps a reference.
+
+    make: the function that returns the initial object.
+    lock: the lock under which the instance is read, changed and replaced.
+
+    Raises ConfigError if the initial object is no ReplicatedObject, or if a snapshot can't contain it.
+    """
+
+    state: Any
+    context: Context
+    """The context of `state`."""
+
+    def __init__(self, make: Callable[[], ReplicatedObject], lock: AbstractContextManager[Any]) -> None:
+        state = make()
+        if not isinstance(state, ReplicatedObject):
+            raise ConfigError(f"{make!r} must make a ReplicatedObject, not a {type(state).__name__}")
+        self.make = make
+        self.lock = lock
+        self.kind = kind = type(state)
+        self.name = kind._geraft_name
+        self.is_plain = not has_snapshot_methods(kind)
+        """Whether a snapshot consists of the attributes, as the class has no snapshot method."""
+        self._initial_attributes = frozenset(vars(state))
+        if taken := sorted(self._initial_attributes.intersection(RESERVED_NAMES)):
+            raise ConfigError(f"{kind.__name__}.{taken[0]}: geraft reserves this name, choose another one")
+        try:
+            self.initial_bytes = len(save(state, self.name, self._initial_attributes))
+            check_round_trip(state)
+        except Unserializable as error:
+            raise ConfigError(
+                f"a {kind.__name__} can't be kept in snapshots: {error}. Alternatively, define snapshot() and restore()"
+            ) from None
+        self.is_half_changed = False
+        """Whether the state may contain changes that the undo log lacks. The dispatcher sets this flag before a method
+        runs, and the undo log clears it. If it is set when a thread takes the lock, that thread must roll back."""
+        self.has_log_data = False
+        """Whether the state contains anything from the log."""
+        self.replace(state)
+
+    def replace(self, state: Any) -> None:
+        """Make another instance the present one."""
+        self.state = state
+        self.context = state.context
+        self.context.follow_log()
+
+    def encode(self) -> bytes:
+        """Return a snapshot of the present state. Raises Unserializable."""
+        return save(self.state, self.name, self._initial_attributes)
+
+    def decode(self, snapshot: bytes | None) -> Any:
+        """Return a new instance with the state of the snapshot, or with the initial state for None."""
+        return self.make() if snapshot is None else load(self.make, self.name, snapshot)

@@ -1,0 +1,168 @@
+"""UndoLog: a copy of the state and the steps since, from which a failed call is undone."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import chain
+from time import perf_counter
+
+from geraft.app import LogTime
+from geraft.errors import Refused
+from geraft.objects.calls import FAILED, pack_failure
+from geraft.objects.exact_copy import ExactCopy
+from geraft.objects.replay_check import NO_RESULT, REFUSAL, Outcome, ReplayCheck
+from geraft.objects.state_machine.dispatcher import Dispatcher
+from geraft.objects.state_machine.failures import is_local, shorten
+from geraft.objects.state_machine.live_object import LiveObject
+
+COMMAND_OVERHEAD_BYTES = 64
+"""Memory that a stored command needs in addition to its own bytes."""
+LEVEL_CHANGE = -1
+"""The pseudo log index of a change of the feature level."""
+TIME_ONLY = 0
+"""The pseudo log index of a log time that was not passed to the object's time_passed()."""
+
+Step = tuple[int, bytes | LogTime | int, Outcome]
+"""An applied command, log time or feature level, between the index of its entry and its outcome."""
+Copy = Sequence[bytes] | ExactCopy
+"""A copy of the state: the pieces of a snapshot, or an ExactCopy."""
+
+
+class UndoLog:
+    """Rebuilds the live object after a method has left it half changed. The caller holds the object's lock.
+
+    Invariant: applying `_older` and then `_since` to `_copy` gives the state after the last complete step.
+    StateCopier decides when the copy is renewed.
+    """
+
+    def __init__(self, live: LiveObject, dispatcher: Dispatcher, check: ReplayCheck) -> None:
+        self._live = live
+        self._dispatcher = dispatcher
+        self._check = check
+        self.reset(None)
+
+    def reset(self, snapshot: bytes | None) -> None:
+        """Drop all steps, as the state was restored from this snapshot; None is the initial state."""
+        self._copy: Copy | None = None if snapshot is None else [snapshot]
+        """The state before the steps; None for the initial state."""
+        self._copy_level = 1
+        """The feature level at the time of the copy."""
+        self._older: list[Step] = []
+        """The steps before the copy in progress began. They are dropped when that copy is complete."""
+        self._since: list[Step] = []
+        """The steps since the last copy began."""
+        self.since_bytes = 0
+        """The total size of the steps since the last complete copy, not counting copies ahead of the schedule."""
+        self._live.is_half_changed = False
+
+    @property
+    def has_exact_copy(self) -> bool:
+        return isinstance(self._copy, ExactCopy)
+
+    # Steps
+
+    def keep(self, index: int, done: bytes | LogTime, outcome: Outcome) -> None:
+        """Keep a command or a call of time_passed that has run. The object is then no longer half changed."""
+        self._live.is_half_changed = False
+        self._since.append((index, done, outcome))
+        self.since_bytes += len(done) + COMMAND_OVERHEAD_BYTES
+
+    def keep_time(self, time: LogTime) -> None:
+        """Keep a log time that has changed only the context. Of several in a row, only the last one is needed."""
+        since = self._since
+        if since and since[-1][0] == TIME_ONLY:
+            since[-1] = TIME_ONLY, time, NO_RESULT
+        else:
+            since.append((TIME_ONLY, time, NO_RESULT))
+
+    def keep_level(self, level: int) -> None:
+        """Keep a change of the feature level."""
+        self._since.append((LEVEL_CHANGE, level, NO_RESULT))
+
+    # The copy. These methods call nothing, so that an exception of a signal handler can't break the invariant.
+
+    def replace_copy(self, copy: Copy, *, is_scheduled: bool) -> None:
+        """Replace the copy and all steps by a copy of the present state.
+
+        is_scheduled: whether `since_bytes` begins again at 0.
+        """
+        self._copy = copy
+        self._copy_level = self._live.context.feature_level
+        self._older = []
+        self._since = []
+        if is_scheduled:
+            self.since_bytes = 0
+
+    def begin_gradual_copy(self) -> None:
+        """Note that a copy of the present state is being made beside later steps. It need not be completed."""
+        self._older += self._since
+        self._since = []
+
+    def end_gradual_copy(self, copy: Copy, level: int, since_bytes: int) -> list[Step]:
+        """Use the copy that was begun last. Return the steps that it replaces, so that the caller frees them gradually.
+
+        level, since_bytes: the feature level and the value of `since_bytes` when the copy began.
+        """
+        replaced = self._older
+        self._older = []
+        self._copy = copy
+        self._copy_level = level
+        self.since_bytes -= since_bytes
+        return replaced
+
+    # Rolling back
+
+    def roll_back_if_half_changed(self) -> None:
+        """Roll back what a local error or an interrupt has left of a step, or of an earlier undo."""
+        if self._live.is_half_changed:
+            self.roll_back()
+
+    def roll_back(self) -> float:
+        """Rebuild the state as it was after the last complete step. Returns the duration in seconds.
+
+        Raises ClassEdited if the steps since the copy now produce something else. After any error, the object is still
+        marked as half changed.
+        """
+        started = perf_counter()
+        live = self._live
+        live.is_half_changed = True
+        index = live.context.index
+        omitted = live.context.omitted
+        if isinstance(self._copy, ExactCopy):
+            live.replace(self._copy.load(live.make))
+        else:
+            live.replace(live.decode(b"".join(self._copy) if self._copy else None))
+        live.context.feature_level = self._copy_level
+        live.context.omitted = omitted
+        try:
+            for step in chain(self._older, self._since):
+                self._repeat(*step)
+        finally:
+            live.context.index = index
+        live.is_half_changed = False
+        return perf_counter() - started
+
+    def _repeat(self, index: int, done: bytes | LogTime | int, first: Outcome) -> None:
+        """Apply a step again, and compare its outcome with the first one."""
+        context = self._live.context
+        if isinstance(done, int):
+            context.feature_level = done
+            return
+        outcome: Outcome = NO_RESULT
+        try:
+            if isinstance(done, bytes):
+                context.begin(index)
+                _, outcome = self._dispatcher.run_command(done)
+            elif index == TIME_ONLY:
+                context.time = done
+            else:
+                self._dispatcher.run_time_passed(done, index)
+        except Refused:
+            outcome = REFUSAL
+        except Exception as error:
+            if is_local(error):
+                raise
+            outcome = pack_failure(FAILED, shorten(repr(error)))
+        if index != TIME_ONLY:
+            step = index if isinstance(done, bytes) else -index
+            self._check.check_repeated(step, done, first, outcome, self._live.state)

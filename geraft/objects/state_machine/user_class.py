@@ -1,0 +1,128 @@
+"""UserClassChecks: what a node does with a class that a user may edit between two starts."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from geraft.errors import SnapshotFailed
+from geraft.objects.default_hash import hash_attributes
+from geraft.objects.replay_check import ReplayCheck
+from geraft.objects.snapshots import CHECKED_PARTS_MAX
+from geraft.objects.state_digests import StateDigests
+from geraft.objects.state_machine.copier import StateCopier
+from geraft.objects.state_machine.dispatcher import LastEntries
+from geraft.objects.state_machine.live_object import LiveObject
+from geraft.objects.state_machine.undo_log import UndoLog
+from geraft.objects.user_code import UserCode
+from geraft.objects.values import Unserializable
+from geraft.replicated.background_work import TimeBudget
+
+SMALL_STATE_SHARE = 0.005
+"""Maximum share of the time for copying and digesting a small state after batches of entries."""
+
+
+class UserClassChecks:
+    """Records the outcomes and digests of each batch of entries, and decides when a snapshot should spare a replay.
+
+    Implements UserClassApp, which documents the members. The methods take the object's lock themselves.
+    """
+
+    def __init__(
+        self,
+        *,
+        live: LiveObject,
+        user_code: UserCode,
+        last: LastEntries,
+        check: ReplayCheck,
+        digests: StateDigests,
+        undo: UndoLog,
+        copier: StateCopier,
+        has_own_hash: bool,
+        take_missing_method: Callable[[], bool],
+    ) -> None:
+        self._live = live
+        self._user_code = user_code
+        self._last = last
+        self._check = check
+        self._digests = digests
+        self._undo = undo
+        self._copier = copier
+        self._budget = TimeBudget(SMALL_STATE_SHARE)
+        self.object_name = live.name
+        self.has_user_code = bool(user_code)
+        self.default_hash = None if has_own_hash else self._hash_attributes
+        self.describe_variables = user_code.describe_variables
+        self.expect = check.expect
+        self.take_missing_method = take_missing_method
+
+    @property
+    def command_index(self) -> int:
+        return self._last.command_index
+
+    @property
+    def state_bytes(self) -> int:
+        return self._copier.state_bytes
+
+    # The record of outcomes and digests
+
+    def begin_state(self) -> None:
+        """Note that the state is new or restored, so that no step has produced it. The caller holds the lock."""
+        if self._copier.is_state_small:
+            self._digests.begin(self._live.state)
+        self._check.last_step = 0
+
+    def begin_batch(self) -> None:
+        self._check.outcomes = {}
+        self._user_code.outer.begin_batch()
+
+    def end_batch(self, index: int) -> tuple[bytes, bool]:
+        outcomes = self._check.outcomes or {}
+        if self._user_code.outer.end_batch():
+            self._user_code.report_variables()
+        if outcomes and self._copier.is_state_small and self._budget.has_time():
+            with self._live.lock, self._budget:
+                if self._copier.copy_small_state():
+                    self._digest_state()
+        has_failure = self._last.rejected_index in outcomes and bytes in map(type, outcomes.values())
+        return self._check.end_batch(index), has_failure
+
+    def _digest_state(self) -> None:
+        state = self._live.state
+        of_attributes = {} if self._user_code.has_snapshot else self._digests.of_attributes(state)
+        self._check.note_digests(of_attributes | self._digests.of_own_hash(state))
+
+    def _hash_attributes(self) -> bytes | None:
+        live = self._live
+        with live.lock:
+            self._undo.roll_back_if_half_changed()
+            checksums: dict[str, int] = {}
+            hash = hash_attributes(live.state, live.make, checksums)
+            if hash is not None and live.is_plain:
+                self._check.note_digests(self._digests.of_checksums(checksums))
+            return hash
+
+    # Snapshots that spare a replay
+
+    def end_replay(self, snapshot_index: int, feed_indexes: Iterable[int]) -> bool:
+        if not self._check.is_overridden:
+            return False
+        try:
+            return self.wants_snapshot(snapshot_index, feed_indexes)
+        except (SnapshotFailed, Unserializable) as error:
+            self._check.check_without_snapshot(str(error))
+            return False
+
+    def wants_snapshot(self, snapshot_index: int, feed_indexes: Iterable[int]) -> bool:
+        last = self._last
+        if max(last.command_index, last.time_index) <= snapshot_index:
+            return False
+        if self._check.last_index:
+            raise SnapshotFailed("the replay after its start is not complete")
+        if any(snapshot_index <= index < last.rejected_index for index in feed_indexes):
+            raise SnapshotFailed(
+                "a feed has not confirmed a refused or failed call, whose result a snapshot would lack"
+            )
+        with self._live.lock:
+            self._undo.roll_back_if_half_changed()
+            self._user_code.check_restorable(self._live.state, CHECKED_PARTS_MAX if snapshot_index else None)
+        return True
