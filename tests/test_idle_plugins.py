@@ -74,6 +74,7 @@ with geraft.open(directory, KeyValueApp, id="n1", members={"n1": address}, role=
 """
 
 
+@pytest.mark.slow
 def test_unconfigured_plugins_run_no_code_for_a_write(tmp_path: Path) -> None:
     program = tmp_path / "program.py"
     program.write_text(PROGRAM)

@@ -22,7 +22,7 @@ from geraft.threads.native import own_thread_name
 from geraft.watches import listener, notifications
 from geraft.watches.notifications import notify, wait_for
 
-pytestmark = [pytest.mark.slow, pytest.mark.essential]
+pytestmark = pytest.mark.slow
 
 NODE = """
 import sys, geraft

@@ -178,6 +178,7 @@ def test_search_in_another_file_fails_without_a_change(tmp_path: Path) -> None:
         assert other.read_bytes() == before
 
 
+@pytest.mark.slow
 def test_datasette_shows_the_commands_while_the_node_runs(database: Path, tmp_path: Path) -> None:
     pytest.importorskip("datasette")
     (address,) = free_addresses(1)
