@@ -77,7 +77,7 @@ def test_ci_runs_the_tests_that_the_hazards_name_and_those_that_the_list_keeps()
     assert len(named) > 40
     in_ci = collect("not long and not extended", {test.partition("::")[0] for test in named | kept})
     assert [test for test in named | kept if not any(one.startswith(test) for one in in_ci)] == []
-    assert not any("test_member_of_0_2_0" in one for one in in_ci), "the list has no effect"
+    assert not any("test_entries_that_a_level_0" in one for one in in_ci), "the list has no effect"
 
 
 @pytest.mark.slow
