@@ -227,7 +227,8 @@ def apply_log(app: RaftApp, storage: RaftStorage, snapshot: Snapshot | None, las
     The app must already hold the state of the snapshot. If process_write raises, the entry is not retried, and Failed
     is raised.
     """
-    from geraft.runtime.applying.applier import Applier, ApplierEvents, ApplyWork, SnapshotMaker
+    from geraft.runtime.applying.applier import Applier, ApplyWork
+    from geraft.runtime.applying.callbacks import ApplierEvents, SnapshotMaker
 
     first_index = snapshot.index + 1 if snapshot is not None else 1
 

@@ -14,7 +14,7 @@ from geraft import Config, MakeSnapshot, MemoryStorage, RaftApp, RaftNode
 from geraft.core.entries import Ballot, EntryBatch, EntryId, EntryKind
 from geraft.core.snapshots import Snapshot
 from geraft.errors import NodeStopped
-from geraft.runtime.applying.applier import ApplierEvents
+from geraft.runtime.applying.callbacks import ApplierEvents
 from geraft.storage.base import RaftStorage, StoredState
 from geraft.testing import cluster, fork_server
 

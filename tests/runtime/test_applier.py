@@ -30,7 +30,8 @@ from geraft.errors import (
 from geraft.pb import geraft_pb2 as pb
 from geraft.replicated import sessions
 from geraft.replicated.encoding import encode_session_write
-from geraft.runtime.applying.applier import Applier, ApplyWork, FetchWork, SnapshotMaker
+from geraft.runtime.applying.applier import Applier, ApplyWork, FetchWork
+from geraft.runtime.applying.callbacks import SnapshotMaker
 from geraft.runtime.loop.callers import Proposal
 from geraft.runtime.reads.read_workers import ReadWorkers
 from geraft.runtime.snapshots.snapshot_fetch import SnapshotFetch

@@ -15,7 +15,8 @@ from geraft.errors import ReadTimeout, Refused
 from geraft.pb import geraft_pb2 as pb
 from geraft.replicated import cluster_state, sessions
 from geraft.replicated.encoding import encode_level
-from geraft.runtime.applying.applier import Applier, ApplyWork, InstallWork, SnapshotMaker
+from geraft.runtime.applying.applier import Applier, ApplyWork, InstallWork
+from geraft.runtime.applying.callbacks import SnapshotMaker
 from geraft.storage import MemoryStorage
 from geraft.testing.cluster import free_addresses
 

@@ -21,7 +21,8 @@ from geraft.pb import geraft_pb2 as pb
 from geraft.replicated import cluster_state, sessions
 from geraft.replicated.applied_time import AppliedTime, due_in_us
 from geraft.replicated.encoding import encode_level
-from geraft.runtime.applying.applier import Applier, ApplyWork, InstallWork, SnapshotMaker
+from geraft.runtime.applying.applier import Applier, ApplyWork, InstallWork
+from geraft.runtime.applying.callbacks import SnapshotMaker
 from geraft.runtime.startup.node_components import NodeComponents
 from geraft.runtime.startup.settings import ComponentSettings
 from geraft.simple import MemoryRepository, to_raft_app

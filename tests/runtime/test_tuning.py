@@ -33,7 +33,7 @@ def test_changed_setting_is_in_force_when_the_call_returns(node: RaftNode) -> No
     assert runtime.parts.raft.settings == core_settings(after)
     assert runtime.parts.raft.watch.detector.threshold == 9
     assert (runtime.ticker.interval_seconds, runtime.ticker.stall_seconds) == (0.01, 7)
-    assert runtime.parts.applier.retry_seconds == 0.5
+    assert runtime.parts.applier.retrier.first_seconds == 0.5
 
 
 def test_invalid_value_is_rejected_and_changes_nothing(node: RaftNode) -> None:

@@ -17,8 +17,7 @@ from geraft.replicated.app_extras import extras_of
 from geraft.replicated.cluster_state import ClusterState
 from geraft.runtime.applying.app_disk import AppDisk
 from geraft.runtime.applying.batches import BatchApplier, LogReplaced
-from geraft.runtime.applying.callbacks import ApplierEvents as ApplierEvents
-from geraft.runtime.applying.callbacks import SnapshotMaker as SnapshotMaker
+from geraft.runtime.applying.callbacks import ApplierEvents, SnapshotMaker
 from geraft.runtime.applying.costly_entries import ClusterView, CostlyEntries
 from geraft.runtime.applying.installer import Installer
 from geraft.runtime.applying.outcomes import OutcomeRecorder
@@ -27,12 +26,10 @@ from geraft.runtime.applying.progress import Progress
 from geraft.runtime.applying.retries import Retrier
 from geraft.runtime.applying.state_hash_checker import Diverged, StateHashChecker, StateHashReady
 from geraft.runtime.applying.write_behind import WriteBehind
-from geraft.runtime.disk_reserve import DiskReserve
 from geraft.runtime.loop.callers import Proposal, answer_calls
 from geraft.runtime.reads.recent_entries import RecentEntries
 from geraft.runtime.snapshots.snapshot_fetch import SnapshotFetch
 from geraft.storage.base import RaftStorage, StoredState
-from geraft.storage.outcome_record import OutcomeRecord
 from geraft.threads.backends import NATIVE_THREADS, ThreadBackend
 from geraft.threads.pool import ThreadPool
 from geraft.threads.queues import CooperativeQueue
@@ -178,48 +175,6 @@ class Applier(WorkerThread):
         self._installer.connect(events, snapshots)
         if cluster is not None:
             self._write_behind.allow(cluster.has_peers)
-
-    # Settings of the parts, which the node assigns --------------------------------------------------------------------
-
-    @property
-    def retry_seconds(self) -> float:
-        return self.retrier.first_seconds
-
-    @retry_seconds.setter
-    def retry_seconds(self, seconds: float) -> None:
-        self.retrier.first_seconds = seconds
-
-    @property
-    def retry_max_seconds(self) -> float:
-        return self.retrier.max_seconds
-
-    @retry_max_seconds.setter
-    def retry_max_seconds(self, seconds: float) -> None:
-        self.retrier.max_seconds = seconds
-
-    @property
-    def disk(self) -> DiskReserve | None:
-        return self.batches.disk_reserve
-
-    @disk.setter
-    def disk(self, reserve: DiskReserve | None) -> None:
-        self.batches.disk_reserve = reserve
-
-    @property
-    def outcome_record(self) -> OutcomeRecord | None:
-        return self.outcomes.record
-
-    @outcome_record.setter
-    def outcome_record(self, record: OutcomeRecord | None) -> None:
-        self.outcomes.record = record
-
-    @property
-    def on_outcomes(self) -> Callable[[], None]:
-        return self.outcomes.on_applied
-
-    @on_outcomes.setter
-    def on_outcomes(self, callback: Callable[[], None]) -> None:
-        self.outcomes.on_applied = callback
 
     # Progress and state -----------------------------------------------------------------------------------------------
 

@@ -31,10 +31,11 @@ def make_last_snapshot(parts: NodeComponents) -> None:
     if parts.user_class is None or index <= newest_index or not parts.snapshot_manager.ended:
         return
     try:
-        if not parts.is_store_open or not parts.user_class.wants_snapshot(newest_index, applier.feed_indexes):
+        if not parts.store_opener.is_open or not parts.user_class.wants_snapshot(newest_index, applier.feed_indexes):
             return
         store = parts.app.copy_snapshot(index)
-        if store is None or not parts.is_store_open:  # after the time limit another process may have the directory
+        # After the time limit, another process may have the directory.
+        if store is None or not parts.store_opener.is_open:
             return
         store()
         size_bytes, checksum = measure(parts.app.open_snapshot(index))

@@ -138,7 +138,7 @@ class NodeComponents:
             pool=app_pool,
             label=label,
         )
-        applier.disk = self.disk
+        applier.batches.disk_reserve = self.disk
         self.feed_retention = FeedLogRetention(
             applier, events.put_without_waking, settings.feed_log_bytes_max, self.disk
         )
@@ -157,10 +157,6 @@ class NodeComponents:
     def has_user_code(self) -> bool:
         """Whether the app runs commands of a user's class. If so, the node makes a snapshot when it stops."""
         return self.user_class is not None and self.user_class.has_user_code
-
-    @property
-    def is_store_open(self) -> bool:
-        return self.store_opener.is_open
 
     def recover_app(self, state: StoredState) -> Snapshot | None:
         """Restore the app, as restore_app does. On the applier's thread."""
@@ -357,8 +353,8 @@ class NodeComponents:
         self.calls.session_limits = settings.sessions
         self.calls.levels.allowed = settings.level_allowed
         self.watchdog.apply_stuck_seconds = settings.apply_stuck_seconds
-        self.applier.retry_seconds = settings.apply_retry_seconds
-        self.applier.retry_max_seconds = settings.apply_retry_max_seconds
+        self.applier.retrier.first_seconds = settings.apply_retry_seconds
+        self.applier.retrier.max_seconds = settings.apply_retry_max_seconds
         self.compactor.tune(settings.compaction_interval_seconds)
         self.snapshot_manager.tune(settings.compaction_log_bytes)
         self.disk.wanted_bytes = settings.disk_reserve_bytes

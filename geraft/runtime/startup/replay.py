@@ -43,7 +43,8 @@ def replay_recorded_entries(life: Lifecycle, start: StartDeadline) -> list[Calla
 
     def begin() -> IdleSnapshots:
         idle = IdleSnapshots(parts, record, hub.post)
-        applier.outcome_record, applier.on_outcomes = record, idle.look_soon
+        applier.outcomes.record = record
+        applier.outcomes.on_applied = idle.look_soon
         parts.events.is_open = True  # the applier's events wait in the inbox
         parts.driver.step(CommitReported(term=raft.log.last_entry.term, index=last_index))
         applier.queue.put(end)
