@@ -44,8 +44,11 @@ def other_process() -> Iterator[OtherProcess]:
 
 
 @pytest.mark.slow
-@pytest.mark.essential
-@pytest.mark.parametrize("level", LEVELS, ids=lambda level: "rising" if level == RISING else str(level))
+@pytest.mark.parametrize(
+    "level",
+    [pytest.param(level, marks=pytest.mark.essential if level in (FEATURE_LEVEL, RISING) else ()) for level in LEVELS],
+    ids=lambda level: "rising" if level == RISING else str(level),
+)
 @pytest.mark.parametrize("machine", MACHINES)
 def test_replicas_do_not_differ(other_process: OtherProcess, machine: str, level: int) -> None:
     length = QUICK_LENGTHS[machine]
