@@ -52,7 +52,7 @@ MUTATIONS = (
         "len(own.listed) if own.has_secret else",
         "len(own.listed) if False else",
         "has the state of another",
-        67,
+        241,
     ),
     # A member is a name and a store.
     Mutation(
@@ -93,7 +93,7 @@ MUTATIONS = (
         "answer.committed_index <= raft.log.configuration_index",
         "False",
         "the current store of",
-        7,
+        49,
     ),
     Mutation(
         "a member that was away refuses the present leader",
