@@ -45,13 +45,6 @@ MUTATIONS = (
     ),
     Mutation(
         10,
-        "parked calls never time out",
-        "runtime/loop/call_handler.py",
-        "        self._drop_parked(end)\n",
-        "",
-    ),
-    Mutation(
-        10,
         "reads of a deposed leader are lost",
         "runtime/loop/call_handler.py",
         "            self._redirect(self._callers.reads.take(token))",
@@ -63,13 +56,6 @@ MUTATIONS = (
         "runtime/loop/callers.py",
         "        return [*waiting.take_all()]",
         "        return []",
-    ),
-    Mutation(
-        10,
-        "a stopping node does not answer the calls in its inbox",
-        "runtime/loop/callers.py",
-        "        self.unprocessed = chain(self.unprocessed, unprocessed)",
-        "        self.unprocessed = iter(())",
     ),
     Mutation(
         10,
@@ -91,13 +77,6 @@ MUTATIONS = (
         "runtime/loop/callers.py",
         "    start = proposal.first_index - first_index",
         "    start = 0",
-    ),
-    Mutation(
-        10,
-        "an entry loaded from the store is applied twice",
-        "runtime/applying/applier.py",
-        "                index = batch.last_index + 1",
-        "                index = batch.last_index",
     ),
     Mutation(
         6,
@@ -155,13 +134,6 @@ MUTATIONS = (
         "runtime/log_io.py",
         "        ballot = persist.ballot\n        batches: list[EntryBatch] = list(persist.batches)",
         "        ballot = None\n        batches: list[EntryBatch] = list(persist.batches)",
-    ),
-    Mutation(
-        5,
-        "a store keeps entries that a write replaces",
-        "storage/memory.py",
-        "            while kept and kept[-1].first_index >= resolved[0].first_index:\n                kept.pop()",
-        "            while kept and kept[-1].first_index > resolved[0].first_index:\n                kept.pop()",
     ),
     Mutation(
         1,

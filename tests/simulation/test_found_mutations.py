@@ -44,6 +44,8 @@ FOUND = {
     "a failed write to the store counts as durable": 60,
     "replies are sent before their data is durable": 40,
     "entries are lost when writes are grouped": 40,
+    "the vote is lost when writes are grouped": 40,
+    "the ballot of the first write in a group is lost": 40,
     # 6: reads
     "reads do not wait for an entry of our term": 40,
     "lease reads do not wait for an entry of our term": 40,
@@ -245,6 +247,13 @@ def all_campaigns(directory: Path, search_seconds: float = 0.0) -> dict[str, tup
         | jobs_of(FOUND_AMONG_FOLLOWER_READS, followers_read=True)
     )
     return campaigns(directory, jobs, search_seconds)
+
+
+def test_every_mutation_of_the_simulator_is_in_a_table() -> None:
+    """Otherwise no test would run it."""
+    tables = [table for title, table in globals().items() if title.startswith("FOUND") and isinstance(table, dict)]
+    listed = {name for table in tables for name in table}
+    assert [each.name for each in load(HERE / "mutations.py").MUTATIONS if each.name not in listed] == []
 
 
 @pytest.fixture(scope="module")
