@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from geraft import SimpleRaftApp, to_raft_app
+from geraft import RaftApp, SimpleRaftApp, to_raft_app
 from geraft.kv import KeyValueApp, commands
 from geraft.objects.app import ObjectApp
 from geraft.replicated.app_extras import AppExtras, OffersExtras, extras_of
@@ -32,12 +32,15 @@ class Echo(SimpleRaftApp):
         pass
 
 
-class Wrapper:
+class Wrapper(RaftApp):
     def __init__(self, wrapped: object) -> None:
         self._wrapped = wrapped
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._wrapped, name)
+
+
+Wrapper.__abstractmethods__ = frozenset()  # no test calls them
 
 
 def test_app_of_a_user_gets_the_defaults() -> None:
@@ -86,3 +89,28 @@ def test_no_other_module_searches_an_app_for_a_private_attribute() -> None:
     probe = re.compile(r'\b(?:getattr|hasattr)\([\w.]*app, "_')
     assert probe.search('explain = getattr(self._app, "_geraft_way_out", None)')
     assert [str(path) for path in (ROOT / "geraft").rglob("*.py") if probe.search(path.read_text())] == []
+
+
+class AnswersEverything:
+    def __getattr__(self, name: str) -> None:
+        return None
+
+
+class RaisesForEverything:
+    """Like Flask's current_app outside of a request."""
+
+    def __getattr__(self, name: str) -> None:
+        raise RuntimeError("working outside of application context")
+
+
+@pytest.mark.parametrize("held", [AnswersEverything(), RaisesForEverything()], ids=lambda held: type(held).__name__)
+def test_simple_app_of_a_user_may_keep_anything_in_its_attribute_app(held: object) -> None:
+    simple: Any = Echo()
+    simple.app = held
+    assert extras_of(to_raft_app(simple)).user_class is None
+
+
+def test_raft_app_of_a_user_may_keep_a_namespace_in_its_attribute_app() -> None:
+    app: Any = to_raft_app(Echo())
+    app.app = AnswersEverything()
+    assert extras_of(app).user_class is None

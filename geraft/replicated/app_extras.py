@@ -66,15 +66,17 @@ class OffersExtras(ABC):
 def extras_of(app: object) -> AppExtras:
     """Return the extras of a RaftApp or a SimpleRaftApp."""
     extras = _offered_by(app)
-    # An adapter, such as a result of to_raft_app(), has its SimpleRaftApp in this attribute.
-    adapted = getattr(app, "app", app)
-    extras = replace(extras, user_class=_offered_by(adapted).user_class)
+    if isinstance(app, RaftApp):
+        # An adapter, such as a result of to_raft_app(), has its SimpleRaftApp in this attribute.
+        adapted = getattr(app, "app", None)
+        extras = replace(extras, user_class=_offered_by(adapted).user_class)
     if hasattr(app, "leader_first"):
         extras = replace(extras, use_leader_first=partial(setattr, app, "leader_first"))
     return extras
 
 
 def _offered_by(app: object) -> AppExtras:
-    # Not isinstance(): a user's wrapper may pass on all attributes of an app by __getattr__.
-    offer: Callable[[], AppExtras] = getattr(app, OffersExtras._geraft_extras.__name__, AppExtras)
-    return offer()
+    # The app itself need not be an OffersExtras: a user's wrapper may pass on all attributes of one by __getattr__.
+    offer = getattr(app, OffersExtras._geraft_extras.__name__, None)
+    extras = offer() if callable(offer) else None
+    return extras if isinstance(extras, AppExtras) else AppExtras()
