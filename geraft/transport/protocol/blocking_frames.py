@@ -10,6 +10,7 @@ from typing import Any
 
 import gevent
 from gevent import monkey
+from gevent.hub import Waiter
 
 from geraft.common.forks import register_private_descriptor, unregister_private_descriptor
 from geraft.common.platform import MSG_NOSIGNAL
@@ -92,12 +93,13 @@ class BlockingFrames:
                 return
         else:
             watcher = hub.loop.io(self._descriptor, event, ref=self._keeps_hub)
+            timer = hub.loop.timer(seconds, ref=False, priority=-1)  # a ready socket comes first
             try:
-                with gevent.Timeout(seconds, False, ref=False):  # type: ignore[arg-type]  # False: ends silently
-                    _wait_in_hub(hub, watcher)
+                if _wait_in_hub(watcher, timer):
                     return
             finally:
                 watcher.close()
+                timer.close()
         raise timed_out(errno.ETIMEDOUT, "the peer did not respond in time")
 
     def close(self) -> None:
@@ -109,13 +111,17 @@ class BlockingFrames:
     __del__ = close  # a signal handler may interrupt the owner anywhere
 
 
-def _wait_in_hub(hub: Any, watcher: Any) -> None:
-    """Wait until the gevent watcher fires.
+def _wait_in_hub(watcher: Any, timer: Any) -> bool:
+    """Wait until the gevent watcher or the timer fires. Return whether it was the watcher.
 
     This is a separate function so that interrupts_caller can recognise it in a traceback. An exception that passed
     through it was thrown into the waiting greenlet.
     """
-    hub.wait(watcher)
+    # Not gevent.Timeout: if an interrupt leaves that one running, it raises in later code of the caller.
+    waiter: Waiter[bool] = Waiter()
+    watcher.start(waiter.switch, True)
+    timer.start(waiter.switch, False, update=True)
+    return waiter.get()
 
 
 def interrupts_caller(error: Exception) -> bool:
