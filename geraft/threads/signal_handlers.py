@@ -21,6 +21,7 @@ code has installed, such as gevent.signal_handler. A postponed interrupt could n
 
 from __future__ import annotations
 
+import _signal  # type: ignore[import-not-found]  # signal.getsignal takes 50 times as long
 import inspect
 import signal
 from collections.abc import Callable, Iterator
@@ -37,14 +38,12 @@ P = ParamSpec("P")
 
 CHAIN_MAX = 10
 """Maximum number of chained exceptions (`__cause__`, `__context__`) that are searched."""
+_SIGNALS = tuple(map(int, signal.valid_signals()))
 
 
 def interrupt_in(error: BaseException | None) -> BaseException | None:
-    """Return the exception or its cause if a signal handler has raised that one; otherwise None.
-
-    This is slow, so call it only after a failure.
-    """
-    handlers = {_code_of(signal.getsignal(number)) for number in signal.valid_signals()}
+    """Return the exception or its cause if a signal handler has raised that one; otherwise None."""
+    handlers = {_code_of(handler) for handler in filter(callable, map(_signal.getsignal, _SIGNALS))}
     handlers.add(gevent.signal_handler.handle.__code__)
     for link in _chain_of(error):
         for frame, _ in walk_tb(link.__traceback__):
@@ -113,8 +112,7 @@ def ends_process(error: BaseException) -> bool:
 
 
 def raised_by_signal_handler(error: BaseException | None) -> bool:
-    """Return whether a signal handler raised the exception or one of its causes. This is slow, so call it only after a
-    failure."""
+    """Return whether a signal handler raised the exception or one of its causes."""
     if isinstance(error, KeyboardInterrupt):
         return True
     # In an unpatched process handlers run in the main thread, and user code on other threads.
