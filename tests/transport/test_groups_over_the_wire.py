@@ -9,7 +9,7 @@ from typing import Any
 import grpc
 import pytest
 from group_server import METHODS, GroupServer, open_rpc
-from transport_harness import CONFIG, Peer, wait_until
+from transport_harness import CONFIG, Peer, patient_options, wait_until
 
 from geraft.calls.requests import Call, CallKind, TransferRequest
 from geraft.errors import ConfigError, GeraftError, OutcomeUnknown, UnknownGroup, Unreachable
@@ -19,7 +19,7 @@ from geraft.threads.native import monotonic
 from geraft.transport.clients.call_client import GrpcCallStream
 from geraft.transport.clients.seeds import SeedClient
 from geraft.transport.protocol import failures
-from geraft.transport.protocol.dialer import LazyChannel, channel_options
+from geraft.transport.protocol.dialer import LazyChannel
 from geraft.transport.protocol.groups import GROUP_KEY, check_group, group_in_metadata, group_metadata, unknown_group
 from geraft.transport.protocol.grpc_mode import mode_for
 
@@ -41,7 +41,7 @@ def result(waiting: Call) -> Any:
 @contextmanager
 def stream_to(server: GroupServer | Peer, group: str, **options: Any) -> Iterator[GrpcCallStream]:
     hub = acquire_hub()
-    mode, channel = mode_for(hub), LazyChannel(server.address, channel_options(256 * 1024 * 1024))
+    mode, channel = mode_for(hub), LazyChannel(server.address, patient_options(256 * 1024 * 1024))
     stream = GrpcCallStream(channel, mode, "the server", group=group, **options)
     yield stream
     stream.close()

@@ -18,7 +18,7 @@ from typing import Any
 
 import grpc
 import pytest
-from transport_harness import CLUSTER, CONFIG, Peer, batch, wait_until
+from transport_harness import CLUSTER, CONFIG, Peer, batch, patient_options, wait_until
 from wire_messages import Messages
 
 from geraft.calls.requests import Call, CallKind
@@ -35,7 +35,6 @@ from geraft.threads.native import monotonic
 from geraft.threads.waiters import sleep
 from geraft.transport.clients.call_client_frames import FramedCallStream
 from geraft.transport.members import peer_inbound, peer_streams_frames
-from geraft.transport.protocol import dialer
 from geraft.transport.protocol.dialer import Dialer
 from geraft.transport.protocol.frames import HEAD, PREFACE, frame
 from geraft.transport.protocol.grpc_mode import mode_for
@@ -498,7 +497,7 @@ def test_a_caller_may_use_one_local_address_for_two_nodes() -> None:
 
 
 def test_a_slow_reader_delays_only_its_own_answers(node: Peer) -> None:
-    with grpc.insecure_channel(node.address, dialer.channel_options(16 * 1024 * 1024)) as channel:
+    with grpc.insecure_channel(node.address, patient_options(16 * 1024 * 1024)) as channel:
         stub = RaftStub(channel)
         threads = [
             threading.Thread(target=lambda: stub.RequestApply(pb.ApplyReq(message=bytes(4_000_000), mutation=True)))

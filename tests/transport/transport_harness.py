@@ -53,8 +53,19 @@ def open_framed(peer: Peer) -> CallStream:
     return FramedCallStream(peer.hub, Dialer(MESSAGE_BYTES_MAX), peer.address, peer.node_id)
 
 
+def patient_options(bytes_max: int) -> list[tuple[str, int]]:
+    """Return the options of a channel that waits 20 s for a connection or a ping, and not one second.
+
+    A peer starts gRPC for its first caller, which takes longer than a second on a busy machine. A Client then tries
+    again (tests/client/test_slow_start_of_grpc.py), but a bare stream fails.
+    """
+    limits = ("grpc.min_reconnect_backoff_ms", "grpc.keepalive_timeout_ms", "grpc.http2.ping_timeout_ms")
+    options = dict(channel_options(bytes_max)) | dict.fromkeys(limits, 20_000)
+    return list(options.items())
+
+
 def open_over_grpc(peer: Peer) -> CallStream:
-    channel = LazyChannel(peer.address, channel_options(MESSAGE_BYTES_MAX))
+    channel = LazyChannel(peer.address, patient_options(MESSAGE_BYTES_MAX))
     return GrpcCallStream(channel, mode_for(peer.hub), peer.node_id)
 
 
