@@ -16,10 +16,9 @@ PLUGINS := $(addprefix -e ,$(dir $(wildcard plugins/*/setup.cfg)))
 SETTINGS := setup.cfg pyproject.toml $(wildcard plugins/*/setup.cfg)
 # With --dry-run, make still runs each recipe line that names the variable MAKE itself. This other name prevents that.
 SUBMAKE := $(MAKE) --no-print-directory --silent
-# Several processes share the test files, since many tests spend most of their time waiting. One process runs all tests of a
+# Five processes share the test files, since many tests spend most of their time waiting. One process runs all tests of a
 # file, because they may share a cluster. tests/conftest.py orders the files.
-PROCESSES := 5
-SIDE_BY_SIDE := -n $(PROCESSES) --dist loadfile --no-loadscope-reorder --max-worker-restart 2
+SIDE_BY_SIDE := -n 5 --dist loadfile --no-loadscope-reorder --max-worker-restart 2
 
 .DEFAULT_GOAL := help
 .PHONY: help demo page test tests test-fast test-guards test-rest test-all test-long test-pythons test-lowest \
@@ -38,7 +37,7 @@ page: $(VENV)/runtime ## Three temporary nodes and their web page, until Ctrl-C
 test: $(VENV)/dev ## Lint, types, and the most important tests: about three minutes on two cores
 	@$(MAKE) --no-print-directory --jobs 2 lint types tests
 
-# Without bytecode, each of the processes would compile all modules at the first run.
+# Without bytecode, each of the five processes would compile all modules at the first run.
 tests: $(VENV)/dev
 	@[ -d tests/__pycache__ ] || $(BIN)/python -m pytest -q --collect-only >/dev/null || true
 	$(BIN)/python -m pytest -q -m "$(or $(MARKS),not long and (not slow or essential))" $(SIDE_BY_SIDE)
