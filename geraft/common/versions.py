@@ -85,6 +85,16 @@ FEATURE_LEVELS = (
         4,
         4,
     ),
+    FeatureLevel(
+        5,
+        "0.5.0",
+        (
+            "a configuration may switch read leases on, after which a new leader waits for the read leases of earlier"
+            " leaders",
+        ),
+        5,
+        5,
+    ),
 )
 """All feature levels. Any change in how entries are applied needs a new row. Released rows never change."""
 FEATURE_LEVEL = FEATURE_LEVELS[-1].number
@@ -93,6 +103,8 @@ IDENTITY_LEVEL = 3
 """The feature level from which a cluster has a cluster identity."""
 BIRTH_LEVEL = 4
 """The feature level from which a configuration has a birth (core/membership.py)."""
+READ_LEASE_LEVEL = 5
+"""The feature level from which a configuration may switch read leases on."""
 WIRE_VERSION = FEATURE_LEVELS[-1].wire_version
 LOG_VERSION = FEATURE_LEVELS[-1].log_version
 
