@@ -12,7 +12,7 @@ import subprocess
 import sys
 import tomllib
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -81,6 +81,21 @@ with Client(sys.argv[1], timeout_seconds=30) as client:
         jobs.clear()
     except Refused as refused:
         print(refused)
+"""
+WORKER = """
+import sys
+import geraft.db
+from geraft.structures import Structures
+directory, address = sys.argv[1:]
+with geraft.open(directory, Structures, id="n1", timeout_seconds=30) as store:
+    store.queue("jobs").put("a")
+    connection = geraft.db.connect(store)
+    with connection:
+        connection.execute("UPDATE accounts SET cents = cents + 1")
+    print(geraft.__version__, *connection.execute("SELECT cents FROM accounts").fetchone())
+    connection.close()
+with geraft.Client(address, timeout_seconds=30) as client:
+    print(Structures.over(client, consistency="lease").queue("jobs").qsize(), client.status().feature_level)
 """
 
 
@@ -223,16 +238,18 @@ def test_node_returns_to_the_release_of_the_held_level(level: int, export: Expor
 
 
 @pytest.mark.parametrize("has_snapshot", [False, True])
-def test_0_2_0_refuses_a_store_of_a_higher_level_and_leaves_it_whole(
-    has_snapshot: bool, export: Export, tmp_path: Path
+@pytest.mark.parametrize("level", [2, 4])
+def test_release_refuses_a_store_of_a_higher_level_and_leaves_it_whole(
+    level: int, has_snapshot: bool, export: Export, tmp_path: Path
 ) -> None:
     (address,) = free_addresses(1)
     with geraft.open(tmp_path / "n1", Structures, id="n1", members={"n1": address}, timeout_seconds=30) as store:
         store.counter("starts").add()
         if has_snapshot:
             store.node.take_snapshot()
-    with pytest.raises(AssertionError, match=f"feature level {FEATURE_LEVEL}: geraft 0.2.0 supports levels up to 2"):
-        run(export(COMMITS[2], "geraft"), "-c", NODE, tmp_path / "n1", address, "0")
+    refusal = f"feature level {FEATURE_LEVEL}: geraft {FEATURE_LEVELS[level].release} supports levels up to {level}"
+    with pytest.raises(AssertionError, match=refusal):
+        run(export(COMMITS[level], "geraft"), "-c", NODE, tmp_path / "n1", address, "0")
     with geraft.open(tmp_path / "n1", Structures, id="n1", timeout_seconds=30) as store:
         assert store.counter("starts").value == 1
 
@@ -271,3 +288,18 @@ def test_caller_of_0_2_0_keeps_to_level_1_with_a_node_of_this_release(export: Ex
     with geraft.open(tmp_path / "n1", Structures, id="n1", members={"n1": address}, config=config):
         assert b"it needs feature level 2" in run(export(COMMITS[2], "geraft"), "-c", CALLER, address)
     assert run(export(COMMITS[1], "geraft"), "-c", NODE, tmp_path / "n1", address, "0") == b"1 2\n"
+
+
+def test_worker_and_client_of_0_4_0_use_a_node_of_the_newest_level(export: Export, tmp_path: Path) -> None:
+    pytest.importorskip("apsw", reason="the extra db installs it")
+    from geraft.db import connect
+
+    (address,) = free_addresses(1)
+    with (
+        geraft.open(tmp_path / "n1", Structures, id="n1", members={"n1": address}, timeout_seconds=30) as store,
+        closing(connect(store)) as connection,
+    ):
+        connection.execute("CREATE TABLE accounts AS SELECT 500 AS cents")
+        output = run(export(COMMITS[4], "geraft"), "-c", WORKER, tmp_path / "n1", address)
+        assert output.decode() == f"0.4.0 501\n1 {FEATURE_LEVEL}\n"
+        assert connection.execute("SELECT cents FROM accounts").fetchall() == [(501,)]

@@ -46,10 +46,11 @@ def test_nodes_can_be_downgraded_while_the_feature_level_is_held(
     assert all(there_and_back(tmp_path, released[commit], seed=1).values())
 
 
-def test_member_of_0_2_0_gets_no_entries_of_a_higher_level_until_its_upgrade(
-    released: dict[str, Path], tmp_path: Path
+@pytest.mark.parametrize("release", ["0.2.0", "0.4.0"])
+def test_earlier_member_gets_no_entries_of_a_higher_level_until_its_upgrade(
+    release: str, released: dict[str, Path], tmp_path: Path
 ) -> None:
-    upgrade = Upgrade(tmp_path, released["0.2.0"], ROOT, seed=1)
+    upgrade = Upgrade(tmp_path, released[release], ROOT, seed=1)
     client, late = upgrade.client, upgrade.members["n3"]
     try:
         for id in ("n1", "n2"):
@@ -62,7 +63,7 @@ def test_member_of_0_2_0_gets_no_entries_of_a_higher_level_until_its_upgrade(
             return [peer.refusal for peer in leader.peers if peer.refusal]
 
         (refusal,) = wait_until("the leader excludes n3", refusals)
-        assert f"n3 runs 0.2.0, and the cluster has feature level {FEATURE_LEVEL}: it gets no entries" in refusal
+        assert f"n3 runs {release}, and the cluster has feature level {FEATURE_LEVEL}: it gets no entries" in refusal
         assert client.status(late).last_log_index < index
         upgrade.replace("n3", ROOT)
     finally:
