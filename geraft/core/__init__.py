@@ -16,10 +16,12 @@ This package uses no gevent, gRPC, disk, clock or global random state: time arri
     failure_detector    phi accrual: when a silent leader is suspected
     log_time            LogClock and LeaderClock: the time with which the leader stamps each batch
     progress            a leader's record of one follower
+    lease_holders       a leader's record of the read leases, and of holders that are too slow
 
     leadership          state that only a leader has
     parts               the other state of a server, as small classes that each own one topic
     state               RaftState: term, vote, log, indexes and the parts, and the effects of the current step
+    read_leases         the time in which a server answers reads from its own state
     roles               entering a role
     invariants          checks after every step, for tests
 

@@ -6,7 +6,7 @@ Source: Raft dissertation 3.5, 3.6.2. Followers learn the commit index from appe
 
 from __future__ import annotations
 
-from geraft.core import membership_changes, reads, replication, transfer
+from geraft.core import membership_changes, read_leases, reads, replication, transfer
 from geraft.core.events import CommitReported
 from geraft.core.leadership import Leadership
 from geraft.core.messages import AppendEntriesReply
@@ -36,11 +36,13 @@ def advance_commit_index(raft: RaftState, leader: Leadership) -> None:
     (3.6.2).
 
     The leader counts towards the quorum only for entries that are durable on its own disk, like any other voter
-    (10.2.1).
+    (10.2.1). The holders of read leases must hold the entries too.
     """
     if raft.commit_index == raft.log.last_entry.index:
         return  # all is committed already: this is the reply of a slower follower
     index = replication.agreed_index(raft, leader, raft.writes.durable_index)
+    if leader.holders.by_id or leader.holders.inherited:
+        index = read_leases.commit_limit(raft, leader, index)
     if index <= raft.commit_index or raft.log.term_at(index) != raft.term:
         return
     raft.commit_to(index)
@@ -48,6 +50,12 @@ def advance_commit_index(raft: RaftState, leader: Leadership) -> None:
         transfer.request_election_when_ready(raft, leader)
     reads.start_read_round(raft, leader)
     membership_changes.advance(raft, leader)
+
+
+def tick(raft: RaftState, leader: Leadership) -> None:
+    """Commit the entries that have waited for a read lease, which may have ended by now."""
+    if leader.holders.by_id or leader.holders.inherited:
+        advance_commit_index(raft, leader)
 
 
 def adopt_reported(raft: RaftState, reported: CommitReported) -> None:

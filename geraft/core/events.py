@@ -91,6 +91,19 @@ class ReadRequested:
 
 
 @frozen_dataclass
+class ReadLeaseWanted:
+    """This node has lease reads, so the server is to ask for a read lease.
+
+    Pass this event only from feature level 5 on, because a leader of an earlier release would not wait for the lease.
+    """
+
+
+@frozen_dataclass
+class ReadLeaseGivenUp:
+    """The process is about to stop, so the server returns its read lease with its next heartbeat reply."""
+
+
+@frozen_dataclass
 class Persisted:
     """All Persist effects up to number `sequence` are durable.
 
@@ -361,6 +374,8 @@ Event = (
     | NewcomerMarkChanged
     | Propose
     | ReadRequested
+    | ReadLeaseWanted
+    | ReadLeaseGivenUp
     | CommitReported
     | CommitNoticeDue
     | Persisted

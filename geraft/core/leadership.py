@@ -23,8 +23,9 @@ from geraft.core.effects import (
     TransferEnded,
 )
 from geraft.core.entries import StateCheck, StateHash
+from geraft.core.lease_holders import LeaseHolders
 from geraft.core.log_time import LeaderClock, LogClock
-from geraft.core.membership import Birth, Configuration, MembershipChange
+from geraft.core.membership import Birth, Configuration, Member, MembershipChange
 from geraft.core.progress import FollowerProgress
 
 
@@ -205,6 +206,7 @@ class Leadership:
     peers: all other members.
     next_index: the index of the no-op that the leader appends after its election.
     log_clock: the server's view of log time, from which the leader continues.
+    possible_holders: the servers that may hold a read lease of an earlier leader.
     """
 
     __slots__ = (
@@ -217,6 +219,7 @@ class Leadership:
         "departing",
         "elected_by",
         "heartbeat_at_seconds",
+        "holders",
         "is_leaving",
         "exclusive_lease_in_use",
         "lease_broken",
@@ -250,6 +253,7 @@ class Leadership:
         next_index: int,
         now_seconds: float,
         log_clock: LogClock,
+        possible_holders: Collection[Member] = (),
     ) -> None:
         self.term = term
         self.clock = LeaderClock(log_clock, now_seconds)
@@ -268,6 +272,7 @@ class Leadership:
         self.rounds_sent: deque[tuple[int, float]] = deque()  # (round, time it was sent)
         self.reads_waiting: list[int] = []  # tokens that the next round will confirm
         self.reads_confirming: deque[tuple[int, tuple[int, ...], int]] = deque()  # (round, tokens, read index)
+        self.holders = LeaseHolders(possible_holders, now_seconds)
         self.lease_broken = False  # we have asked another server to start an election
         self.leases_wanted_until_seconds = -math.inf  # until then followers are asked for leases
         self.exclusive_configuration_index = 0  # under which we hold the exclusive lease; 0 without one

@@ -66,8 +66,9 @@ class Configuration:
     birth: None below feature level 4, and in the first configurations of a cluster.
     lossy_stores: the stores of members that were demoted because they had lost acknowledged data. Every other copy of
     such a store must not pass for a learner on purpose. It is empty without a birth.
+    has_read_leases: whether leaders may grant read leases (read_leases.py). It is false below feature level 5.
 
-    Configurations with the same members are equal, whatever these last two fields are.
+    Configurations with the same members are equal, whatever these last three fields are.
     """
 
     voters: tuple[Member, ...]
@@ -75,6 +76,7 @@ class Configuration:
     outgoing: tuple[Member, ...] = ()
     birth: Birth | None = field(default=None, compare=False, repr=False)
     lossy_stores: tuple[str, ...] = field(default=(), compare=False, repr=False)
+    has_read_leases: bool = field(default=False, compare=False, repr=False)
 
     def birth_in(self, cluster_id: str) -> Birth | None:
         """Return the birth, unless it belongs to the part of the log from before a recovery."""

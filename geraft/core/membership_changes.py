@@ -11,7 +11,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from geraft.core import exclusive_lease, replication, transfer
+from geraft.core import exclusive_lease, read_leases, replication, transfer
 from geraft.core.effects import ChangeEnded, ChangeOutcome
 from geraft.core.entries import EntryKind
 from geraft.core.leadership import CatchUp, Leadership, PendingMembershipChange
@@ -142,6 +142,15 @@ def _demote_lossy_voter(raft: RaftState, leader: Leadership) -> bool:
     return True
 
 
+def _switch_read_leases(raft: RaftState, leader: Leadership) -> None:
+    """Append the same members again if read leases are to be switched on or off, and no other change is due."""
+    configuration = raft.configuration
+    if configuration.has_read_leases == read_leases.should_be_on(raft, leader) or not is_settled(raft, leader):
+        return
+    if leader.change is None and not configuration.outgoing and raft.id in configuration.voter_ids:
+        _append(raft, leader, configuration)
+
+
 def _append(raft: RaftState, leader: Leadership, configuration: Configuration) -> None:
     newcomers = configuration.members.keys() - leader.progress.keys() - {raft.id}
     before = raft.configuration
@@ -151,7 +160,10 @@ def _append(raft: RaftState, leader: Leadership, configuration: Configuration) -
         if member.store_id in before.lossy_stores
         or (before.birth is not None and member.id in raft.peers.with_lost_data & before.voter_ids)
     )
-    configuration = replace(configuration, birth=before.birth, lossy_stores=lossy_stores)
+    has_read_leases = read_leases.should_be_on(raft, leader)
+    configuration = replace(
+        configuration, birth=before.birth, lossy_stores=lossy_stores, has_read_leases=has_read_leases
+    )
     raft.append_own(EntryKind.CONFIGURATION, (b"",), configuration.with_store_ids(raft.peers.store_ids))
     for id in leader.progress:
         if id in newcomers:
@@ -237,6 +249,8 @@ def tick(raft: RaftState, leader: Leadership) -> None:
         or raft.peers.with_lost_data
     ):
         advance(raft, leader)
+    if raft.leadership is leader:
+        _switch_read_leases(raft, leader)
     if leader.departing and raft.leadership is leader:
         for id in [id for id, until in leader.departing.items() if raft.now >= until]:
             del leader.departing[id]

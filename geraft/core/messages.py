@@ -114,6 +114,19 @@ class AppendEntriesReply(RaftMessage):
     attempt: int = 0
 
 
+class ReadLeaseGrant(NamedTuple):
+    """A read lease for a follower (read_leases.py).
+
+    asked_us: the follower's request, as in HeartbeatReply.
+    seconds: the length of the lease, counted on the follower's clock from that request.
+    commit_index: the leader's commit index at the grant.
+    """
+
+    asked_us: int
+    seconds: float
+    commit_index: int
+
+
 @frozen_dataclass
 class Heartbeat(RaftMessage):
     """The leader's periodic message that shows that it is alive.
@@ -126,6 +139,7 @@ class Heartbeat(RaftMessage):
     elapsed_us: log time, which is how long the cluster has had a leader; 0 if the leader's release has no log time.
     lease_seconds: the length of the lease that the leader asks for; 0 if it needs no lease. It is None if the leader's
     release does not send the field. The receiver then grants its longest lease.
+    read_lease: the read lease that the leader grants the receiver, if any.
     """
 
     commit_index: int
@@ -133,6 +147,7 @@ class Heartbeat(RaftMessage):
     acknowledged: AcknowledgedState | None = None
     elapsed_us: int = 0
     lease_seconds: float | None = None
+    read_lease: ReadLeaseGrant | None = None
 
 
 @frozen_dataclass
@@ -154,6 +169,8 @@ class HeartbeatReply(RaftMessage):
     state_hashes: the sender's hashes at the last state checks.
     state_wanted_from: 0, unless the sender's state is wrong. Then the sender needs a snapshot at this index or a later
     one.
+    lease_asked_us: a request for a read lease, as the time of the sender's monotonic clock from which the lease counts.
+    It is 0 if the sender wants no read lease, and then it holds none.
     """
 
     round: int
@@ -168,6 +185,7 @@ class HeartbeatReply(RaftMessage):
     state_wanted_from: int = 0
     cannot_call: bool = False
     disk_space: tuple[int, int] = (0, 0)
+    lease_asked_us: int = 0
 
 
 @frozen_dataclass

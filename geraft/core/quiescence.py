@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from geraft.core import read_leases
 from geraft.core.effects import Role
 from geraft.core.messages import Heartbeat, HeartbeatReply
 from geraft.core.progress import ReplicationState
@@ -32,6 +33,8 @@ def heartbeat_pause_seconds(raft: RaftState, leader: Leadership) -> float:
     """
     settings = raft.settings
     interval_seconds = settings.heartbeat_interval_seconds
+    if read_leases.is_in_use(raft, leader):
+        return min(interval_seconds, read_leases.RENEWAL_SECONDS)
     if raft.wants_lease or not is_idle(raft) or quiescent_followers(raft) is None:
         return interval_seconds
     idle_seconds = min(IDLE_HEARTBEATS * interval_seconds, settings.election_timeout_seconds / 4)

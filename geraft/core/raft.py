@@ -23,6 +23,7 @@ from geraft.core import (
     membership_changes,
     quarantine,
     quiescence,
+    read_leases,
     reads,
     replication,
     roles,
@@ -61,6 +62,8 @@ from geraft.core.events import (
     ProcessStopping,
     Propose,
     Quiesced,
+    ReadLeaseGivenUp,
+    ReadLeaseWanted,
     ReadRequested,
     ReplaceDivergedState,
     RivalMet,
@@ -204,7 +207,7 @@ class Raft(RaftState):
         if leader is None:
             election.tick(self)
         else:
-            for topic in (replication, reads, transfer, membership_changes, time_entries, state_checks):
+            for topic in LEADER_TOPICS:
                 if self.leadership is leader:  # an earlier tick function may have ended the leadership
                     topic.tick(self, leader)
         compaction.tick(self)
@@ -258,6 +261,9 @@ class Raft(RaftState):
 
 Handler = Callable[[Raft, Any], None]
 
+LEADER_TOPICS = (read_leases, replication, commit, reads, transfer, membership_changes, time_entries, state_checks)
+"""The modules whose function `tick` a leader calls, in this order."""
+
 REQUESTS = (RequestVote, AppendEntries, Heartbeat, OfferSnapshot)
 
 REPLIES_TO_STALE_LEADERS: dict[type[Any], Callable[[Raft, Any], PeerMessage]] = {
@@ -305,6 +311,8 @@ HANDLERS: dict[tuple[Role, type[Any]], Handler] = _by_role(
         (EVERY_ROLE, SettingsChanged, Raft.settings_changed),
         (EVERY_ROLE, ProcessHealth, Raft.process_health_changed),
         (EVERY_ROLE, ProcessStopping, leaving.begin),
+        (EVERY_ROLE, ReadLeaseWanted, read_leases.want),
+        (EVERY_ROLE, ReadLeaseGivenUp, read_leases.give_up),
         (EVERY_ROLE, PeerConnected, Raft.peer_connected),
         (EVERY_ROLE, PeerDisconnected, Raft.peer_disconnected),
         (EVERY_ROLE, PeerExited, election.peer_exited),

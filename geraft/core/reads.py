@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING
 
-from geraft.core import replication, state_checks
+from geraft.core import read_leases, replication, state_checks
 from geraft.core.effects import ReadConfirmed, ReadRefused, RefusalReason
 from geraft.core.messages import ReadIndexAnswer
 from geraft.core.quorum import agreed_value, is_quorum
@@ -31,12 +31,14 @@ replace a dead leader."""
 def queue_read(raft: RaftState, leader: Leadership, request: ReadRequested) -> None:
     """Confirm the read at once if the leader's lease allows that. Otherwise queue it for the next heartbeat round.
 
-    All waiting reads share that round. If there has been no lease read for a while, the leader holds no lease. The
-    round for the next lease read then asks the followers for leases.
+    All waiting reads share that round. Where read leases are not in use, the round for a lease read asks the followers
+    for leases. These delay the next election, which a read lease does not.
     """
     if request.lease:
-        leader.leases_wanted_until_seconds = raft.now + LEASES_WANTED_SECONDS
-        if raft.commit_index >= leader.noop_index and holds_lease(raft):
+        if not raft.configuration.has_read_leases and not raft.read_lease.is_wanted(raft.now):
+            leader.leases_wanted_until_seconds = raft.now + LEASES_WANTED_SECONDS
+        has_lease = raft.now < read_leases.held_until_seconds(raft) or holds_lease(raft)
+        if raft.commit_index >= leader.noop_index and has_lease:
             raft.emit(ReadConfirmed(tokens=(request.token,), read_index=raft.commit_index))
             return
     leader.reads_waiting.append(request.token)
@@ -87,6 +89,8 @@ def handle_heartbeat_reply(raft: RaftState, leader: Leadership, reply: Heartbeat
         if reply.round >= leader.full_round > 0:
             _update_fastest_quorum(raft, leader)
         _extend_lease(raft, leader, progress, reply)
+        read_leases.note_request(raft, leader, reply)
+        read_leases.renew_own(raft, leader)
         confirm_reads(raft, leader)
     replication.record_store_ids(raft, leader)
     state_checks.handle_reply(raft, leader, reply)

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from geraft.core import leaving, roles
+from geraft.core import leaving, read_leases, roles
 from geraft.core.effects import AlarmCause, LoadEntries, LogTruncated, ProposalAccepted, ProposalRefused, RefusalReason
 from geraft.core.entries import EntryBatch, EntryId, EntryKind, total_bytes
 from geraft.core.messages import (
@@ -106,7 +106,7 @@ def send_heartbeats(raft: RaftState, leader: Leadership) -> None:
     """Start the next heartbeat round with all followers. Later rounds for reads go to the followers that answer
     first."""
     leader.heartbeat_at_seconds = raft.now + heartbeat_pause_seconds(raft, leader)
-    send_round(raft, leader, leader.progress)
+    send_round(raft, leader, leader.progress, renews_read_leases=raft.configuration.has_read_leases)
     leader.full_round = leader.round
 
 
@@ -115,7 +115,7 @@ def make_heartbeat_due(raft: RaftState, leader: Leadership, _: HeartbeatRequeste
     leader.heartbeat_at_seconds = raft.now
 
 
-def send_round(raft: RaftState, leader: Leadership, ids: Iterable[str]) -> None:
+def send_round(raft: RaftState, leader: Leadership, ids: Iterable[str], *, renews_read_leases: bool = False) -> None:
     """Start the next heartbeat round. Our leadership is confirmed once a quorum has replied with its number (6.4)."""
     leader.round += 1
     leader.rounds_sent.append((leader.round, raft.now))
@@ -123,6 +123,8 @@ def send_round(raft: RaftState, leader: Leadership, ids: Iterable[str]) -> None:
     lease_seconds = raft.lease_seconds if raft.wants_lease else 0.0
     if len(leader.rounds_sent) > ROUNDS_REMEMBERED:
         leader.rounds_sent.popleft()
+    if renews_read_leases:
+        read_leases.renew_own(raft, leader)  # the only voter has no replies that would renew it
     for id in ids:
         progress = leader.progress[id]
         raft.send(
@@ -136,6 +138,7 @@ def send_round(raft: RaftState, leader: Leadership, ids: Iterable[str]) -> None:
                 acknowledged=acknowledged_by(raft, leader, id, progress),
                 elapsed_us=elapsed_us,
                 lease_seconds=lease_seconds,
+                read_lease=read_leases.grant(raft, leader, id) if renews_read_leases else None,
             ),
         )
 
@@ -540,6 +543,7 @@ def answer_heartbeat(raft: RaftState, request: Heartbeat) -> None:
         disk_space=raft.process.disk_space,
         state_hashes=raft.checks.hashes,
         state_wanted_from=raft.last_applied + 1 if raft.app.wants_replacement else 0,
+        lease_asked_us=read_leases.answer_grant(raft, request.read_lease, lacks_acknowledged=lacks_acknowledged),
     )
     if lacks_acknowledged:
         raft.send_when_durable(request.sender, reply)  # the leader restarts replication with this reply

@@ -5,6 +5,7 @@ Source: Raft dissertation 3.4, figure 3.1.
 
 from __future__ import annotations
 
+from geraft.core import read_leases
 from geraft.core.effects import LeaderChanged, Role
 from geraft.core.entries import EntryKind
 from geraft.core.leadership import Leadership
@@ -72,6 +73,7 @@ def become_leader(raft: RaftState) -> Leadership:
         next_index=raft.log.last_entry.index + 1,
         now_seconds=raft.now,
         log_clock=raft.clock,
+        possible_holders=read_leases.possible_holders(raft),
     )
     raft.change_role(Role.LEADER)
     follow(raft, raft.id)

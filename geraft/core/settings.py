@@ -7,7 +7,11 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Settings:
-    """Times and limits, with the names and meanings of a node's Config."""
+    """Times and limits, with the names and meanings of a node's Config. Only simulations change the last two.
+
+    read_lease_wanted_seconds: how long after its last lease read a server keeps asking for a read lease.
+    read_leases_unused_seconds: how long after the last such request the leader switches read leases off.
+    """
 
     heartbeat_interval_seconds: float = 0.1
     election_timeout_seconds: float = 1.0
@@ -25,6 +29,8 @@ class Settings:
     trailing_entries: int = 10_000
     compact_bytes_max: int = 1 << 20
     state_check_entries: int = 0
+    read_lease_wanted_seconds: float = 60.0
+    read_leases_unused_seconds: float = 600.0
 
     @property
     def detector(self) -> dict[str, float]:

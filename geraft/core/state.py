@@ -43,6 +43,7 @@ from geraft.core.parts.disk_writes import DiskWrites
 from geraft.core.parts.elections import Campaign, LeaderWatch
 from geraft.core.parts.granted_lease import GrantedLease
 from geraft.core.parts.process import ProcessState
+from geraft.core.parts.read_lease import HeldReadLease
 from geraft.core.parts.snapshots import HeldSnapshots, LogCut
 from geraft.core.parts.stores import Peers, StoreStanding
 from geraft.core.progress import FollowerProgress
@@ -130,6 +131,7 @@ class RaftState:
         self.standing = StoreStanding(is_newcomer=is_newcomer)
         self.peers = Peers(id, store_id, log.configuration)
         self.process = ProcessState()
+        self.read_lease = HeldReadLease()
 
         # State of followers and candidates.
         self.watch = LeaderWatch(settings, now_seconds, may_have_had_leader=ballot.term > 0)
@@ -398,6 +400,7 @@ class RaftState:
         """Enter a later term, in which we have not voted yet."""
         assert term > self.term, "a term never falls"
         self.term = term
+        self.read_lease.drop()  # a message in this term ends the new leader's wait for us
         self.voted_for = VOTING_DISABLED if self.lost_data else ""
         self.writes.save_ballot()
 
@@ -460,6 +463,7 @@ class RaftState:
     def configuration_changed(self) -> None:
         """Adopt the configuration now in force, after an append or after a truncation that rolled one back."""
         configuration = self.log.configuration
+        self.read_lease.drop()  # this configuration may remove us, or switch read leases off
         self.emit(ConfigurationChanged(configuration=configuration, index=self.log.configuration_index))
         if self.store_id in configuration.lossy_stores:
             self.disable_voting("entries in another copy of its directory")

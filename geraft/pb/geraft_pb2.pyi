@@ -184,7 +184,7 @@ class _ConsistencyEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Consisten
     CONSISTENCY_LINEARIZABLE: _Consistency.ValueType  # 0
     """Linearizable: a quorum confirms the leader first (ReadIndex)."""
     CONSISTENCY_LEASE: _Consistency.ValueType  # 1
-    """Linearizable as long as clocks drift less than configured: the leader's lease confirms it."""
+    """Linearizable as long as clocks drift less than configured: a lease of the node or of the leader confirms it."""
     CONSISTENCY_STALE: _Consistency.ValueType  # 2
     """The present state of the node that is asked."""
     CONSISTENCY_REACHED: _Consistency.ValueType  # 3
@@ -195,7 +195,7 @@ class Consistency(_Consistency, metaclass=_ConsistencyEnumTypeWrapper): ...
 CONSISTENCY_LINEARIZABLE: Consistency.ValueType  # 0
 """Linearizable: a quorum confirms the leader first (ReadIndex)."""
 CONSISTENCY_LEASE: Consistency.ValueType  # 1
-"""Linearizable as long as clocks drift less than configured: the leader's lease confirms it."""
+"""Linearizable as long as clocks drift less than configured: a lease of the node or of the leader confirms it."""
 CONSISTENCY_STALE: Consistency.ValueType  # 2
 """The present state of the node that is asked."""
 CONSISTENCY_REACHED: Consistency.ValueType  # 3
@@ -1031,6 +1031,9 @@ class Configuration(_message.Message):
     OUTGOING_FIELD_NUMBER: _builtins.int
     BIRTH_FIELD_NUMBER: _builtins.int
     LOSSY_STORES_FIELD_NUMBER: _builtins.int
+    HAS_READ_LEASES_FIELD_NUMBER: _builtins.int
+    has_read_leases: _builtins.bool
+    """From feature level 5 on: leaders may grant read leases, and a new leader waits for those of earlier leaders."""
     @_builtins.property
     def voters(self) -> _containers.RepeatedCompositeFieldContainer[Global___Member]: ...
     @_builtins.property
@@ -1057,10 +1060,11 @@ class Configuration(_message.Message):
         outgoing: _abc.Iterable[Global___Member] | None = ...,
         birth: Global___Birth | None = ...,
         lossy_stores: _abc.Iterable[_builtins.str] | None = ...,
+        has_read_leases: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["birth", b"birth"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["birth", b"birth", "learners", b"learners", "lossy_stores", b"lossy_stores", "outgoing", b"outgoing", "voters", b"voters"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["birth", b"birth", "has_read_leases", b"has_read_leases", "learners", b"learners", "lossy_stores", b"lossy_stores", "outgoing", b"outgoing", "voters", b"voters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1276,6 +1280,7 @@ class HeartbeatReq(_message.Message):
     TOLD_FIELD_NUMBER: _builtins.int
     ELAPSED_US_FIELD_NUMBER: _builtins.int
     PROMISE_SECONDS_FIELD_NUMBER: _builtins.int
+    READ_LEASE_FIELD_NUMBER: _builtins.int
     commit_index: _builtins.int
     """The smaller of the leader's commit index and the last entry that the receiver is known to hold."""
     round: _builtins.int
@@ -1292,6 +1297,10 @@ class HeartbeatReq(_message.Message):
     def told(self) -> Global___Told:
         """The state that the receiver has acknowledged to the leader in this term; absent if it has acknowledged nothing."""
 
+    @_builtins.property
+    def read_lease(self) -> Global___ReadLeaseGrant:
+        """Absent unless the leader grants the receiver a read lease."""
+
     def __init__(
         self,
         *,
@@ -1301,16 +1310,47 @@ class HeartbeatReq(_message.Message):
         told: Global___Told | None = ...,
         elapsed_us: _builtins.int = ...,
         promise_seconds: _builtins.float | None = ...,
+        read_lease: Global___ReadLeaseGrant | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_promise_seconds", b"_promise_seconds", "header", b"header", "promise_seconds", b"promise_seconds", "told", b"told"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_promise_seconds", b"_promise_seconds", "header", b"header", "promise_seconds", b"promise_seconds", "read_lease", b"read_lease", "told", b"told"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_promise_seconds", b"_promise_seconds", "commit_index", b"commit_index", "elapsed_us", b"elapsed_us", "header", b"header", "promise_seconds", b"promise_seconds", "round", b"round", "told", b"told"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_promise_seconds", b"_promise_seconds", "commit_index", b"commit_index", "elapsed_us", b"elapsed_us", "header", b"header", "promise_seconds", b"promise_seconds", "read_lease", b"read_lease", "round", b"round", "told", b"told"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__promise_seconds: _TypeAlias = _typing.Literal["promise_seconds"]  # noqa: Y015
     _WhichOneofArgType__promise_seconds: _TypeAlias = _typing.Literal["_promise_seconds", b"_promise_seconds"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__promise_seconds) -> _WhichOneofReturnType__promise_seconds | None: ...
 
 Global___HeartbeatReq: _TypeAlias = HeartbeatReq  # noqa: Y015
+
+@_typing.final
+class ReadLeaseGrant(_message.Message):
+    """While a read lease lasts, the leader commits only entries that its holder has acknowledged."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ASKED_US_FIELD_NUMBER: _builtins.int
+    SECONDS_FIELD_NUMBER: _builtins.int
+    COMMIT_INDEX_FIELD_NUMBER: _builtins.int
+    asked_us: _builtins.int
+    """Copied from lease_asked_us of a HeartbeatRep."""
+    seconds: _builtins.float
+    """Length of the lease, counted on the receiver's clock from that time."""
+    commit_index: _builtins.int
+    """The leader's commit index."""
+    def __init__(
+        self,
+        *,
+        asked_us: _builtins.int = ...,
+        seconds: _builtins.float = ...,
+        commit_index: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["asked_us", b"asked_us", "commit_index", b"commit_index", "seconds", b"seconds"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReadLeaseGrant: _TypeAlias = ReadLeaseGrant  # noqa: Y015
 
 @_typing.final
 class Told(_message.Message):
@@ -1363,6 +1403,7 @@ class HeartbeatRep(_message.Message):
     CANNOT_CALL_FIELD_NUMBER: _builtins.int
     DISK_FREE_BYTES_FIELD_NUMBER: _builtins.int
     DISK_RESERVE_BYTES_FIELD_NUMBER: _builtins.int
+    LEASE_ASKED_US_FIELD_NUMBER: _builtins.int
     round: _builtins.int
     """Copied from the request."""
     last_applied: _builtins.int
@@ -1390,6 +1431,10 @@ class HeartbeatRep(_message.Message):
     disk_free_bytes: _builtins.int
     """As in StatusRep."""
     disk_reserve_bytes: _builtins.int
+    lease_asked_us: _builtins.int
+    """A request for a read lease: the time of the sender's monotonic clock from which the lease counts, in microseconds.
+    0 if the sender wants no read lease, and holds none.
+    """
     @_builtins.property
     def header(self) -> Global___Header: ...
     @_builtins.property
@@ -1413,10 +1458,11 @@ class HeartbeatRep(_message.Message):
         cannot_call: _builtins.bool = ...,
         disk_free_bytes: _builtins.int = ...,
         disk_reserve_bytes: _builtins.int = ...,
+        lease_asked_us: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cannot_call", b"cannot_call", "disk_free_bytes", b"disk_free_bytes", "disk_reserve_bytes", b"disk_reserve_bytes", "elapsed_us", b"elapsed_us", "header", b"header", "lacks", b"lacks", "last_applied", b"last_applied", "priority", b"priority", "round", b"round", "silent_seconds", b"silent_seconds", "starved", b"starved", "state_hashes", b"state_hashes", "state_wanted_from", b"state_wanted_from", "wall_us", b"wall_us"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cannot_call", b"cannot_call", "disk_free_bytes", b"disk_free_bytes", "disk_reserve_bytes", b"disk_reserve_bytes", "elapsed_us", b"elapsed_us", "header", b"header", "lacks", b"lacks", "last_applied", b"last_applied", "lease_asked_us", b"lease_asked_us", "priority", b"priority", "round", b"round", "silent_seconds", b"silent_seconds", "starved", b"starved", "state_hashes", b"state_hashes", "state_wanted_from", b"state_wanted_from", "wall_us", b"wall_us"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2560,6 +2606,7 @@ class CallItem(_message.Message):
     MIN_INDEX_FIELD_NUMBER: _builtins.int
     TRACE_FIELD_NUMBER: _builtins.int
     CLIENT_FIELD_NUMBER: _builtins.int
+    LEADER_ONLY_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """Chosen by the client, unique on the stream."""
     kind: Global___CallKind.ValueType
@@ -2581,6 +2628,8 @@ class CallItem(_message.Message):
     """Name of the client on whose behalf the call is sent; that client's access rules apply. Accepted only from a sender
     that has no restrictions itself.
     """
+    leader_only: _builtins.bool
+    """With CONSISTENCY_LEASE: only the leader may answer, and the read makes no node ask for a read lease."""
     def __init__(
         self,
         *,
@@ -2597,10 +2646,11 @@ class CallItem(_message.Message):
         min_index: _builtins.int = ...,
         trace: _builtins.bytes = ...,
         client: _builtins.str = ...,
+        leader_only: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answered_below", b"answered_below", "client", b"client", "consistency", b"consistency", "group", b"group", "kind", b"kind", "message", b"message", "min_index", b"min_index", "number", b"number", "session", b"session", "timeout_ms", b"timeout_ms", "trace", b"trace", "wait_for_leader", b"wait_for_leader", "write_number", b"write_number"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answered_below", b"answered_below", "client", b"client", "consistency", b"consistency", "group", b"group", "kind", b"kind", "leader_only", b"leader_only", "message", b"message", "min_index", b"min_index", "number", b"number", "session", b"session", "timeout_ms", b"timeout_ms", "trace", b"trace", "wait_for_leader", b"wait_for_leader", "write_number", b"write_number"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -373,6 +373,7 @@ def encode_configuration(configuration: Configuration) -> pb.Configuration:
         outgoing=map(_encode_member, configuration.outgoing),
         birth=pb.Birth(**asdict(birth)) if birth is not None else None,
         lossy_stores=configuration.lossy_stores,
+        has_read_leases=configuration.has_read_leases,
     )
 
 
@@ -385,6 +386,7 @@ def decode_configuration(record: pb.Configuration) -> Configuration:
         outgoing=_decode_members(record.outgoing),
         birth=Birth(birth.cluster_id, birth.identity, birth.generation) if birth.identity else None,
         lossy_stores=tuple(record.lossy_stores),
+        has_read_leases=record.has_read_leases,
     )
     if not configuration.voters:
         raise BadRecord("a configuration without voters")

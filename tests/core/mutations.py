@@ -501,8 +501,8 @@ MUTATIONS = (
     Mutation(
         "lease reads do not wait for an entry of our term",
         "reads.py",
-        "        if raft.commit_index >= leader.noop_index and holds_lease(raft):",
-        "        if holds_lease(raft):",
+        "        if raft.commit_index >= leader.noop_index and has_lease:",
+        "        if has_lease:",
         ("test_rule_06_read_waits_for_an_entry_of_our_own_term",),
     ),
     Mutation(

@@ -28,7 +28,7 @@ QUERY_METHODS = {
 
 QUERY_FUNCTIONS = {
     *("agreed_index", "describe_created", "hears_leader", "holds_acknowledged", "is_quorum", "is_settled"),
-    *("answer_follower", "confirming_term", "holds_lease"),
+    *("answer_follower", "confirming_term", "held_until_seconds", "holds_lease", "read_index"),
     *("implied_heartbeat", "implied_heartbeat_reply", "is_idle", "quiescent_followers"),
     *("committed_configuration_index", "has_minority_of", "has_moved", "objection_to", "refusal_of"),
 }

@@ -95,7 +95,8 @@ def component_settings(config: Config) -> ComponentSettings:
 
 def core_settings(config: Config) -> Settings:
     """Return the settings of the core, copied from the fields of Config with the same names."""
-    return Settings(**{field.name: getattr(config, field.name) for field in fields(Settings)})
+    names = {field.name for field in fields(Settings)} & {field.name for field in fields(Config)}
+    return Settings(**{name: getattr(config, name) for name in names})
 
 
 def session_limits(config: Config) -> sessions.SessionLimits:

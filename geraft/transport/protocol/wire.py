@@ -21,6 +21,7 @@ from geraft.core.messages import (
     HeartbeatReply,
     OfferSnapshot,
     PeerMessage,
+    ReadLeaseGrant,
     RequestVote,
     RequestVoteReply,
     TimeoutNow,
@@ -173,6 +174,7 @@ def encode_in_pieces(
                 told=_encode_acknowledged(message.acknowledged),
                 elapsed_us=message.elapsed_us,
                 promise_seconds=message.lease_seconds,
+                read_lease=pb.ReadLeaseGrant(**message.read_lease._asdict()) if message.read_lease else None,
             )
         case HeartbeatReply():
             record = pb.HeartbeatRep(
@@ -189,6 +191,7 @@ def encode_in_pieces(
                 disk_reserve_bytes=message.disk_space[1],
                 state_hashes=map(records.encode_state_hash, message.state_hashes),
                 state_wanted_from=message.state_wanted_from,
+                lease_asked_us=message.lease_asked_us,
             )
         case RequestVote():
             record = pb.RequestVoteReq(
@@ -406,7 +409,13 @@ def heartbeat(record: pb.HeartbeatReq) -> Heartbeat:
         acknowledged=_decode_acknowledged(record),
         elapsed_us=_checked_time(record.elapsed_us),
         lease_seconds=_checked_silence(record.promise_seconds) if record.HasField("promise_seconds") else None,
+        read_lease=_decode_read_lease(record.read_lease) if record.HasField("read_lease") else None,
     )
+
+
+def _decode_read_lease(record: pb.ReadLeaseGrant) -> ReadLeaseGrant:
+    seconds = _checked_silence(record.seconds)
+    return ReadLeaseGrant(_checked_time(record.asked_us), seconds, checked_index(record.commit_index))
 
 
 def _encode_acknowledged(state: AcknowledgedState | None) -> pb.Told | None:
@@ -442,6 +451,7 @@ def heartbeat_reply(record: pb.HeartbeatRep) -> HeartbeatReply:
         disk_space=(record.disk_free_bytes, record.disk_reserve_bytes),
         state_hashes=_checked_hashes(record) if record.state_hashes else (),
         state_wanted_from=checked_index(record.state_wanted_from),
+        lease_asked_us=_checked_time(record.lease_asked_us),
         lost_data=header.forgot,
     )
 
