@@ -29,12 +29,15 @@ PER_REQUEST: Final = "request"
 """Value of the setting CONSISTENCY with which a web request asks only once for the newest version of a database."""
 
 
-def consistency_of_databases(setting: str) -> Literal["linearizable", "request", "stale"]:
+def consistency_of_databases(setting: str) -> Literal["linearizable", "lease", "request", "stale"]:
     """Return the argument of geraft.db.connect for a value of the setting CONSISTENCY.
 
-    With "lease" and "own_writes" each read asks, so it sees the visitor's commits on any machine without a cookie.
+    With "own_writes" each read asks, so it sees the visitor's commits on any machine without a cookie.
     """
-    return PER_REQUEST if setting == PER_REQUEST else "stale" if setting == "stale" else "linearizable"
+    for consistency in ("lease", PER_REQUEST, "stale"):
+        if setting == consistency:
+            return consistency
+    return "linearizable"
 
 
 def consistency_of_structures(setting: str) -> str:

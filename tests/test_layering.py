@@ -88,6 +88,7 @@ MAY_IMPORT: dict[str, set[str]] = {
     },
     "core": {"core"},
     "storage": {"common.lazy", "common.signatures", "files", "storage", *CORE_TYPES, *PLAIN},
+    "storage.lease_file": {"common.platform", "files", "threads.signal_handlers"},
     "transport": {
         "app",
         "calls.requests",
@@ -128,6 +129,7 @@ MAY_IMPORT: dict[str, set[str]] = {
         "security",
         "signals",
         "storage.base",
+        "storage.lease_file",
         "storage.newcomer_mark",
         "storage.outcome_record",
         "storage.set_aside",
@@ -234,6 +236,7 @@ MAY_IMPORT: dict[str, set[str]] = {
     "pages.leases": {"calls.requests", "core", "errors", "names", "pages", "pb", "runtime", "threads"},
     "db": {
         "calls.web_requests",
+        "storage.lease_file",
         *("db", "errors", "files", "node", "objects", "pages", "storage.node_files", "structures", "threads"),
         *("calls.requests", "client", "common.forks", "common.logs", "names", "pb", "watches.notifications"),
     },
@@ -260,6 +263,7 @@ MAY_IMPORT: dict[str, set[str]] = {
     "words": {"kv", "names", "objects", "pages.commands", "sql"},
     "objects": {
         "app",
+        "calls.requests",
         "common.lazy",
         "common.logs",
         "common.signatures",

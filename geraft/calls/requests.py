@@ -70,7 +70,7 @@ READ_KINDS = frozenset({CallKind.READ, CallKind.INDEX, CallKind.READ_INDEX, Call
 
 
 class Consistency(IntEnum):
-    """Consistency of a read. The numbers are those of proto/geraft.proto."""
+    """Consistency of a read. The numbers are those of proto/geraft.proto, which has a flag for LEADER."""
 
     LINEARIZABLE = 0
     LEASE = 1
@@ -78,12 +78,17 @@ class Consistency(IntEnum):
     REACHED = 3
     """Like STALE, but waits until the node has applied the entry at min_index. A STALE read with a min_index becomes
     REACHED."""
+    LEADER = 4
+    """Like LEASE, but only the leader answers. For geraft's own reads, which must not switch read leases on."""
 
 
 LOCAL_CONSISTENCIES = frozenset({Consistency.STALE, Consistency.REACHED})
 """Consistency levels that any node can serve without the leader."""
 
-_BY_NAME = {level.name.lower(): level for level in Consistency if level is not Consistency.REACHED}
+LEASE_CONSISTENCIES = frozenset({Consistency.LEASE, Consistency.LEADER})
+"""Consistency levels for which a leader that has a lease needs no round of heartbeats."""
+
+_BY_NAME = {level.name.lower(): level for level in (Consistency.LINEARIZABLE, Consistency.LEASE, Consistency.STALE)}
 
 
 def checked_consistency(wanted: Consistency | str | None, min_index: int = 0) -> Consistency:

@@ -161,9 +161,9 @@ class ClusterMethods(MembershipMethods, ProcessBound):
         """Read: run the app's process_read and return its answer.
 
         consistency: one of three levels. "linearizable" (default) sees every write that was answered before the call; a
-        quorum confirms the leader (Raft dissertation 6.4). "lease" guarantees the same without a round trip, as long as
-        clocks drift by less than Config.clock_drift_max. "stale" reads the state that the asked node has applied. For
-        the first two levels a follower asks the leader.
+        quorum confirms the leader (Raft dissertation 6.4). "lease" guarantees the same as long as clocks drift by less
+        than Config.clock_drift_max. A node that gets such reads takes a read lease, and then answers them without a
+        message to another member. "stale" reads the state that the asked node has applied.
 
         min_index: make a stale read that waits until the asked node has applied the entry with this index. Pass the
         index that commit returned, and the read sees that write on any node.

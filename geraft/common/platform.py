@@ -50,6 +50,20 @@ It keeps running while the machine is suspended, like the clocks of the other ma
 time, so a leader that wakes up would trust a lease that has expired.
 """
 
+
+def clock_identity() -> bytes:
+    """Return a value that is equal in two processes only if their `monotonic` shows the same time; b"" if unknown.
+
+    It consists of the id of this boot and the offsets of the time namespace.
+    """
+    identity = b""
+    with suppress(FileNotFoundError):  # macOS has neither file, and Linux before 5.6 lacks the second
+        for path in ("/proc/sys/kernel/random/boot_id", "/proc/self/timens_offsets"):
+            with open(path, "rb") as file:
+                identity += file.read()
+    return identity
+
+
 # Files ---------------------------------------------------------------------------------------------------------------
 
 FSYNC_REACHES_DISK = not _ON_MACOS

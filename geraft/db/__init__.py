@@ -10,6 +10,7 @@ connection  Connection: transactions, and what happens after an exception
 state       the states of a connection, with their transitions
 restarts    starts a statement again without a trace of the first attempt
 link        the calls to the cluster: the newest version, the write lease, the commit
+leased_version  the newest version without a message, by the read lease of the node
 write_lease the state of one transaction's lease
 keeper      the thread that renews leases and ends idle transactions
 kept_lease  the spare lease of a process that commits in a loop
@@ -79,9 +80,10 @@ def connect(store: Any, name: str = "default", *, factory: type[Connection] = Co
     name: the name of the database, 1 to 64 ASCII letters, digits, _ or -.
     timeout: how many seconds a writer waits for the write lease; 30 by default.
     consistency: with "linearizable" (the default), a read sees every commit that was acknowledged before the read
-    began. With "request", it sees those that were acknowledged before its web request (see begin_request). With
-    "stale", a read contacts no other process, and sees the version on this machine. Each read sees the commits of its
-    own process.
+    began. With "lease", it sees the same, and sends no message while the node of this machine holds a read lease; that
+    assumes that clocks drift by less than Config.clock_drift_max. With "request", it sees the commits that were
+    acknowledged before its web request (see begin_request). With "stale", a read contacts no other process, and sees
+    the version on this machine. Each read sees the commits of its own process.
     idle_seconds: a transaction is aborted if it runs no statement for this number of seconds; 60 by default, None for
     no limit.
     overlap: with True, a write transaction begins as soon as the commit before it is in the leader's log. It may then

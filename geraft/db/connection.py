@@ -126,7 +126,7 @@ class Connection(SqliteConnection):
         if not isinstance(overlap, bool):
             raise ConfigError(f"overlap must be True or False, not {overlap!r}")
         if consistency not in get_args(ReadConsistency):
-            raise ConfigError(f'consistency must be "linearizable", "request" or "stale", not {consistency!r}')
+            raise ConfigError(f'consistency must be "linearizable", "lease", "request" or "stale", not {consistency!r}')
         if not _is_seconds(timeout):
             raise ConfigError(f"timeout must be a number of seconds, 0 or more, not {timeout!r}")
         if idle_seconds is not None and not (_is_seconds(idle_seconds) and idle_seconds):
@@ -459,7 +459,7 @@ class Connection(SqliteConnection):
 
     def _ask_for_version(self) -> None:
         if not self._statement.has_asked:
-            self._link.ask_for_version(self._consistency)
+            self._link.ask_for_version(self._consistency, self._file)
             self._statement.has_asked = True
 
     def _begin_reading(self, commits: Sequence[bytes] = ()) -> None:

@@ -6,7 +6,7 @@ import contextlib
 import os
 import sqlite3
 from collections.abc import Callable, Iterator, Sequence
-from functools import cached_property
+from functools import cached_property, partial
 from itertools import islice
 from typing import Any, Literal, NamedTuple
 
@@ -18,6 +18,7 @@ from geraft.client.session import WriteSession
 from geraft.db.errors import CommitUnknown, Full, Locked, TransactionAborted, Unavailable
 from geraft.db.keeper import Keeper
 from geraft.db.kept_lease import KeptLease
+from geraft.db.leased_version import LeasedVersion
 from geraft.db.vfs import DatabaseFile
 from geraft.db.write_lease import (
     ENDED,
@@ -97,7 +98,7 @@ has learnt the levels of all members.
 """
 PAGES_PER_COMMAND = 256
 
-ReadConsistency = Literal["linearizable", "request", "stale"]
+ReadConsistency = Literal["linearizable", "lease", "request", "stale"]
 Progress = Callable[[int, int], object]
 """A progress callback for a large transaction. It receives the bytes sent so far and the total bytes."""
 
@@ -136,6 +137,11 @@ class DatabaseLink:
         self._structures = Structures.over(node)
         self._seen = 0, 0, 0
         """Generation, version and entry index of the newest version that this process has learnt of."""
+        self._leased_version = LeasedVersion(
+            _lease_path_of(node),
+            partial(self._ask_for_version, consistency="lease"),
+            lambda head: self._see(self._seen[0], head.version, head.entry_index),
+        )
         self._feature_level = 0
         self._pages_per_command = PAGES_PER_COMMAND
         self._description = f"{os.uname().nodename[:80]}:{os.getpid()}".encode(errors="replace")[:DESCRIPTION_BYTES_MAX]
@@ -179,15 +185,24 @@ class DatabaseLink:
     def seen_version(self) -> int:
         return self._seen[1]
 
-    def ask_for_version(self, consistency: ReadConsistency) -> None:
-        """Learn the newest version from the cluster, if a read of this consistency has to."""
+    def ask_for_version(self, consistency: ReadConsistency, file: DatabaseFile | None = None) -> None:
+        """Learn the newest version from the cluster, if a read of this consistency has to.
+
+        file: the file of the reader. Without it, a lease read asks like a linearizable one.
+        """
         if consistency == "stale":
+            return
+        if consistency == "lease" and file is not None:
+            self._leased_version.learn(file)
             return
         asked = present_request().asked if consistency == "request" else set()
         if self not in asked:
-            with translating_errors():
-                self._query()
+            self._ask_for_version()
             asked.add(self)
+
+    def _ask_for_version(self, **options: Any) -> None:
+        with translating_errors():
+            self._query(**options)
 
     def is_newest(self, head: Head) -> bool:
         """Return whether this is the newest version that this process has learnt of."""
@@ -492,6 +507,10 @@ def translating_errors() -> Iterator[None]:
         if isinstance(error, NothingHappened | OutcomeUnknown | AnswerLost | StorageError):
             raise Unavailable(f"the database is not available: {error}") from error
         raise sqlite3.OperationalError(str(error)) from error
+
+
+def _lease_path_of(node: OpenedNode | RaftNode) -> str:
+    return (node._storage if isinstance(node, OpenedNode) else node._runtime.parts.storage).lease_path
 
 
 def _directory_of(node: OpenedNode | RaftNode) -> str:

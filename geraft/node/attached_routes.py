@@ -14,6 +14,7 @@ from geraft.client.remote_route import RemoteRoute
 from geraft.client.retry import RETRY_SECONDS, AttemptTime, retry_until
 from geraft.errors import GeraftError, NodeFull, NodeStopped, NothingHappened, OutcomeUnknown, ReadTimeout, Unreachable
 from geraft.node.candidates import why_none_runs
+from geraft.storage.lease_file import LeaseFileReader
 from geraft.storage.store_lock import holder_of
 from geraft.threads.native import monotonic
 from geraft.transport.clients.direct_reads import DirectReads
@@ -174,6 +175,7 @@ class DirectoryRoute(AttachedRoute):
         self._storage = storage
         self._id = id
         self.direct_reads = DirectReads(storage.socket_path, self.command_bytes_max)
+        self._lease_file = LeaseFileReader(storage.lease_path)
 
     def find_home(self) -> str:
         address = holder_of(self._storage.lock_path)[1]
@@ -227,6 +229,14 @@ class DirectoryRoute(AttachedRoute):
             with suppress(NothingHappened):
                 seconds = min(_seconds_until(deadline), home_seconds)
                 return cast(bytes, self._ask_home(CallKind.READ, request, consistency, min_index, seconds))
+        if consistency is Consistency.LEASE and home_seconds > 0 and self._lease_file.read() is not None:
+            with suppress(NothingHappened):
+                until = monotonic() + min(_seconds_until(deadline) / 2, home_seconds)
+                home = self._home or self.find_home()
+                answer = self.attempt(CallKind.READ, request, None, until, consistency, address=home, may_forward=True)
+                self._home = home
+                return cast(bytes, answer)
+            self._home = ""
         seconds = _seconds_until(deadline)
         return cast(bytes, self.ask(CallKind.READ, request, consistency, min_index, seconds, wait_for_leader))
 

@@ -10,6 +10,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, Self, TypeVar, cast
 from weakref import WeakSet
 
+from geraft.calls.requests import Consistency
 from geraft.errors import AnswerLost, ArgumentRefused, ConfigError, FeatureLevelTooLow, GeraftError, ReadFailed, Refused
 from geraft.objects.abilities import ability_for
 from geraft.objects.batch_sender import BatchSender
@@ -42,6 +43,8 @@ in time is assumed to support all commands."""
 DEFAULT_CALL_SECONDS = 5.0
 """Default time limit of a background call. It equals the default of a node."""
 CONSISTENCIES = ("linearizable", "lease", "stale")
+ON_LEADER: Any = Consistency.LEADER
+"""A further value for the argument `consistency`, with which geraft's own queries are answered by the leader."""
 
 
 class Cluster(Protocol):
@@ -121,7 +124,7 @@ class ClusterLink:
         exactly_once: bool,
         freshness: Mapping[str, float] | None = None,
     ) -> None:
-        if consistency not in CONSISTENCIES:
+        if consistency not in CONSISTENCIES and consistency is not ON_LEADER:
             raise ConfigError(f"consistency must be one of {', '.join(CONSISTENCIES)}, not {consistency!r}")
         if timeout_seconds is not None:
             check_timeout(timeout_seconds)
@@ -399,7 +402,7 @@ class ClusterLink:
         return of_leader, {one: max((each[place] for each in reasons), default="") for place, one in enumerate(methods)}
 
     def _ask_leader(self, request: bytes) -> Any:
-        return self._ask(request, "lease")  # only the leader answers such reads
+        return self._ask(request, ON_LEADER)
 
     def _ask(self, request: bytes, consistency: str) -> Any:
         options: dict[str, Any] = {"consistency": consistency}

@@ -47,6 +47,8 @@ DATABASES_MAX = 100
 """Maximum number of databases in a cluster. Each database keeps three files open on every node."""
 DROPPED_MAX = 100
 """Number of dropped databases that do not count towards that limit, from QUEUE_LEVEL on."""
+MARK_END_MAX = 64
+"""The mark of a database's command ends within so many bytes of a log entry, also after the numbers of a session."""
 SHRUNK_BYTES = 4 * 2**20
 """A commit that makes a database smaller by this size and by a quarter is followed by a snapshot."""
 FREEING_SECONDS = (1, 2, 4, 8, 16, 32, 64, 128)
@@ -184,6 +186,9 @@ class DatabasesApp(TimedAppAdapter):
     def _state_of(self, name: str) -> DatabaseState:
         """Return the state of a database, which is empty if there is no such database. Any thread."""
         return self._databases.get(name) or DatabaseState()
+
+    def _geraft_may_change_databases(self, command: bytes) -> bool:
+        return command.find(MARK, 0, MARK_END_MAX) >= 0
 
     def _geraft_write_leases(self, *node: Any) -> LeaseHandler:
         """Return the handler for the write leases of a node. node: the further arguments of WriteLeases."""

@@ -27,6 +27,9 @@ class AppDatabases(Protocol):
         is_allowed: a function that returns False on a single node, where stale reads see each answered write.
         """
 
+    def _geraft_may_change_databases(self, command: bytes) -> bool:
+        """Return False if the command of a log entry, of any kind, certainly changes no database. Any thread."""
+
     def _geraft_close_files(self) -> None:
         """Close the files. Called when the node stops."""
 

@@ -18,6 +18,7 @@ node_files.py      the names of the files of a store and a data directory; no co
 ownership.py       keeps a store usable for its owner while root or another user has it open
 store_lock.py      lock files and claims: one process per store
 identity_file.py   a copy of a store's identity, for other processes
+lease_file.py      the node's read lease, for other processes
 newcomer_mark.py   the file that marks a store whose node is not a full member yet
 set_aside.py       moves the files of an outdated store into a subdirectory
 outcome_record.py  the outcomes of applied entries, with which a restarted node compares its replay

@@ -10,7 +10,7 @@ from geraft.storage.base import LOG_NAMES
 
 STORE_SUFFIXES = (".lock", ".identity", ".joining", "-wal", "-shm")
 """Suffixes that are added to the path of a log to name the other files of its store."""
-TRANSIENT_SUFFIXES = ("-journal", ".sock", ".processes")
+TRANSIENT_SUFFIXES = ("-journal", ".sock", ".lease", ".processes")
 """Suffixes of further files beside a log, which matter only while a process uses the store."""
 
 SUFFIXES = "|".join(map(re.escape, STORE_SUFFIXES + TRANSIENT_SUFFIXES))

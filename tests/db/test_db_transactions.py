@@ -457,7 +457,7 @@ def test_stopped_node_makes_statements_fail_with_an_error_of_sqlite3(tmp_path: P
     "options",
     [
         *({"name": name} for name in ("", "../x", "x\n")),
-        *({"timeout": -1}, {"timeout": float("nan")}, {"idle_seconds": 0}, {"consistency": "lease"}),
+        *({"timeout": -1}, {"timeout": float("nan")}, {"idle_seconds": 0}, {"consistency": "own_writes"}),
     ],
     ids=str,
 )

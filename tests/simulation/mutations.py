@@ -182,9 +182,13 @@ MUTATIONS = (
         "the lease view is updated only after the effects of a step",
         "runtime/loop/raft_driver.py",
         "            self.lease_view = LeaseView(sole_until_seconds, raft.commit_index)\n"
+        "        if self.before_effects is not None:\n"
+        "            self.before_effects()\n"
         "        for effect in effects:\n"
         "            handlers[type(effect)](effect)",
         "            lease_view = LeaseView(sole_until_seconds, raft.commit_index)\n"
+        "        if self.before_effects is not None:\n"
+        "            self.before_effects()\n"
         "        for effect in effects:\n"
         "            handlers[type(effect)](effect)\n"
         "        self.lease_view = lease_view",

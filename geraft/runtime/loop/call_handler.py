@@ -10,6 +10,7 @@ from functools import partial
 from random import Random
 
 from geraft.calls.requests import (
+    LEASE_CONSISTENCIES,
     LOCAL_CONSISTENCIES,
     SWEEP_GRACE_SECONDS,
     Call,
@@ -52,6 +53,7 @@ from geraft.runtime.loop.feature_levels import FeatureLevels
 from geraft.runtime.loop.lease_handler import LeaseHandler
 from geraft.runtime.loop.raft_driver import PeerTransport, RaftDriver
 from geraft.runtime.reads.follower_reads import FollowerReads
+from geraft.runtime.reads.lease_reads import LeaseReads
 from geraft.runtime.reads.read_workers import ReadWorkers
 from geraft.runtime.reads.topic_waits import TopicWaits
 from geraft.runtime.reports.measurements import TraceSpans
@@ -98,6 +100,7 @@ class CallHandler:
         inbox: Inbox,
         transport: PeerTransport,
         readers: ReadWorkers,
+        lease_reads: LeaseReads,
         watchdog: Watchdog,
         committing: TraceSpans,
         *,
@@ -119,6 +122,7 @@ class CallHandler:
         self._inbox = inbox
         self._transport = transport
         self._readers = readers
+        self.lease_reads = lease_reads
         self._watchdog = watchdog
         self._committing = committing
         self._trace = b""  # of the batch that is being proposed
@@ -321,6 +325,9 @@ class CallHandler:
             calls = [call for call in calls if call.consistency is not Consistency.REACHED]
             if not calls:
                 return
+        if not self._watchdog.apply_error and any(call.consistency is Consistency.LEASE for call in calls):
+            calls = self.lease_reads.take(calls, asks_for_index=self.follower_reads.confirming_questions() is not None)
+            self.run_ready_reads()
         if self._raft.role is not Role.LEADER:
             if not self._watchdog.apply_error:
                 calls = self.follower_reads.take(calls)
@@ -328,8 +335,8 @@ class CallHandler:
             return
         if self._watchdog.apply_error:
             calls = self._fail_if_app_is_stuck(calls)
-        leased = [call for call in calls if call.consistency is Consistency.LEASE]
-        calls = [call for call in calls if call.consistency is not Consistency.LEASE]
+        leased = [call for call in calls if call.consistency in LEASE_CONSISTENCIES]
+        calls = [call for call in calls if call.consistency not in LEASE_CONSISTENCIES]
         lease_token = self._callers.reads.add(leased) if leased else 0
         token = self._callers.reads.add(calls) if calls else 0
         if token and self._driver.timings is not None:

@@ -193,6 +193,7 @@ class NodeLoop:
             self._swept_at = now
             self.calls.sweep()
         self.calls.levels.tick()
+        self.calls.lease_reads.tick()
         if self.calls.leases is not None:
             self.calls.leases.tick()
         self._monitor.look()

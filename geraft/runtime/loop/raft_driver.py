@@ -50,6 +50,8 @@ class RaftDriver:
         """Time measurements of the driver; None until measurements are requested."""
         self.lease_view = LeaseView(-math.inf, raft.commit_index)
         """The LeaseView after the last step. It is replaced as a whole, so any thread may read it."""
+        self.before_effects: Callable[[], None] | None = None
+        """A function that is called after each step, before its effects are carried out."""
 
     def add_handlers(self, handlers: dict[type[Any], Callable[[Any], None]]) -> None:
         """Register handlers; each kind of effect has exactly one."""
@@ -68,6 +70,8 @@ class RaftDriver:
         # Before any effect: one may acknowledge a write that every later read must see, or let another node lead.
         if lease_view.commit_index != raft.commit_index or lease_view.sole_until_seconds != sole_until_seconds:
             self.lease_view = LeaseView(sole_until_seconds, raft.commit_index)
+        if self.before_effects is not None:
+            self.before_effects()
         for effect in effects:
             handlers[type(effect)](effect)
 

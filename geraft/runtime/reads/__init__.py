@@ -4,6 +4,8 @@ read_workers      threads that run process_read
 inline_reads      stale and lease reads in the calling thread
 leader_questions  a follower asks its leader for the read index
 follower_reads    linearizable reads on followers
+lease_reads       reads under the node's read lease
+lease_publisher   shows that lease to other threads and processes
 topic_waits       calls that wait on the leader until an entry notifies one of their topics
 feeds             entries for the consumers of feeds
 feed_retention    how much of the log is kept for feeds

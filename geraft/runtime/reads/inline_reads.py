@@ -6,7 +6,7 @@ from functools import partial
 
 import gevent
 
-from geraft.calls.requests import Call, CallKind, Consistency, InlineRead
+from geraft.calls.requests import LEASE_CONSISTENCIES, Call, CallKind, Consistency, InlineRead
 from geraft.core.messages import ReadIndexAnswer
 from geraft.core.reads import answer_follower
 from geraft.errors import GeraftError, ReadFailed, ReadTimeout
@@ -33,6 +33,7 @@ class InlineReader:
     A lease read needs two values, each written by a single thread: RaftDriver.lease_view and Applier.applied_index.
     After the call has begun, the caller reads them in this order, and checks the clock last. If the checks pass, there
     was a moment during the call at which no other node could lead and this app had applied every acknowledged write.
+    A read under the node's read lease uses LeasePublisher.view in the same way.
 
     threads: the kind of threads or greenlets on which user code runs.
     """
@@ -45,17 +46,25 @@ class InlineReader:
         self.threads: ThreadBackend = NATIVE_THREADS
 
     def can_answer(self, consistency: Consistency, min_index: int = 0) -> bool:
-        """Whether `read` may answer a read of this consistency now, in the calling thread."""
+        """Whether `read` may answer a read of this consistency now, in the calling thread.
+
+        A lease read is counted if it may, so ask only once for each read.
+        """
         if not self._allowed or not self._life.runs_here or not self.threads.includes_caller:
             return False
         if gevent.getcurrent() in self._reading:
             return False  # process_read reads from its own node, and may hold a lock that a nested call would wait for
         parts = self._parts
         lease_view = parts.driver.lease_view
+        read_lease = parts.lease_reads.publisher.view
         applied_index = parts.applier.applied_index
         if parts.applier.state_error:
             return False  # the node loop raises the right error
-        if consistency is Consistency.LEASE:
+        if consistency in LEASE_CONSISTENCIES:
+            is_leased = applied_index >= read_lease.read_index and parts.clock() < read_lease.until_seconds
+            if is_leased and consistency is Consistency.LEASE:
+                parts.lease_reads.inline_count += 1
+                return True
             return applied_index >= lease_view.commit_index and parts.clock() < lease_view.sole_until_seconds
         return consistency is not Consistency.LINEARIZABLE and applied_index >= min_index
 
@@ -73,7 +82,8 @@ class InlineReader:
             return self.read(request)
         if not self.can_answer(Consistency.STALE):
             return None
-        if consistency is Consistency.LEASE and self._parts.raft.leadership is None:
+        may_get_lease = consistency is Consistency.LEASE and self._parts.lease_reads.is_allowed()
+        if consistency in LEASE_CONSISTENCIES and self._parts.raft.leadership is None and not may_get_lease:
             return None
         if consistency is Consistency.LINEARIZABLE and not self.confirms_in_one_round_trip:
             return None  # asking the leader itself is faster

@@ -52,6 +52,7 @@ class RaftSignals:
         self._alarms = AlarmLog(label, driver.clock)
         self._leader_id = ""  # as last reported
         self._members = ", ".join(sorted(driver.raft.configuration.members))  # as last reported
+        self._configuration = driver.raft.configuration
         self._why_campaign = "no_leader"
         self.elections = dict.fromkeys(ELECTION_REASONS, 0)
         self.leader_changes = 0
@@ -116,6 +117,9 @@ class RaftSignals:
         def addresses(members: Iterable[Member]) -> dict[str, str]:
             return {member.id: member.address for member in members}
 
+        before, self._configuration = self._configuration, effect.configuration
+        if before == effect.configuration and before.has_read_leases != effect.configuration.has_read_leases:
+            return  # the members are the same
         members = ", ".join(sorted(effect.configuration.members))
         if members != self._members:
             log.event("%s: the members are %s", self._label, members)

@@ -3,7 +3,8 @@
 A node ends in this order, whether it is stopped or fails:
 
 1. It announces the end through the health service and the signal node_stopping. On a regular stop, a node that runs a
-   user's class applies the commands in its log, and a leader transfers its leadership.
+   user's class applies the commands in its log, a leader transfers its leadership, and a follower returns its read
+   lease.
 2. The node loop ends, and with it the core. The stall detector no longer watches the hub for this node.
 3. Quiescence ends, the inbox closes, and every waiting caller gets an answer.
 4. After those answers have been sent, the transport stops. Then the signal node_stopped is sent.
@@ -30,9 +31,9 @@ from gevent.event import Event as GeventEvent
 from geraft import signals
 from geraft.calls.requests import TransferRequest
 from geraft.common.logs import Logger
-from geraft.core import leaving
+from geraft.core import leaving, read_leases
 from geraft.core.effects import Role
-from geraft.core.events import HeartbeatRequested, ProcessStopping
+from geraft.core.events import HeartbeatRequested, ProcessStopping, ReadLeaseGivenUp
 from geraft.errors import GeraftError, NodeForked, NodeStopped, OutcomeUnknown, StorageFailed
 from geraft.names import join_address, split_address
 from geraft.runtime.snapshots.last_snapshot import make_last_snapshot
@@ -301,6 +302,7 @@ class Lifecycle:
             # Blocks, as a logging handler of the user may have switched away from the loop in the middle of a step.
             gevent.killall(self.greenlets, block=True, timeout=timeout_seconds / 2)
             self.stop_ticks()
+            parts.lease_reads.publisher.withdraw()
             if parts.quiescence is not None:
                 parts.quiescence.end()
             unprocessed = parts.inbox.close()
@@ -363,6 +365,7 @@ class Lifecycle:
                 self._hand_over((deadline - monotonic()) / 2)
                 if self.parts.has_user_code and self.parts.raft.process.needs_exclusive_lease:
                     self._settle_log(timeout_seconds / 8)  # the writes during the wait for the end of the lease
+                self._return_read_lease(timeout_seconds / 8)
             with self._lock:
                 if self.phase is Phase.RUNNING:
                     self.phase = Phase.STOPPING
@@ -405,6 +408,24 @@ class Lifecycle:
         if hub is not None and raft.peer_ids:
             with suppress(GeraftError, TimeoutError):  # the hub hangs or has ended, which the next steps report
                 hub.call(settle, timeout_seconds=2 * timeout_seconds)
+
+    def _return_read_lease(self, timeout_seconds: float) -> None:
+        """Answer one more heartbeat, without a request for a read lease, so that commits do not wait for this node.
+
+        A node that holds no lease does so too, because a leader that has just been elected waits for all members.
+        """
+        raft = self.parts.raft
+        hub = self.hub
+        until = monotonic() + min(timeout_seconds, read_leases.WAIT_SECONDS / 2)
+
+        def give_up() -> None:
+            self.parts.events.put(ReadLeaseGivenUp())
+            while not (raft.read_lease.is_returned and raft.writes.durable_term == raft.term) and monotonic() < until:
+                gevent.sleep(SETTLE_POLL_SECONDS)
+
+        if hub is not None and raft.configuration.has_read_leases and raft.leadership is None:
+            with suppress(GeraftError, TimeoutError):  # the hub hangs or has ended, which the next steps report
+                hub.call(give_up, timeout_seconds=2 * timeout_seconds)
 
     def _hand_over(self, timeout_seconds: float) -> None:
         raft = self.parts.raft

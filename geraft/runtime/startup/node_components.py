@@ -18,6 +18,7 @@ from functools import partial
 
 from geraft import signals
 from geraft.app import RaftApp
+from geraft.common.versions import READ_LEASE_LEVEL
 from geraft.core.effects import CompactLog, LoadEntries, Persist, RecordSnapshot
 from geraft.core.entries import to_microseconds
 from geraft.core.raft import Raft
@@ -41,6 +42,8 @@ from geraft.runtime.loop.snapshot_handler import SnapshotHandler
 from geraft.runtime.loop.tick_schedule import TickSchedule
 from geraft.runtime.reads.feed_retention import FeedLogRetention
 from geraft.runtime.reads.feeds import AppliedLog
+from geraft.runtime.reads.lease_publisher import LeasePublisher, end_earlier_lease
+from geraft.runtime.reads.lease_reads import LeaseReads
 from geraft.runtime.reads.read_workers import ReadWorkers
 from geraft.runtime.reports.measurements import TraceSpans
 from geraft.runtime.reports.node_signals import ConditionMonitor, RaftSignals, StallReporter
@@ -160,6 +163,7 @@ class NodeComponents:
 
     def recover_app(self, state: StoredState) -> Snapshot | None:
         """Restore the app, as restore_app does. On the applier's thread."""
+        end_earlier_lease(self.storage.lease_path)
         return restore_app(state, self.storage, self.extras, self.applier, self.snapshot_manager)
 
     # The core and the node loop
@@ -249,17 +253,27 @@ class NodeComponents:
             driver, dispatcher, watchdog, readiness, applier, log_writer, snapshots, self.stalls, self.disk, label
         )
 
-        make_leases = None
+        make_leases = may_change_databases = None
         if self.extras.databases is not None:
+            may_change_databases = self.extras.databases._geraft_may_change_databases
             make_leases = partial(
                 self.extras.databases._geraft_write_leases, lambda id: id in applier.cluster_state.sessions
             )
+        self.lease_reads = LeaseReads(
+            driver,
+            callers,
+            LeasePublisher(self.raft, self.storage.lease_path, may_change_databases, label),
+            # A group that may quiesce has no regular heartbeats, which would renew its leases.
+            is_allowed=lambda: applier.cluster_state.feature_level >= READ_LEASE_LEVEL and not ticks.may_quiesce,
+            run_off_hub=lambda run: applier.queue.put(run),
+        )
         self.calls = calls = CallHandler(
             driver,
             callers,
             inbox,
             transport,
             self.readers,
+            self.lease_reads,
             watchdog,
             committing,
             append_bytes_max=int(settings.core.append_bytes_max),

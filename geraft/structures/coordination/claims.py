@@ -12,6 +12,7 @@ import gevent
 from geraft.client.outages import LongWithoutLeader
 from geraft.client.retry import retry_until
 from geraft.errors import DiskFull, LeaseLost, NodeStopped, NothingHappened, OutcomeUnknown
+from geraft.objects.link import ON_LEADER
 from geraft.structures.base.handle import StructureHandle, call_store, checked_seconds, without_stale_reads
 from geraft.structures.base.state import StructureState
 from geraft.structures.coordination.block_exit import BlockExit, BlockExitCall, pending, pending_exit
@@ -217,7 +218,7 @@ class ClaimHandle(StructureHandle[ClaimCommands]):
         # The leader wakes this caller, so it has to answer as well: the node in this directory may lag.
         store = self.store
         if self.retakes_lost_place:
-            store = store.with_options(consistency="lease", timeout_seconds=LOOK_SECONDS)
+            store = store.with_options(consistency=ON_LEADER, timeout_seconds=LOOK_SECONDS)
 
         def look() -> bool | None:
             if lease.token is None and not lease.gone:

@@ -12,6 +12,7 @@ from contextlib import suppress
 from typing import Any, NamedTuple, Protocol
 
 from geraft.errors import AnswerForgotten, AnswerLost, FeatureLevelTooLow, GeraftError, NothingHappened, OutcomeUnknown
+from geraft.objects.link import ON_LEADER
 from geraft.structures.base.handle import call_store
 from geraft.structures.collections.transactions import Transaction
 from geraft.structures.coordination.lease_renewer import ATTEMPT_SECONDS, CLAIM_BYTES, Lease, renewer_of
@@ -194,9 +195,9 @@ class Take:
         if self._is_unsure or (self._stands_in_line and self._shares_entries and not self._has_written):
             return True
         if not self._waiting:
-            leaders = [(queue.store.with_options(consistency="lease"), queue.name) for queue in self._queues]
+            leaders = [(queue.store.with_options(consistency=ON_LEADER), queue.name) for queue in self._queues]
             return any(call_store(leader.queue_sizes, name)[0] for leader, name in leaders)
-        leader = self._store.with_options(consistency="lease")
+        leader = self._store.with_options(consistency=ON_LEADER)
         has_ready, answers = call_store(leader.queues_assigned, self._first_claims())
         for place, lease in list(self._waiting.items()):
             # The lease counts from this process's last write for the claim, which precedes the assignment in the log.

@@ -11,7 +11,15 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Protocol
 
-from geraft.calls.requests import INDEX_KINDS, READ_KINDS, SWEEP_GRACE_SECONDS, Call, check_message_size, timeout_in_ms
+from geraft.calls.requests import (
+    INDEX_KINDS,
+    READ_KINDS,
+    SWEEP_GRACE_SECONDS,
+    Call,
+    Consistency,
+    check_message_size,
+    timeout_in_ms,
+)
 from geraft.common.logs import Logger
 from geraft.config import ENVELOPE_BYTES
 from geraft.core.entries import Pieces
@@ -314,7 +322,10 @@ class CallStream(ABC):
             if not is_large:
                 item.message = call.message
             item.timeout_ms = timeout_in_ms(remaining - (margin if remaining > 5 * margin else remaining / 5))
-            if call.consistency:
+            if call.consistency is Consistency.LEADER:
+                item.consistency = pb.CONSISTENCY_LEASE
+                item.leader_only = True
+            elif call.consistency:
                 item.consistency = call.consistency  # type: ignore[assignment]  # the numbers are the same
             if call.wait_for_leader:
                 item.wait_for_leader = True

@@ -97,7 +97,7 @@ When the stream ends, the tracked clients are marked as disconnected.
 
 WRITE_KINDS = frozenset(kind for kind, role in CALL_ROLES.items() if role is SecurityRole.WRITE)
 _KINDS = {int(kind): kind for kind in CallKind}
-_LEVELS = {int(level): level for level in Consistency}
+_LEVELS = {int(level): level for level in Consistency if level is not Consistency.LEADER}
 _WITHOUT_SESSION = READ_KINDS | {CallKind.APPLY, CallKind.COMMIT}
 
 MALFORMED_SESSION = (
@@ -123,8 +123,8 @@ def well_formed(kind: CallKind, session: SessionWrite | None) -> bool:
 
 def consistency_of(number: int) -> Consistency:
     try:
-        return Consistency(number)
-    except ValueError:
+        return _LEVELS[number]
+    except KeyError:
         raise BadMessage(f"unknown consistency {number}: the caller has a newer release of geraft") from None
 
 
@@ -306,7 +306,7 @@ class InboundCallStream:
                 sink=self._answer,
                 caller=caller,
                 wait_for_leader=item.wait_for_leader,
-                consistency=_LEVELS[item.consistency],
+                consistency=Consistency.LEADER if item.leader_only else _LEVELS[item.consistency],
                 forwarded=forwarded,
                 session=session,
                 min_index=item.min_index,

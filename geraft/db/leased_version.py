@@ -1,0 +1,55 @@
+"""LeasedVersion: finds out without a message whether a process already has the newest version of a database."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from geraft.db.vfs import DatabaseFile
+from geraft.pages.state import Head
+from geraft.storage.lease_file import LeaseFileReader
+
+
+class LeasedVersion:
+    """Keeps one process's newest version of a database current, by the read lease of its node. Safe in any thread.
+
+    The lease names the last entry that may change a database. If the process has learnt the version as of that entry,
+    there is no newer one.
+
+    lease_path: the path of the node's lease file.
+    ask: a function that learns the newest version by a lease read.
+    see: a function that records a version which was found in the page store.
+    """
+
+    def __init__(self, lease_path: str, ask: Callable[[], object], see: Callable[[Head], None]) -> None:
+        self._lease_file = LeaseFileReader(lease_path)
+        self._ask = ask
+        self._see = see
+        self._known = 0, -1
+        """A run of the node, and an entry in its log. The process has learnt of each commit up to that entry."""
+
+    def learn(self, file: DatabaseFile) -> None:
+        """Learn the newest version. Sends a message only if the lease and the page store do not prove it."""
+        lease = self._lease_file.read()
+        if lease is None:
+            self._ask()
+            return
+        run, known_index = self._known
+        if run == lease.run and lease.database_index <= known_index:
+            self._lease_file.count_read()
+        elif run == lease.run and (head := _stored_head(file)) and head.entry_index == lease.database_index:
+            self._see(head)
+            self._known = run, head.entry_index
+            self._lease_file.count_read()
+        else:
+            self._ask()
+            self._known = lease.run, lease.commit_index
+
+
+def _stored_head(file: DatabaseFile) -> Head | None:
+    """Return the newest version in the page store; None if there is none, or if the file is reading another version."""
+    if file.head is not None:
+        return None
+    try:
+        return file.head if file.begin(1) else None
+    finally:
+        file.release_version()

@@ -1,0 +1,119 @@
+"""LeasePublisher: shows the core's read lease to the other threads and processes of the machine."""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Callable
+from typing import NamedTuple
+
+from geraft.common.logs import Logger
+from geraft.core import read_leases
+from geraft.core.entries import INDEX_MAX
+from geraft.core.raft import Raft
+from geraft.storage.lease_file import LeaseFile, LeaseRecord, clear_lease_file
+from geraft.threads.waiters import Waiter
+
+log = Logger(__name__)
+
+
+class ReadLeaseView(NamedTuple):
+    """A read lease, as of the core's last step.
+
+    until_seconds: the end of the lease, on the node's clock.
+    read_index: the entry that the app must have applied before it answers a read under the lease.
+    """
+
+    until_seconds: float
+    read_index: int
+
+
+NO_LEASE = ReadLeaseView(-math.inf, 0)
+
+
+class LeasePublisher:
+    """Keeps `view` and the lease file up to date. Use it on the hub, unless a method states otherwise.
+
+    path: the path of the lease file; "" if the store has none.
+    may_change_databases: a function that returns whether the command of an entry may change a database.
+    """
+
+    def __init__(self, raft: Raft, path: str, may_change_databases: Callable[[bytes], bool] | None, label: str) -> None:
+        self._raft = raft
+        self._path = path
+        self._may_change_databases = may_change_databases
+        self._label = label
+        self.view = NO_LEASE
+        """It is replaced as a whole, so any thread may read it."""
+        self._file: LeaseFile | None = None
+        self._written: LeaseRecord | None = None
+        self._run = int.from_bytes(os.urandom(8))
+
+    def open_file(self) -> None:
+        """Create the lease file. This writes to the disk, so it must not run on the hub."""
+        try:
+            self._file = LeaseFile(self._path, create=True) if self._path else None
+        except OSError as error:
+            log.warning("%s: other processes must send each lease read to this node: %s", self._label, error)
+
+    @property
+    def file_read_count(self) -> int:
+        """The number of reads that have used the lease file. Any thread."""
+        return self._file.read_count if self._file is not None else 0
+
+    def publish(self) -> None:
+        """Show the lease after a step of the core.
+
+        Call this before the step's effects are carried out, because any of them may let an entry be committed or seen.
+        """
+        raft = self._raft
+        until_seconds = read_leases.held_until_seconds(raft)
+        if until_seconds == -math.inf:
+            self.withdraw()
+            return
+        view = ReadLeaseView(until_seconds, read_leases.read_index(raft))
+        if self._file is not None:
+            record = LeaseRecord(until_seconds, self._run, self._database_index(view.read_index), raft.commit_index)
+            if record != self._written:
+                self._file.write(record)
+                self._written = record
+        self.view = view
+
+    def withdraw(self) -> None:
+        """Show that the node has no lease."""
+        self.view = NO_LEASE
+        if self._file is not None and self._written is not None:
+            self._file.write(None)
+            self._written = None
+
+    def _database_index(self, read_index: int) -> int:
+        """Return the last entry up to read_index that may change a database, or a later one.
+
+        So queries of databases need not wait for writes to caches and other structures.
+        """
+        may_change, examined_index = self._may_change_databases, self.view.read_index
+        if may_change is None or self._written is None or read_index < examined_index:
+            return read_index
+        index = self._written.database_index
+        if read_index == examined_index:
+            return index
+        batches = self._raft.log.cached(examined_index + 1, read_index, INDEX_MAX)
+        if not batches or batches[-1].last_index < read_index:
+            return read_index
+        for batch in batches:
+            for entry_index, command in enumerate(batch.commands, batch.first_index):
+                if may_change(command):
+                    index = entry_index
+        return index
+
+
+def end_earlier_lease(path: str) -> None:
+    """End the lease that an earlier process of this node has left in the lease file. May block.
+
+    Call this before the node sends a message or changes a file of its app, as the readers of that lease may still run.
+    """
+    try:
+        if path:
+            clear_lease_file(path)
+    except OSError:
+        Waiter().wait(read_leases.WAIT_SECONDS)
