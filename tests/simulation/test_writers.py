@@ -36,7 +36,9 @@ def test_writers_take_turns_in_order_without_faults(seeds: Sequence[int]) -> Non
 
 @pytest.mark.parametrize("seeds", [range(3), pytest.param(range(3, 300), marks=LONG)])
 def test_open_transaction_survives_a_change_of_the_leader(seeds: Sequence[int]) -> None:
-    assert run_seeds("handovers", seeds)["lease presented to a new leader"] >= len(seeds)
+    counts = run_seeds("handovers", seeds)
+    assert counts["lease presented to a new leader"] >= len(seeds)
+    assert counts["new leader with read leases"]
 
 
 @pytest.mark.parametrize("seeds", [(1, 2, 15, 31, 33, 37, 46), pytest.param(range(1500), marks=LONG)])
@@ -73,6 +75,14 @@ MUTATIONS = {
     ),
     "no collection by a new leader": Mutation(
         WriteLeases._has_collected, "self._leads_since + seconds", "0", "does not survive", "handovers", 25
+    ),
+    "collection begins only after the wait for read leases": Mutation(
+        WriteLeases._has_collected,
+        "if raft.peer_ids else self._clock()",
+        "if False else self._clock()",
+        "grants late",
+        "handovers",
+        2,
     ),
     "release with a token is always accepted": Mutation(
         DatabasesApp._prepare, "self._state_of(name).head.token == request[at:]", "True", "is not durable", "faults", 31

@@ -19,6 +19,8 @@ from writers_clients import Transaction, Writer
 from writers_nodes import EMPTY_PAGES, DatabaseServer, MemoryStore
 
 from geraft.calls.requests import CallKind
+from geraft.core import read_leases
+from geraft.core.events import ReadLeaseWanted
 from geraft.core.messages import AppendEntries, PeerMessage
 from geraft.pages.commands import LEASE_SECONDS, NO_TOKEN, QUEUE_LEVEL, Kind, decode_request
 from geraft.pages.leases.local_writers import LocalWriters
@@ -35,6 +37,8 @@ PROGRESS_SECONDS = 20.0
 """Time limit for each writer to complete a transaction once the cluster has recovered."""
 GHOST_SECONDS = 2.0
 """Time limit for the nodes to drop the lease of a transaction that has ended, if no message is lost."""
+FIRST_GRANT_SECONDS = read_leases.WAIT_SECONDS + 0.25
+"""Time limit after an election for the leader to begin to grant write leases, if no message is lost."""
 
 
 class WritersSimulation(cluster.Simulation):
@@ -66,6 +70,7 @@ class WritersSimulation(cluster.Simulation):
         self.entries: dict[int, bytes] = {}
         self._arrived: dict[bytes, None] = {}
         self._open: Transaction | None = None
+        self._granting_term = 0
         self._muted, self._hand_over_at = "", math.inf
 
     def play(self) -> Counter[str]:
@@ -76,6 +81,7 @@ class WritersSimulation(cluster.Simulation):
             for kind, name in ((WriteQueue, "enter"), (WriteQueue, "renew"), (WriteLeases, "admit")):
                 stack.enter_context(self._watch(kind, name))
             stack.enter_context(self._watch(LocalWriters, "_grant"))
+            stack.enter_context(self._watch(WriteQueue, "grant"))
             try:
                 self._play()
             except Exception as error:
@@ -87,6 +93,8 @@ class WritersSimulation(cluster.Simulation):
         for server in servers:
             server.start(self.settings)
         self.wait_until(lambda: "no queue" * any(one.store.context.feature_level < QUEUE_LEVEL for one in servers), 20)
+        if self.seed % 3 == 2:
+            self._want_read_leases()
         for writer in writers:
             writer.start()
         if self.mode == "faults":
@@ -106,6 +114,13 @@ class WritersSimulation(cluster.Simulation):
         self.wait_until(self._describe_lagging_servers, cluster.CATCH_UP_SECONDS)
         self._check_recovered()
         self._check_outcomes()
+
+    def _want_read_leases(self) -> None:
+        """Keep all nodes asking for read leases, for which commits and new leaders then wait."""
+        for server in self.servers.values():
+            if server.raft is not None:
+                server.at_once(server.put, ReadLeaseWanted())
+        self.at(1.0, self._want_read_leases)
 
     def _describe_leftovers(self) -> str:
         left = {id: found for id, one in self.servers.items() if (found := [*one.leftovers(), *one.calls.values()])}
@@ -180,6 +195,8 @@ class WritersSimulation(cluster.Simulation):
                 self.count("commit held back" if is_commit else "logged ACQUIRE that waited")
             elif name == "admit":
                 self.count("commit replaced by a release", result[-1] is not first)
+            elif name == "grant":
+                self._check_first_grant(owner._raft, first)
             elif name == "_grant":
                 self.count("local pass", owner._passed is not None and others[0] is owner._passed[1])
             return result
@@ -187,6 +204,14 @@ class WritersSimulation(cluster.Simulation):
         return patch.object(kind, name, watched)
 
     # Checks
+
+    def _check_first_grant(self, raft: Any, now: float) -> None:
+        """A new leader must wait for read leases and for the holder of the write lease at the same time."""
+        if self.mode == "handovers" and raft.term > self._granting_term > 0:
+            waited_seconds = now - raft.leadership.began_at_seconds
+            require(waited_seconds < FIRST_GRANT_SECONDS, f"{raft.id} grants late, after {waited_seconds:.2f} s")
+            self.count("new leader with read leases", raft.configuration.has_read_leases)
+        self._granting_term = raft.term
 
     def _is_committed(self, version: int, token: bytes) -> bool:
         return version < len(self.versions) and self.versions[version][0] == token

@@ -77,7 +77,7 @@ class WriteLeases:
         self._local = LocalWriters(driver, state_of, self._waiting, self._send, inbox.put)
         self._queues: dict[str, WriteQueue] = {}
         self._leads_since: float | None = None
-        """When this leader had applied the entries of all earlier terms."""
+        """Since when holders could present their leases to this leader. None until its no-op is applied."""
 
     @property
     def awaits_app(self) -> bool:
@@ -153,7 +153,9 @@ class WriteLeases:
         if raft.leadership is None or raft.last_applied < raft.leadership.noop_index:
             return False
         if self._leads_since is None:
-            self._leads_since = self._clock()
+            # Peers learn of a leader at its election, even if its first commit has to wait for read leases.
+            # A lone node may have replayed a long log before its writers could reach it.
+            self._leads_since = raft.leadership.began_at_seconds if raft.peer_ids else self._clock()
         if self._levels.raised_index or self._levels.level < QUEUE_LEVEL:  # no earlier leader had a queue
             return True
         seconds = COLLECT_PART * raft.settings.election_timeout_seconds if raft.peer_ids else LONE_COLLECT_SECONDS
