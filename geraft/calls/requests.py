@@ -79,14 +79,12 @@ class Consistency(IntEnum):
     """Like STALE, but waits until the node has applied the entry at min_index. A STALE read with a min_index becomes
     REACHED."""
     LEADER = 4
-    """Like LEASE, but only the leader answers. For geraft's own reads, which must not switch read leases on."""
+    """Like LINEARIZABLE, but only the leader answers. For geraft's own reads, which must ask for no lease of any kind,
+    as leases prolong a failover."""
 
 
 LOCAL_CONSISTENCIES = frozenset({Consistency.STALE, Consistency.REACHED})
 """Consistency levels that any node can serve without the leader."""
-
-LEASE_CONSISTENCIES = frozenset({Consistency.LEASE, Consistency.LEADER})
-"""Consistency levels for which a leader that has a lease needs no round of heartbeats."""
 
 _BY_NAME = {level.name.lower(): level for level in (Consistency.LINEARIZABLE, Consistency.LEASE, Consistency.STALE)}
 

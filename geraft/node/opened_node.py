@@ -245,7 +245,9 @@ class OpenedNode(NodeMethods):
         node = access.running_node
         if node is None:
             return access.client
-        return None if node.lease_seconds() else self._other_servers.get(self.make_client)
+        runtime = node._runtime
+        leads = runtime.life.runs_here and runtime.parts.raft.leadership is not None
+        return None if leads else self._other_servers.get(self.make_client)
 
     # Owning and attaching
 

@@ -139,6 +139,19 @@ def test_waiting_caller_gets_the_lock_of_a_stopped_node(stores: dict[str, Struct
     assert lost.lost
 
 
+def test_first_commands_and_waits_ask_for_no_lease_that_would_delay_an_election(stores: dict[str, Structures]) -> None:
+    """The leader answers the reads with which a process checks its commands, and those of a waiting caller."""
+    leader = stores["n1"].node.wait_for_leader(30.0)
+    holder, waiting = stores.pop(leader), stores.popitem()[1]
+    with holder.lock("l"):
+        assert not waiting.lock("l").acquire(timeout=0.1)
+    for store in (holder, waiting):
+        with pytest.raises(queue.Empty):
+            store.queue("jobs").get(timeout=0.1)
+    raft = holder.node.raft_node._runtime.parts.raft
+    assert (raft.wants_lease, raft.configuration.has_read_leases) == (False, False)
+
+
 def test_callers_without_a_node_are_notified_of_applied_entries(
     stores: dict[str, Structures], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -10,7 +10,6 @@ from functools import partial
 from random import Random
 
 from geraft.calls.requests import (
-    LEASE_CONSISTENCIES,
     LOCAL_CONSISTENCIES,
     SWEEP_GRACE_SECONDS,
     Call,
@@ -335,8 +334,8 @@ class CallHandler:
             return
         if self._watchdog.apply_error:
             calls = self._fail_if_app_is_stuck(calls)
-        leased = [call for call in calls if call.consistency in LEASE_CONSISTENCIES]
-        calls = [call for call in calls if call.consistency not in LEASE_CONSISTENCIES]
+        leased = [call for call in calls if call.consistency is Consistency.LEASE]
+        calls = [call for call in calls if call.consistency is not Consistency.LEASE]
         lease_token = self._callers.reads.add(leased) if leased else 0
         token = self._callers.reads.add(calls) if calls else 0
         if token and self._driver.timings is not None:

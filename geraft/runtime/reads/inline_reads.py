@@ -6,7 +6,7 @@ from functools import partial
 
 import gevent
 
-from geraft.calls.requests import LEASE_CONSISTENCIES, Call, CallKind, Consistency, InlineRead
+from geraft.calls.requests import LOCAL_CONSISTENCIES, Call, CallKind, Consistency, InlineRead
 from geraft.core.messages import ReadIndexAnswer
 from geraft.core.reads import answer_follower
 from geraft.errors import GeraftError, ReadFailed, ReadTimeout
@@ -60,13 +60,12 @@ class InlineReader:
         applied_index = parts.applier.applied_index
         if parts.applier.state_error:
             return False  # the node loop raises the right error
-        if consistency in LEASE_CONSISTENCIES:
-            is_leased = applied_index >= read_lease.read_index and parts.clock() < read_lease.until_seconds
-            if is_leased and consistency is Consistency.LEASE:
+        if consistency is Consistency.LEASE:
+            if applied_index >= read_lease.read_index and parts.clock() < read_lease.until_seconds:
                 parts.lease_reads.inline_count += 1
                 return True
             return applied_index >= lease_view.commit_index and parts.clock() < lease_view.sole_until_seconds
-        return consistency is not Consistency.LINEARIZABLE and applied_index >= min_index
+        return consistency in LOCAL_CONSISTENCIES and applied_index >= min_index
 
     @property
     def confirms_in_one_round_trip(self) -> bool:
@@ -83,7 +82,8 @@ class InlineReader:
         if not self.can_answer(Consistency.STALE):
             return None
         may_get_lease = consistency is Consistency.LEASE and self._parts.lease_reads.is_allowed()
-        if consistency in LEASE_CONSISTENCIES and self._parts.raft.leadership is None and not may_get_lease:
+        needs_leader = consistency in (Consistency.LEASE, Consistency.LEADER) and not may_get_lease
+        if needs_leader and self._parts.raft.leadership is None:
             return None
         if consistency is Consistency.LINEARIZABLE and not self.confirms_in_one_round_trip:
             return None  # asking the leader itself is faster
