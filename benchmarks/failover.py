@@ -1,13 +1,14 @@
 """The pause of writes when the leader's process is killed, or its machine is lost.
 
-    python benchmarks/failover.py [--kills 50] [--lost-machine] [--leases]
+    python benchmarks/failover.py [--kills 50] [--lost-machine] [--leases] [--follower]
 
 Three nodes, each in its own process, write all the time, and so does a client without a node. The leader is killed and
 started again, again and again. Prints the seconds until writes were answered again, for a node and for the client.
 
 --lost-machine: the leader gets SIGSTOP, so it closes no connection and only stops answering. It is killed after the
 writes have continued. Unlike a lost machine, its kernel still accepts connections and acknowledges bytes.
---leases: reads under leases during the test, so that followers have granted leases when the leader dies.
+--leases: each node makes a lease read after each write, so that all nodes hold read leases.
+--follower: a follower is killed in place of the leader. The pause is the longest within two seconds of the kill.
 """
 
 from __future__ import annotations
@@ -44,8 +45,8 @@ def write_on(pipe: Connection, id: str, folder: str, members: dict[str, str], le
             pipe.send(("wrote", answered_at, os.getpid()))
             if id and writer.wait_for_leader(5.0) == id:
                 pipe.send(("leads", answered_at, os.getpid()))
-                if leases:
-                    writer.read(b"", "lease")
+            if id and leases:
+                writer.read(b"", "lease")
         except GeraftError:
             continue
         time.sleep(0.005)
@@ -59,11 +60,13 @@ class Listener:
         """For each node that has led since the last clear(): its process, and when it first reported that."""
         self.answers: dict[str, list[float]] = {}
         """The times of each writer's answers since the last clear()."""
+        self.pids: dict[str, int] = {}
 
     def clear(self) -> None:
         self.leaders, self.answers = {}, {}
 
     def listen_to(self, id: str, what: str, at: float, pid: int) -> None:
+        self.pids[id] = pid
         if what == "leads":
             self.leaders.setdefault(id, (pid, at))
         else:
@@ -84,6 +87,14 @@ class Listener:
             return None
         return {id: end_of_pause(times, since, min(elected)) - since for id, times in answers.items()}
 
+    def longest_pauses(self, killed: str, since: float) -> dict[str, float] | None:
+        """Return the longest pause of each other writer; None until all of them have written for CALM_SECONDS."""
+        answers = {id: self.answers[id].copy() for id in WRITERS if id != killed}
+        if any(times[-1] < since + CALM_SECONDS for times in answers.values()):
+            return None
+        gaps = {id: [end - start for start, end in pairwise(times) if end > since] for id, times in answers.items()}
+        return {id: max(lengths) for id, lengths in gaps.items()}
+
 
 def end_of_pause(answers: list[float], since: float, elected_at: float) -> float:
     """Return the time of the answer that ends the longest gap between `since` and the election.
@@ -99,6 +110,7 @@ def main() -> None:
     arguments.add_argument("--kills", type=int, default=50)
     arguments.add_argument("--lost-machine", action="store_true", help="stop the leader with SIGSTOP")
     arguments.add_argument("--leases", action="store_true")
+    arguments.add_argument("--follower", action="store_true", help="kill a follower")
     given = parse_and_supervise(arguments)
     if given.kills < 1:
         arguments.error("--kills must be at least 1")
@@ -111,9 +123,13 @@ def main() -> None:
     for _ in range(given.kills):
         wait_until("all take part", lambda: len(listener.answers) == len(WRITERS), 60.0)
         id, pid = wait_until("one node leads", listener.settled_leader, 60.0)
+        if given.follower:
+            id = next(other for other in IDS if other != id)
+            pid = listener.pids[id]
+        find_pauses = listener.longest_pauses if given.follower else listener.pauses
         since = time.monotonic()
         os.kill(pid, signal.SIGSTOP if given.lost_machine else signal.SIGKILL)
-        pauses = wait_until("the others go on", partial(listener.pauses, id, since), 60.0)
+        pauses = wait_until("the others go on", partial(find_pauses, id, since), 60.0)
         if given.lost_machine:
             os.kill(pid, signal.SIGKILL)
         took["the client"].append(pauses.pop(""))

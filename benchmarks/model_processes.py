@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from web_processes import WAIT_SECONDS, main, median_ms, serve, timed  # first, as it may patch the process
+from web_processes import WAIT_SECONDS, main, median_ms, serve, timed, use_proxies  # first: it may patch the process
 
 # isort: split
 
@@ -25,18 +25,6 @@ OPENING_CENTS = 10_000
 BRANCHES = 10
 PROBE_SECONDS = 0.02
 """Pause between two writes that measure how long writes wait."""
-
-
-def use_proxies(routes: dict[str, str]) -> None:
-    """Make geraft connect to a proxy in place of each address in `routes`, with frames and with gRPC.
-
-    A site has no setting for this. With the proxies in MEMBERS, traffic within a machine would be delayed too.
-    """
-    from geraft.transport.protocol import dialer
-
-    connect = dialer.connect
-    dialer.connect = lambda address, timeout_seconds: connect(routes.get(address, address), timeout_seconds)
-    dialer.Dialer.reached_at = lambda self, address: routes.get(address, address)
 
 
 def set_up_django(
@@ -110,6 +98,16 @@ class Bank:
         connection.settings_dict["CONN_MAX_AGE"] = max_age_seconds
         return median_ms(timed(self.request), seconds)
 
+    def time_requests_on_average(self, seconds: float) -> float:
+        """Return the mean milliseconds of a request on a connection that stays open."""
+        self.time_requests(None, 0.0)
+        began_at = time.monotonic()
+        count = 0
+        while time.monotonic() < began_at + seconds:
+            self.request()
+            count += 1
+        return (time.monotonic() - began_at) / count * 1000
+
     def transfer(self) -> None:
         """Move money between two random accounts.
 
@@ -137,6 +135,16 @@ class Bank:
             self.transfer()
             times.append(time.monotonic())
         return times
+
+    def pace_transfers(self, rate: float, seconds: float) -> int:
+        """Make this many transfers a second, or as many as possible, for this long. Return their number."""
+        began_at = time.monotonic()
+        count = 0
+        while time.monotonic() < began_at + seconds:
+            self.transfer()
+            count += 1
+            time.sleep(max(began_at + count / rate - time.monotonic(), 0.0))  # sets the pace
+        return count
 
     def audit(self) -> tuple[int, int]:
         """Return the number of recorded transfers, and of accounts whose balance does not follow from them."""

@@ -3,11 +3,14 @@
     python benchmarks/models.py [--delay-ms 0 1 5] [--only geraft overlap] [--no-reads] [--baseline TREE]
 
 geraft has three nodes, each in a process of a Django site; the workers are other processes, attached to these nodes.
-The column "overlap" is geraft with that option, and "per-request" is geraft with CONSISTENCY "request". "baseline" is a
-second cluster whose nodes and workers run the code of another source tree, with its defaults. PostgreSQL has a primary
-and two standbys, and a commit waits until one of them has synced it. Its workers use psycopg 3 over TCP without TLS,
-with Django's defaults. SQLite is one file in WAL mode with `synchronous = FULL` and immediate transactions; it is
-measured only without a delay. "backup" is a further cluster with a continuous backup below --backup-url.
+The column "overlap" is geraft with that option, and "per-request" is geraft with CONSISTENCY "request". "lease" is a
+cluster of its own with CONSISTENCY "lease"; its workers read on every machine, so its commits wait for all nodes.
+"baseline" is a cluster whose nodes and workers run the code of another source tree, with its defaults. "backup" is a
+further cluster with a continuous backup below --backup-url.
+
+PostgreSQL has a primary and two standbys, and a commit waits until one of them has synced it. Its workers use psycopg 3
+over TCP without TLS, with Django's defaults. SQLite is one file in WAL mode with `synchronous = FULL` and immediate
+transactions; it is measured only without a delay.
 
 --delay-ms is the time that bytes take from one machine to another, one way: a round trip takes twice as long. Each node
 and each server of PostgreSQL counts as a machine, and each delay gets new servers and workers. A worker reaches the
@@ -20,6 +23,8 @@ At the end, the records must match the answered transfers in number, and every b
 
 A request makes ten reads between the signals request_started and request_finished: by primary key, by a unique column,
 with a join, of ten rows, and a count, each twice. It runs in one process on the machine of a follower or a standby.
+Beside transfers, which a process on the machine of the leader or primary makes at an even pace, a round has the mean
+time of a request, since the median would hide the requests that meet a commit.
 
 The cells of a row are measured in turns, in an order that is reversed for each round. A figure is the median of the
 rounds, but the slowest transfer is that of all rounds. A ratio is the median of the ratios of each round, with minimum
@@ -41,7 +46,6 @@ import subprocess
 import sys
 import time
 from collections import Counter, defaultdict
-from collections.abc import Sequence
 from importlib.util import find_spec
 from itertools import pairwise, product
 from pathlib import Path
@@ -55,19 +59,26 @@ from web_worker import Process, Processes, free_ports
 from geraft import Client
 from geraft.testing.cluster import free_addresses, wait_until
 
-COLUMNS = ("geraft", "overlap", "per-request", "baseline", "backup", "PostgreSQL", "SQLite")
-GERAFT, OVERLAP, PER_REQUEST, BASELINE, BACKUP, POSTGRESQL, SQLITE = COLUMNS
+COLUMNS = ("geraft", "lease", "overlap", "per-request", "baseline", "backup", "PostgreSQL", "SQLite")
+GERAFT, LEASE, OVERLAP, PER_REQUEST, BASELINE, BACKUP, POSTGRESQL, SQLITE = COLUMNS
 GERAFT_DATABASE = {"ENGINE": "geraft_django.db"}
 WAIT_SECONDS = 60.0
 MISSING = "" if all(map(find_spec, ("django", "geraft_django", "apsw"))) else "make .venv/peers"
 """The command that installs Django, its plugin and APSW; "" if they are installed."""
 
 PERSISTENT, RECONNECTING = "request with ten reads", "  with CONN_MAX_AGE = 0"
+PACED_RATE = 20
+BESIDE_WRITER = f"  beside {PACED_RATE} transfers/s"
 LAYOUTS = ONE, TOGETHER, SPREAD = "one process", "several on a follower", "several spread"
 RATE, MEDIAN, SLOWEST, REQUEST = "transfers/s", "median, ms", "slowest, ms", "ms"
 
-BASELINE_TARGETS = (1.5, 1.3, 1.3)
-"""Least rate of geraft as a multiple of that of release 0.3.0, by layout."""
+BASELINE_TARGETS = {TOGETHER: 1.2, SPREAD: 1.2}
+"""Least rate of geraft as a multiple of that of release 0.4.0, by layout."""
+LEASE_TARGETS = {0: (0.7, 1.0), 1: (0.3, 0.4), 5: (0.1, 0.25)}
+"""Longest time of a request with leases as a share of PostgreSQL's, by milliseconds of delay: alone, and beside
+transfers."""
+LEASE_SECONDS = 1.0
+"""Time in which a node that has lease reads gets its first read lease."""
 POSTGRESQL_TARGETS = {0: (0.7, 0.5, 0.5), 1: (1.7, 0.7, 0.5), 5: (2.0, 1.2, 0.5)}
 """Least rate with overlap as a multiple of PostgreSQL's, by milliseconds of delay and by layout."""
 
@@ -224,6 +235,23 @@ def transfer(workers: list[Process], seconds: float) -> tuple[int, dict[str, flo
     return len(waits_ms), {RATE: len(waits_ms) / elapsed, MEDIAN: statistics.median(waits_ms), SLOWEST: max(waits_ms)}
 
 
+def request_beside_transfers(layouts: Workers, seconds: float) -> tuple[int, float]:
+    """Return the number of transfers, and the mean milliseconds of the requests that have run beside them."""
+    writer = layouts.get(SPREAD, layouts[TOGETHER])[1]
+    writer.send("pace_transfers", PACED_RATE, seconds)
+    mean_ms = layouts[ONE][0].ask("time_requests_on_average", seconds)
+    return writer.answer(), mean_ms
+
+
+def read_on_every_machine(layouts: Workers, seconds: float) -> None:
+    """Make all nodes take a read lease, or keep it."""
+    readers = layouts[SPREAD][: len(IDS)]
+    for reader in readers:
+        reader.send("time_requests", None, seconds)
+    for reader in readers:
+        reader.answer()
+
+
 def measure_rounds(workers: dict[str, Workers], given: argparse.Namespace) -> Figures:
     """Measure all rows, and check the balances."""
     figures: Figures = defaultdict(lambda: defaultdict(list))
@@ -236,10 +264,17 @@ def measure_rounds(workers: dict[str, Workers], given: argparse.Namespace) -> Fi
     for number in range(given.rounds):
         print(f"round {number + 1} of {given.rounds}", end="\r", file=sys.stderr, flush=True)
         names = list(reversed(workers) if number % 2 else workers)
+        if LEASE in workers:
+            read_on_every_machine(workers[LEASE], LEASE_SECONDS / 10 if number else LEASE_SECONDS)
         for (row, max_age_seconds), name in product(requests.items(), names):
             if name != OVERLAP:  # the option concerns only writers
                 median_ms = workers[name][ONE][0].ask("time_requests", max_age_seconds, given.seconds / 3)
                 figures[row, REQUEST][name].append(median_ms)
+        for name in names if requests else ():
+            if name != OVERLAP and len(workers[name][TOGETHER]) > 1:
+                count, mean_ms = request_beside_transfers(workers[name], given.seconds)
+                answered[name] += count
+                figures[BESIDE_WRITER, REQUEST][name].append(mean_ms)
         for layout, name in product(LAYOUTS, names):
             if name != PER_REQUEST and layout in workers[name]:
                 count, quantities = transfer(workers[name][layout], given.seconds)
@@ -272,6 +307,9 @@ def measure(folder: Path, names: list[str], relay: Relay, given: argparse.Namesp
             machines[BACKUP] = cluster.machines({})
             with Client(list(cluster.members.values())) as client:
                 wait_until("the backup has begun", lambda: client.status().backup_age_seconds, WAIT_SECONDS)
+        if LEASE in names:
+            clusters.append(cluster := Cluster(processes, folder / LEASE, relay))
+            machines[LEASE] = cluster.machines({}, CONSISTENCY="lease")
         if {GERAFT, OVERLAP, PER_REQUEST} & set(names):
             clusters.append(cluster := Cluster(processes, folder / GERAFT, relay))
             machines[GERAFT] = cluster.machines({})
@@ -297,16 +335,21 @@ def print_figures(figures: Figures, names: list[str]) -> None:
         print(f"  {row if quantity in (RATE, REQUEST) else '':24}{quantity:12}{cells}".rstrip())
 
 
-def print_ratios(figures: Figures, name: str, other: str, targets: Sequence[float] = ()) -> None:
-    """Print how many times faster one column is than the other, in the rows that both have. targets: by layout."""
-    least = dict(zip(LAYOUTS, targets, strict=False))
+def print_ratios(figures: Figures, name: str, other: str, targets: dict[str, float] | None = None) -> None:
+    """Print one column's rates and times as multiples of the other's, in the rows that both have.
+
+    targets: the least rate or the longest time, by row.
+    """
     for (row, quantity), columns in figures.items():
         if quantity not in (RATE, REQUEST) or name not in columns or other not in columns:
             continue
         pairs = zip(columns[name], columns[other], strict=True)
-        ratios = [ours / theirs if quantity == RATE else theirs / ours for ours, theirs in pairs]
+        ratios = [ours / theirs for ours, theirs in pairs]
         median = statistics.median(ratios)
-        verdict = f"  target {least[row]:g}: {'met' if median >= least[row] else 'MISSED'}" if row in least else ""
+        verdict = ""
+        if targets and row in targets:
+            is_met = median >= targets[row] if quantity == RATE else median <= targets[row]
+            verdict = f"  target {targets[row]:g}: {'met' if is_met else 'MISSED'}"
         print(f"  {f'{name} to {other}':27}{row:24}{median:5.2f} ({min(ratios):.2f} to {max(ratios):.2f}){verdict}")
 
 
@@ -317,11 +360,15 @@ def report_delay(delay_ms: float, names: list[str], given: argparse.Namespace) -
     print(f"\ndelay between the machines: {delay_ms:g} ms one way; a round trip took {round_trip_ms:.2f} ms")
     figures = measure(given.folder / f"{delay_ms:g}ms", names, relay, given)
     print_figures(figures, names)
-    print("ratios of speed: median of the rounds (least to most)")
+    print("ratios of rates, and of the times of requests: median of the rounds (least to most)")
     print_ratios(figures, GERAFT, BASELINE, BASELINE_TARGETS)
     print_ratios(figures, PER_REQUEST, BASELINE)
-    print_ratios(figures, BACKUP, GERAFT, (0.9, 0.9, 0.9))
-    print_ratios(figures, OVERLAP, POSTGRESQL, POSTGRESQL_TARGETS.get(delay_ms, ()))
+    print_ratios(figures, BACKUP, GERAFT, dict.fromkeys(LAYOUTS, 0.9))
+    print_ratios(figures, LEASE, GERAFT, dict.fromkeys(LAYOUTS, 0.9))
+    longest = dict(zip((PERSISTENT, BESIDE_WRITER), LEASE_TARGETS.get(delay_ms, ()), strict=False))
+    print_ratios(figures, LEASE, POSTGRESQL, longest)
+    least = dict(zip(LAYOUTS, POSTGRESQL_TARGETS.get(delay_ms, ()), strict=False))
+    print_ratios(figures, OVERLAP, POSTGRESQL, least)
     print_ratios(figures, OVERLAP, GERAFT)
     print_ratios(figures, GERAFT, POSTGRESQL)
     print_ratios(figures, PER_REQUEST, POSTGRESQL)

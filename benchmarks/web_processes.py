@@ -29,6 +29,8 @@ import msgpack
 VALUE = {"user": 7, "text": "x" * 200}
 MANY_KEYS = [f"key-{number}" for number in range(20)]
 WAIT_SECONDS = 30.0
+LEASE_SECONDS = 1.0
+"""Time in which a node that has lease reads gets its first read lease."""
 
 Operation = Callable[[], float]
 """Prepares and makes one call, and returns the seconds that the call itself took."""
@@ -63,6 +65,18 @@ def serve_operations(operations: dict[str, Operation]) -> None:
     serve(lambda name, seconds: median_ms(operations[name], seconds))
 
 
+def use_proxies(routes: dict[str, str]) -> None:
+    """Make geraft connect to a proxy in place of each address in `routes`, with frames and with gRPC.
+
+    A site has no setting for this. With the proxies in MEMBERS, traffic within a machine would be delayed too.
+    """
+    from geraft.transport.protocol import dialer
+
+    connect = dialer.connect
+    dialer.connect = lambda address, timeout_seconds: connect(routes.get(address, address), timeout_seconds)
+    dialer.Dialer.reached_at = lambda self, address: routes.get(address, address)
+
+
 # Django
 
 
@@ -93,8 +107,10 @@ def cache_operations(after_write: Callable[[], object] = lambda: None) -> dict[s
     return {"get": timed(get), "get_many": timed(get_many), "set": timed(write), "get after set": timed(get, write)}
 
 
-def open_site(directory: str, members: dict[str, str], **options: str) -> Any:
-    """Set Django up with a cache on geraft, and return the site's store."""
+def open_site(directory: str, members: dict[str, str], routes: dict[str, str] | None = None, **options: str) -> Any:
+    """Set Django up with a cache on geraft, and return the site's store. routes: as for use_proxies."""
+    if routes:
+        use_proxies(routes)
     site = {"DIRECTORY": directory, "MEMBERS": members, "OPEN_TIMEOUT_SECONDS": WAIT_SECONDS, **options}
     set_up_django({"BACKEND": "geraft_django.cache.GeraftCache"}, INSTALLED_APPS=["geraft_django"], GERAFT=site)
     from geraft_django import store
@@ -102,19 +118,21 @@ def open_site(directory: str, members: dict[str, str], **options: str) -> Any:
     return store()
 
 
-def run_node(directory: str, members: dict[str, str]) -> None:
+def run_node(directory: str, members: dict[str, str], routes: dict[str, str] | None = None) -> None:
     """Run the node of the directory, as the first worker of a site does. Answers with the leader's id and the term."""
-    node = open_site(directory, members, ROLE="own").node
+    node = open_site(directory, members, routes, ROLE="own").node
     serve(lambda: (node.wait_for_leader(WAIT_SECONDS), node.status().term))
 
 
-def run_worker(directory: str, members: dict[str, str], consistency: str) -> None:
+def run_worker(directory: str, members: dict[str, str], consistency: str, routes: dict[str, str] | None = None) -> None:
     from geraft import Client
     from geraft.structures import Structures
 
-    store = open_site(directory, members, ROLE="attach", CONSISTENCY=consistency)
+    store = open_site(directory, members, routes, ROLE="attach", CONSISTENCY=consistency)
     operations = cache_operations()
     store.wait_until_applied(store.node.read_index(WAIT_SECONDS), WAIT_SECONDS)  # or stale reads could miss
+    if consistency == "lease":
+        median_ms(operations["get"], LEASE_SECONDS)
     if consistency == "own_writes":
         operations = in_requests(operations)
     with Client(list(members.values()), WAIT_SECONDS) as client:  # connects at its first call
