@@ -4,6 +4,8 @@ members."""
 from __future__ import annotations
 
 import json
+import math
+from collections.abc import Iterator
 from dataclasses import asdict
 from functools import partial
 from typing import Any
@@ -80,6 +82,8 @@ def status(seeds: tuple[str, ...], group: str, timeout_seconds: float, as_json: 
             click.echo(level)
         if mixed := describe_releases({node["id"]: node["release"] for node in nodes if "error" not in node}):
             click.echo(f"the nodes run different releases of geraft: {mixed}")
+        for line in describe_read_leases(nodes):
+            click.echo(one_line(line))
         for database in databases_of(nodes):
             click.echo(describe_database(database))
         if backup := describe_backup(newest_of(nodes)):
@@ -115,6 +119,26 @@ def describe_encryption(nodes: list[dict[str, Any]]) -> str:
     if not plain:
         return "connections between nodes are encrypted" if encrypted else ""
     return f"not encrypted: {', '.join(plain) if encrypted else 'connections between nodes'}"
+
+
+def describe_read_leases(nodes: list[dict[str, Any]]) -> Iterator[str]:
+    """Yield a line for each member that has had lease reads, or that the leader lists as a holder or as refused."""
+    leader = leader_of(nodes)
+    peers = {peer["id"]: peer for peer in leader["peers"]} if leader else {}
+    for node in nodes:
+        peer = peers.get(node["id"], {})
+        local_count = node.get("lease_reads_local", 0)
+        count = local_count + node.get("lease_reads_asked", 0)
+        if refused_seconds := peer.get("read_lease_refused_seconds"):
+            state = f"refused for {math.ceil(refused_seconds)} s more, because the node has held writes up"
+        elif node.get("has_read_lease") or peer.get("has_read_lease"):
+            state = "held"
+        elif count:
+            state = "not held"
+        else:
+            continue
+        share = f"; {local_count:,} of {count:,} lease reads were local ({local_count / count:.0%})" if count else ""
+        yield f"read lease of {node['id']}: {state}{share}"
 
 
 def describe_database(database: dict[str, Any]) -> str:

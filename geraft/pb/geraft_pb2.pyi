@@ -3094,6 +3094,9 @@ class StatusRep(_message.Message):
     BACKUP_ERROR_FIELD_NUMBER: _builtins.int
     LISTED_IDS_FIELD_NUMBER: _builtins.int
     LISTS_FOUNDERS_FIELD_NUMBER: _builtins.int
+    HAS_READ_LEASE_FIELD_NUMBER: _builtins.int
+    LEASE_READS_LOCAL_FIELD_NUMBER: _builtins.int
+    LEASE_READS_ASKED_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     cluster_id: _builtins.str
     role: _builtins.str
@@ -3180,6 +3183,12 @@ class StatusRep(_message.Message):
     """Why the continuous backup fails; else empty."""
     lists_founders: _builtins.bool
     """Whether the cluster was founded with that list."""
+    has_read_lease: _builtins.bool
+    """Whether the node holds a read lease. This and the next two fields are absent before release 0.5.0."""
+    lease_reads_local: _builtins.int
+    """Lease reads that the node and the processes of its machine have answered under its read lease."""
+    lease_reads_asked: _builtins.int
+    """Lease reads that have reached the node while it could not use a read lease."""
     @_builtins.property
     def peers(self) -> _containers.RepeatedCompositeFieldContainer[Global___PeerStatus]:
         """On a leader: the state of the other members."""
@@ -3256,10 +3265,13 @@ class StatusRep(_message.Message):
         backup_error: _builtins.str = ...,
         listed_ids: _abc.Iterable[_builtins.str] | None = ...,
         lists_founders: _builtins.bool = ...,
+        has_read_lease: _builtins.bool = ...,
+        lease_reads_local: _builtins.int = ...,
+        lease_reads_asked: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "app", b"app", "apply_error", b"apply_error", "backup_age_seconds", b"backup_age_seconds", "backup_error", b"backup_error", "calls_parked", b"calls_parked", "clock_ahead_seconds", b"clock_ahead_seconds", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "databases", b"databases", "date_ahead_seconds", b"date_ahead_seconds", "disk_free_bytes", b"disk_free_bytes", "disk_reserve_bytes", b"disk_reserve_bytes", "disk_warning", b"disk_warning", "explanation", b"explanation", "feature_level", b"feature_level", "feature_level_allowed", b"feature_level_allowed", "feature_level_supported", b"feature_level_supported", "feeds", b"feeds", "fetch_size_bytes", b"fetch_size_bytes", "fetched_bytes", b"fetched_bytes", "fetching_from", b"fetching_from", "generation", b"generation", "hub_stalled_seconds", b"hub_stalled_seconds", "hub_stalls", b"hub_stalls", "id", b"id", "identity", b"identity", "is_quiescent", b"is_quiescent", "last_applied", b"last_applied", "last_log_index", b"last_log_index", "leader_id", b"leader_id", "listed_ids", b"listed_ids", "lists_founders", b"lists_founders", "log_base_index", b"log_base_index", "log_size_bytes", b"log_size_bytes", "log_version", b"log_version", "membership", b"membership", "membership_change", b"membership_change", "not_ready_reason", b"not_ready_reason", "peers", b"peers", "process_id", b"process_id", "reads_waiting", b"reads_waiting", "receivers", b"receivers", "release", b"release", "role", b"role", "run_id", b"run_id", "snapshot_error", b"snapshot_error", "snapshot_index", b"snapshot_index", "snapshot_size_bytes", b"snapshot_size_bytes", "state_difference", b"state_difference", "state_error", b"state_error", "term", b"term", "vote_error", b"vote_error", "wire_version", b"wire_version", "writes_waiting", b"writes_waiting"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "app", b"app", "apply_error", b"apply_error", "backup_age_seconds", b"backup_age_seconds", "backup_error", b"backup_error", "calls_parked", b"calls_parked", "clock_ahead_seconds", b"clock_ahead_seconds", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "databases", b"databases", "date_ahead_seconds", b"date_ahead_seconds", "disk_free_bytes", b"disk_free_bytes", "disk_reserve_bytes", b"disk_reserve_bytes", "disk_warning", b"disk_warning", "explanation", b"explanation", "feature_level", b"feature_level", "feature_level_allowed", b"feature_level_allowed", "feature_level_supported", b"feature_level_supported", "feeds", b"feeds", "fetch_size_bytes", b"fetch_size_bytes", "fetched_bytes", b"fetched_bytes", "fetching_from", b"fetching_from", "generation", b"generation", "has_read_lease", b"has_read_lease", "hub_stalled_seconds", b"hub_stalled_seconds", "hub_stalls", b"hub_stalls", "id", b"id", "identity", b"identity", "is_quiescent", b"is_quiescent", "last_applied", b"last_applied", "last_log_index", b"last_log_index", "leader_id", b"leader_id", "lease_reads_asked", b"lease_reads_asked", "lease_reads_local", b"lease_reads_local", "listed_ids", b"listed_ids", "lists_founders", b"lists_founders", "log_base_index", b"log_base_index", "log_size_bytes", b"log_size_bytes", "log_version", b"log_version", "membership", b"membership", "membership_change", b"membership_change", "not_ready_reason", b"not_ready_reason", "peers", b"peers", "process_id", b"process_id", "reads_waiting", b"reads_waiting", "receivers", b"receivers", "release", b"release", "role", b"role", "run_id", b"run_id", "snapshot_error", b"snapshot_error", "snapshot_index", b"snapshot_index", "snapshot_size_bytes", b"snapshot_size_bytes", "state_difference", b"state_difference", "state_error", b"state_error", "term", b"term", "vote_error", b"vote_error", "wire_version", b"wire_version", "writes_waiting", b"writes_waiting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3614,6 +3626,8 @@ class PeerStatus(_message.Message):
     APPLIED_INDEX_FIELD_NUMBER: _builtins.int
     CARRIER_FIELD_NUMBER: _builtins.int
     CLOCK_AHEAD_SECONDS_FIELD_NUMBER: _builtins.int
+    HAS_READ_LEASE_FIELD_NUMBER: _builtins.int
+    READ_LEASE_REFUSED_SECONDS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     address: _builtins.str
     connected: _builtins.bool
@@ -3629,6 +3643,10 @@ class PeerStatus(_message.Message):
     """Transport of the messages to it: frames or grpc; empty if none were sent."""
     clock_ahead_seconds: _builtins.float
     """On a leader: the time by which the peer's wall clock is ahead of the clocks of a majority; 0 if unknown."""
+    has_read_lease: _builtins.bool
+    """On a leader: whether the peer may hold a read lease, so that commits wait for it."""
+    read_lease_refused_seconds: _builtins.float
+    """On a leader: for how much longer the peer gets no read lease, because it has held commits up; else 0."""
     def __init__(
         self,
         *,
@@ -3642,10 +3660,12 @@ class PeerStatus(_message.Message):
         applied_index: _builtins.int = ...,
         carrier: _builtins.str = ...,
         clock_ahead_seconds: _builtins.float = ...,
+        has_read_lease: _builtins.bool = ...,
+        read_lease_refused_seconds: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "applied_index", b"applied_index", "carrier", b"carrier", "clock_ahead_seconds", b"clock_ahead_seconds", "connected", b"connected", "heard_seconds_ago", b"heard_seconds_ago", "id", b"id", "match_index", b"match_index", "refusal", b"refusal", "voter", b"voter"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "applied_index", b"applied_index", "carrier", b"carrier", "clock_ahead_seconds", b"clock_ahead_seconds", "connected", b"connected", "has_read_lease", b"has_read_lease", "heard_seconds_ago", b"heard_seconds_ago", "id", b"id", "match_index", b"match_index", "read_lease_refused_seconds", b"read_lease_refused_seconds", "refusal", b"refusal", "voter", b"voter"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -47,6 +47,7 @@ GAUGES = {
     "geraft_disk_filling": ("Whether the disk needs more space soon.", []),
     "geraft_backup_age_seconds": ("Age of the newest write that the continuous backup has saved; 0 without one.", []),
     "geraft_backup_failing": ("Whether the continuous backup fails.", []),
+    "geraft_read_lease_held": ("Whether the node holds a read lease.", []),
     "geraft_calls_waiting": ("Callers at the node, by what they wait for.", ["kind"]),
     "geraft_signal_receivers_slow": ("Receivers of signals that are slow at present.", []),
     "geraft_peer_lag_entries": ("Entries of the leader's log that the peer is not known to hold.", ["peer"]),
@@ -55,6 +56,11 @@ GAUGES = {
         ["peer"],
     ),
     "geraft_peer_connected": ("Whether the leader's stream to the peer is up.", ["peer"]),
+    "geraft_peer_read_lease_held": ("Whether the leader's commits wait for the peer's read lease.", ["peer"]),
+    "geraft_peer_read_lease_refused_seconds": (
+        "For how much longer the peer gets no read lease, because it has held commits up.",
+        ["peer"],
+    ),
     "geraft_peer_silent_seconds": ("Time since the last message of the peer.", ["peer"]),
     "geraft_feed_lag_entries": (
         "Applied entries that the consumer of a feed has not dealt with.",
@@ -73,6 +79,7 @@ COUNTERS = {
     "geraft_elections": ("Elections that the node stood in, by reason.", ["reason"]),
     "geraft_leader_changes": ("Times that the node learned of another leader.", []),
     "geraft_committed_entries": ("Entries that the node learned to be committed.", []),
+    "geraft_lease_reads": ("Lease reads, by whether the node's read lease has covered them.", ["path"]),
     "geraft_apply_failures": ("Exceptions of process_write.", []),
     "geraft_hub_stalls": ("Times that the node's hub, its app's, or all of the process stood still.", []),
     "geraft_hub_stalled_seconds": ("For how long they did, as it was when that was noticed.", []),
@@ -246,7 +253,10 @@ def _count(
         "geraft_hub_stalled_seconds": status.hub_stalled_seconds,
         "geraft_signals_dropped": sum(receiver.dropped for receiver in status.receivers),
     }
-    by_label = {"geraft_elections": measured.elections}
+    by_label = {
+        "geraft_elections": measured.elections,
+        "geraft_lease_reads": {"local": status.lease_reads_local, "asked": status.lease_reads_asked},
+    }
     if counts is not None:
         plain["geraft_apply_failures"] = counts.apply_failures
         by_label |= {"geraft_snapshots": counts.snapshots, "geraft_transfers": counts.transfers}
@@ -288,6 +298,7 @@ def gauges_of(statuses: Iterable[NodeStatus]) -> Iterator[GaugeMetricFamily]:
             "geraft_disk_filling": bool(status.disk_warning),
             "geraft_backup_age_seconds": status.backup_age_seconds,
             "geraft_backup_failing": bool(status.backup_error),
+            "geraft_read_lease_held": status.has_read_lease,
             "geraft_signal_receivers_slow": sum(receiver.busy_seconds > 0 for receiver in status.receivers),
         }.items():
             gauges[name].add_metric(labels, float(value))
@@ -314,6 +325,8 @@ def gauges_of(statuses: Iterable[NodeStatus]) -> Iterator[GaugeMetricFamily]:
                 unapplied = max(status.commit_index - peer.applied_index, 0)
                 gauges["geraft_peer_unapplied_entries"].add_metric(of_peer, unapplied)
                 gauges["geraft_peer_connected"].add_metric(of_peer, float(peer.connected))
+                gauges["geraft_peer_read_lease_held"].add_metric(of_peer, float(peer.has_read_lease))
+                gauges["geraft_peer_read_lease_refused_seconds"].add_metric(of_peer, peer.read_lease_refused_seconds)
             if peer.heard_seconds_ago is not None:
                 gauges["geraft_peer_silent_seconds"].add_metric(of_peer, peer.heard_seconds_ago)
     yield from gauges.values()

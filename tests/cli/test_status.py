@@ -3,18 +3,23 @@
 from __future__ import annotations
 
 import json
+import re
 import socket
 import subprocess
 from pathlib import Path
+from typing import Any
 
 import pytest
 from cli_processes import Command, ForkedCluster, environment, geraft_command, run_here
 from rich.console import Console
 
+from geraft import PeerStatus
 from geraft.cli.monitor import Sample, frame
+from geraft.cli.status import describe_read_leases
 from geraft.client import Client
 from geraft.errors import Unreachable
-from geraft.testing.cluster import PATIENT, wait_until, write_surely
+from geraft.kv import get
+from geraft.testing.cluster import PATIENT, Cluster, wait_until, write_surely
 from geraft.testing.ports import free_addresses
 
 pytestmark = pytest.mark.slow  # real nodes are started and asked from the command line
@@ -121,3 +126,60 @@ def test_only_a_server_that_accepts_and_stays_silent_is_unresponsive() -> None:
             with Client([address]) as client, pytest.raises(Unreachable) as raised:
                 client.status(address, timeout_seconds=4)
             assert raised.value.is_unresponsive == (address == silent), raised.value
+
+
+def test_status_shows_the_holders_of_read_leases_and_a_refused_one(tmp_path: Path) -> None:
+    def lease_lines() -> list[str]:
+        printed = run_here("status", "--seeds", cluster.members[leader], "--timeout", "10").stdout
+        return [line for line in printed.splitlines() if "read lease" in line]
+
+    def peers() -> dict[str, PeerStatus]:
+        return {peer.id: peer for peer in cluster.status(leader).peers}
+
+    def reads_locally() -> bool:
+        client.read(get("a"), "lease", read_from="any")
+        status = cluster.status(holder)
+        return status.has_read_lease and status.lease_reads_local > 0 and peers()[holder].has_read_lease
+
+    def pause_holder_during_write() -> float:
+        """Return the length of the holder's refusal; 0 if its lease had lapsed on a busy machine."""
+        wait_until("the holder has a lease", reads_locally)
+        with cluster.nodes[holder].halted():
+            write_surely(client, "a", b"c")
+            return peers()[holder].read_lease_refused_seconds
+
+    with Cluster(tmp_path, options=PATIENT) as cluster, cluster.client(20) as client:
+        leader = cluster.leader()
+        holder = next(node for node in cluster.members if node != leader)
+        write_surely(client, "a", b"b")
+        client.read(get("a"), read_from="any")
+        assert lease_lines() == []
+
+        wait_until("the holder has a lease", reads_locally)
+        assert cluster.status(holder).lease_reads_asked > 0, "the first read has found no lease"
+        held = re.compile(rf"read lease of {holder}: held; \d+ of \d+ lease reads were local \(\d+%\)")
+        wait_until("the status shows the lease", lambda: any(map(held.fullmatch, lease_lines())))
+
+        wait_until("the holder is refused", pause_holder_during_write)
+        warnings = re.findall(
+            rf"{holder} has held writes up, and gets no read lease for (\d+) s", cluster.nodes[leader].read_log()
+        )
+        assert warnings[0] == "1" and len(set(warnings)) == len(warnings), "one warning for each refusal"
+
+
+def test_status_reports_what_the_leader_knows_of_an_unreachable_holder() -> None:
+    peers = [
+        {"id": "n2", "has_read_lease": True, "read_lease_refused_seconds": 0.0},
+        {"id": "n3", "has_read_lease": True, "read_lease_refused_seconds": 3.2},
+    ]
+    counts = {"has_read_lease": False, "lease_reads_local": 3000, "lease_reads_asked": 1000}
+    nodes: list[dict[str, Any]] = [
+        {"id": "n1", "role": "leader", "term": 2, "peers": peers, **counts},
+        {"id": "n2", "error": "Connection refused"},
+        {"id": "n3", "error": "Connection refused"},
+    ]
+    assert list(describe_read_leases(nodes)) == [
+        "read lease of n1: not held; 3,000 of 4,000 lease reads were local (75%)",
+        "read lease of n2: held",
+        "read lease of n3: refused for 4 s more, because the node has held writes up",
+    ]

@@ -24,6 +24,8 @@ PEER = PeerStatus(
     heard_seconds_ago=0.25,
     refusal="it is another cluster's",
     applied_index=16,
+    has_read_lease=True,
+    read_lease_refused_seconds=1.5,
 )
 FEED = FeedStatus(name="search", node_id="n2", store_id="s2", index=7, lag_entries=3)
 DATABASE = DatabaseStatus(name="shop", size_bytes=2**33, commits=9, waiting_writers=2, holder="web1:4711")
@@ -38,7 +40,7 @@ def status() -> NodeStatus:
     peers = (PEER, replace(PEER, id="n3", heard_seconds_ago=None))
     parts = {"peers": peers, "receivers": (RECEIVER,), "feeds": (FEED,), "databases": (DATABASE,)}
     listed = {"listed_ids": ("n1", "n2"), "lists_founders": True}
-    return NodeStatus(**values | parts | listed | {"is_quiescent": True})  # type: ignore[arg-type]
+    return NodeStatus(**values | parts | listed | {"is_quiescent": True, "has_read_lease": True})  # type: ignore[arg-type]
 
 
 def test_status_survives_encoding_and_decoding() -> None:

@@ -18,6 +18,7 @@ from geraft.core.effects import (
     RoleChanged,
 )
 from geraft.core.events import ProcessHealth
+from geraft.core.lease_holders import LeaseHolder
 from geraft.core.membership import Member
 from geraft.core.progress import FollowerProgress, ReplicationState
 from geraft.runtime.applying.applier import Applier
@@ -187,8 +188,8 @@ class StallReporter:
 class ConditionMonitor:
     """Polls the conditions that have no event of their own, and reports changes as signals and to the core.
 
-    At each tick it checks the app, the disk, followers that catch up, a snapshot that is being fetched, stalls of the
-    process and blocked receivers of signals. For the node loop only.
+    At each tick it checks the app, the disk, followers that catch up, slow holders of read leases, a snapshot that is
+    being fetched, stalls of the process and blocked receivers of signals. For the node loop only.
     """
 
     def __init__(
@@ -224,6 +225,7 @@ class ConditionMonitor:
         """A callback that is called with each measurement of the disk."""
         self._health = ProcessHealth()
         self._behind: set[str] = set()  # followers that lag
+        self._refused_until: dict[str, float] = {}  # the end of each holder's last reported refusal
         self._committed = 0  # commit index at the last tick
         self._looked_at = 0.0  # time of the last tick during a write
         self._write_since: float | None = None  # start of that write
@@ -237,6 +239,7 @@ class ConditionMonitor:
         self._readiness.check()
         if self._raft.leadership is not None:
             self._check_followers(self._raft.leadership.progress)
+            self._check_holders(self._raft.leadership.holders.by_id)
         elif self._behind:
             self._behind.clear()
         self._snapshots.report_fetch_progress()
@@ -280,6 +283,20 @@ class ConditionMonitor:
                 behind.discard(id)
                 self._dispatcher.send(signals.peer_caught_up, peer=id, index=progress.match_index)
         self._committed = self._raft.commit_index
+
+    def _check_holders(self, holders: dict[str, LeaseHolder]) -> None:
+        """Log a warning for each new refusal of a read lease."""
+        for id, holder in holders.items():
+            seconds = holder.refused_until_seconds - self._raft.now
+            if seconds > 0 and self._refused_until.get(id) != holder.refused_until_seconds:
+                self._refused_until[id] = holder.refused_until_seconds
+                log.warning(
+                    "%s: %s has held writes up, and gets no read lease for %.0f s. Unless it is down, check its disk,"
+                    " stalls of its process, and the network",
+                    self._label,
+                    id,
+                    seconds,
+                )
 
     def _check_app(self) -> None:
         seconds = self._watchdog.app_silent_seconds

@@ -266,6 +266,9 @@ class StatusReporter:
             backup_error=printable(backup.error),
             listed_ids=tuple(sorted(self._listed)),
             lists_founders=is_founded_by(parts.identity.cluster_id, self._listed, self._cluster_name),
+            has_read_lease=parts.clock() < parts.lease_reads.publisher.view.until_seconds,
+            lease_reads_local=parts.lease_reads.local_count,
+            lease_reads_asked=parts.lease_reads.asked_count,
             feature_level=parts.applier.cluster_state.feature_level,
             feature_level_supported=FEATURE_LEVEL,
             feature_level_allowed=parts.calls.levels.allowed,
@@ -312,6 +315,7 @@ def peer_statuses(
             continue
         heard = heard_at.get(id)
         progress = raft.progress_of(id)
+        holder = leader.holders.by_id.get(id) if leader is not None else None
         statuses.append(
             PeerStatus(
                 id=id,
@@ -326,6 +330,8 @@ def peer_statuses(
                 clock_ahead_seconds=leader.clock.clock_ahead_seconds(id)
                 if leader is not None and progress is not None
                 else 0.0,
+                has_read_lease=holder is not None and raft.now < holder.until_seconds,
+                read_lease_refused_seconds=max(holder.refused_until_seconds - raft.now, 0.0) if holder else 0.0,
             )
         )
     return tuple(statuses)

@@ -34,6 +34,10 @@ class PeerStatus:
     """Protocol to the member: "frames" or "grpc", plus " over TLS" if encrypted; empty before the first message."""
     clock_ahead_seconds: float = 0.0
     """On a leader, how far the member's wall clock is ahead of the majority's; 0 if unknown."""
+    has_read_lease: bool = False
+    """On a leader, whether the member may hold a read lease, so that commits wait for it."""
+    read_lease_refused_seconds: float = 0.0
+    """On a leader, for how much longer the member gets no read lease because it has held commits up; otherwise 0."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -221,6 +225,15 @@ class NodeStatus:
     """The ids in the list of members with which the node was started. Empty without a list, and before 0.5.0."""
     lists_founders: bool = False
     """Whether the cluster was founded with that list."""
+    has_read_lease: bool = False
+    """Whether the node holds a read lease; always false before 0.5.0."""
+    lease_reads_local: int = 0
+    """Number of reads under the node's read lease since its start, including those of attached processes.
+
+    The processes count without a lock, so the number may be a little too low.
+    """
+    lease_reads_asked: int = 0
+    """Number of reads with the consistency "lease" that have reached the node while it could not use a read lease."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

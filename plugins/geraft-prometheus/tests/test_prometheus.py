@@ -128,6 +128,25 @@ def test_metrics_equal_the_status_of_the_nodes(registry: CollectorRegistry, thre
         assert set(re.findall(r"^(\w+)\{", chosen, re.MULTILINE)) == {name}
 
 
+@pytest.mark.slow
+def test_read_leases_have_metrics(registry: CollectorRegistry, three: dict[str, RaftNode]) -> None:
+    leader = three["n1"].wait_for_leader(20)
+    holder, other = (id for id in three if id != leader)
+    value = scraper(registry)
+
+    def reads_locally() -> float | None:
+        three[holder].read(get("a"), "lease", 20)
+        return value("geraft_lease_reads_total", node=holder, path="local")
+
+    wait_until("a read is local", reads_locally)
+    assert value("geraft_lease_reads_total", node=holder, path="asked")
+    wait_until("the holder shows its lease", lambda: value("geraft_read_lease_held", node=holder))
+    wait_until("the leader shows it", lambda: value("geraft_peer_read_lease_held", node=leader, peer=holder))
+    assert value("geraft_read_lease_held", node=other) == 0
+    assert value("geraft_peer_read_lease_held", node=leader, peer=other) == 0
+    assert value("geraft_peer_read_lease_refused_seconds", node=leader, peer=other) == 0
+
+
 def shows_status(value: Callable[..., float | None], node: RaftNode) -> bool:
     """Whether the value becomes equal to the status. Retried, because an entry may be committed in between."""
     status = node.status()
