@@ -18,7 +18,7 @@ import time
 from collections import abc, deque
 from contextlib import contextmanager, suppress
 from functools import lru_cache, partial
-from typing import Any
+from typing import Any, Literal
 
 from geraft import db, errors
 from geraft.calls.web_requests import run_uncounted
@@ -54,13 +54,21 @@ class Uploads:
     node: the result of geraft.open(directory, Structures), or its node. With None or a MemoryCluster, the files are in
     the memory of this process, for tests.
     bytes_max: the size limit of a file, as a number or as text such as "100 MiB".
+    consistency: "linearizable" or "lease", as for geraft.db.connect.
 
     Methods raise ValueError for an invalid name, and the errors of geraft.db. Use `Upload` to read a file.
     """
 
-    def __init__(self, node: Any, database: str = "uploads", bytes_max: int | str = BYTES_MAX) -> None:
+    def __init__(
+        self,
+        node: Any,
+        database: str = "uploads",
+        bytes_max: int | str = BYTES_MAX,
+        consistency: Literal["linearizable", "lease"] = "linearizable",
+    ) -> None:
+        in_cluster = partial(db.connect, node, database, consistency=consistency)
         in_memory = partial(db.adapter.SqliteConnection, f"/{id(node)}-{database}", vfs="memdb")
-        self._connect = in_memory if node is None or hasattr(node, "pass_time") else partial(db.connect, node, database)
+        self._connect = in_memory if node is None or hasattr(node, "pass_time") else in_cluster
         self._bytes_max = typed_size("bytes_max", bytes_max) if isinstance(bytes_max, str) else bytes_max
         self._idle: deque[db.adapter.SqliteConnection] = deque(maxlen=8)  # a connection closes when it is dropped
 
@@ -167,6 +175,12 @@ class Uploads:
 
 shared_uploads = lru_cache(maxsize=100)(Uploads)
 """Return the Uploads that this process shares for these arguments, with its idle connections."""
+
+
+def uploads_of_site(store: Any, database: str, bytes_max: int | str) -> Uploads:
+    """Return the shared Uploads of a site's replicated object. They use lease reads if the object does."""
+    link = store._geraft_link_or_none()
+    return shared_uploads(store.node, database, bytes_max, "lease" if link.reads_under_lease else "linearizable")
 
 
 class Upload(io.RawIOBase):

@@ -222,6 +222,11 @@ class ClusterLink:
         return self._consistency == "stale"
 
     @property
+    def reads_under_lease(self) -> bool:
+        """Whether queries have the consistency "lease"."""
+        return self._consistency == "lease"
+
+    @property
     def call_seconds(self) -> float:
         """The time limit of a call."""
         if self._timeout_seconds is not None:

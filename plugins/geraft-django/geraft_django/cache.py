@@ -21,6 +21,7 @@ from geraft.security.signed_pickles import SIGNATURE_BYTES as SIGNATURE_BYTES
 from geraft.security.signed_pickles import BadSignature, SignedPickles, begin_of, place_of
 from geraft.sites import read_setting
 from geraft.structures import Cache, Structures
+from geraft.structures.base.handle import without_stale_reads
 from geraft.structures.base.state import SECONDS_MAX
 from geraft_django.locks import CacheLock, TimedLock
 from geraft_django.locks import ViewLock as ViewLock
@@ -81,7 +82,7 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
     MAX_ENTRIES: the maximum number of items; 10,000 by default, 0 for no limit.
     CULL_FREQUENCY: the same as in Django's caches.
     TIMEOUT_SECONDS: the time limit of a call to the cluster.
-    CONSISTENCY: "stale" reads the state of this node, without a request to the leader.
+    CONSISTENCY: "linearizable", "lease" or "stale"; by default that of the site.
 
     Expiry uses log time, so an item expires on all nodes at once.
 
@@ -132,10 +133,10 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
 
     @property
     def _latest(self) -> Cache[Any]:
-        """The cache with linearizable reads. Use it for any read that a write depends on, because a lagging node
+        """The cache without stale reads. Use it for any read that a write depends on, because a lagging node
         could return an outdated value."""
         cache = self._cache
-        return Cache(cache.store.with_options(consistency="linearizable"), cache.name)
+        return Cache(without_stale_reads(cache.store), cache.name)
 
     def _store_of(self, site: OpenedSite) -> Structures:
         """Return the store whose call options apply unless OPTIONS has others."""

@@ -23,7 +23,7 @@ from django.core.files.storage import FileSystemStorage, Storage, storages
 from django.utils import cache, deconstruct
 from django.views.decorators.http import require_safe
 
-from geraft.db.uploads import BYTES_MAX, CHUNK_BYTES, Upload, Uploads, clean_name, shared_uploads
+from geraft.db.uploads import BYTES_MAX, CHUNK_BYTES, Upload, Uploads, clean_name, shared_uploads, uploads_of_site
 from geraft_django import opened
 
 logger = logging.getLogger("geraft.uploads")
@@ -48,8 +48,9 @@ class GeraftStorage(Storage):  # type: ignore[misc]
     @property
     def uploads(self) -> Uploads:
         """The files of this storage. Opens the site's store at the first use, except in tests."""
-        has_no_cluster = _are_tests_running() and not opened._in_tests
-        return shared_uploads(None if has_no_cluster else opened.store().node, self.database, self.bytes_max)
+        if _are_tests_running() and not opened._in_tests:
+            return shared_uploads(None, self.database, self.bytes_max)
+        return uploads_of_site(opened.store(), self.database, self.bytes_max)
 
     def _open(self, name: str, mode: str = "rb") -> files.File:
         return StoredFile(self, _cleaned(name), mode).open()

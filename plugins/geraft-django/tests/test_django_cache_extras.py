@@ -43,10 +43,10 @@ def test_time_to_live_is_read_and_changed(cluster: Any) -> None:
 
 
 def test_time_to_live_falls_while_nothing_is_written(cluster: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    cache.set("a", "value", 100)
-    cache.set("lasting", "value", None)
     apply = cluster.apply  # a node's log time advances only with an entry
     monkeypatch.setattr(cluster, "apply", lambda *a, **k: cluster.pass_time(60) or apply(*a, **k))
+    cache.set("lasting", "value", None)
+    cache.set("a", "value", 100)
     assert [cache.ttl(key) for key in ("missing", "lasting", "a", "a")] == [0, None, 40, 0]
 
 
@@ -121,6 +121,17 @@ def test_keys_are_restored_from_a_key_function(cluster: Any) -> None:
     hexadecimal = made(lambda key, *_: key.encode().hex())
     with pytest.raises(ImproperlyConfigured, match="REVERSE_KEY_FUNCTION"):
         hexadecimal.keys("a/b")
+
+
+def test_reads_that_precede_a_write_keep_the_consistency_lease(cluster: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    read, asked = cluster.read, []
+    monkeypatch.setattr(cluster, "read", lambda *a, **k: asked.append(k["consistency"]) or read(*a, **k))
+    leased = GeraftCache("", {"OPTIONS": {"CONSISTENCY": "lease"}})
+    leased.set("a", 1, 60)
+    asked.clear()  # the first use has looked up the name of the cache
+    assert leased.persist("a")
+    assert leased.delete_pattern("*") == 1
+    assert set(asked) == {"lease"}
 
 
 def test_delete_pattern_reads_the_latest_keys_and_writes_small_entries(

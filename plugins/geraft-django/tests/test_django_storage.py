@@ -386,3 +386,11 @@ def test_settings_and_urls_of_the_manual_serve_a_file(node: None) -> None:
     with override_settings(STORAGES=given["STORAGES"], MEDIA_URL=given["MEDIA_URL"], ROOT_URLCONF=urls):
         name = storages["default"].save("manual.txt", ContentFile("text"))
         assert Client().get(storages["default"].url(name)).getvalue() == b"text"
+
+
+def test_files_are_read_with_the_consistency_lease_of_the_site(storage: Any) -> None:
+    name = storage.save("a.txt", ContentFile(DIGITS))
+    spy = patch.object(DatabaseLink, "ask_for_version", autospec=True, side_effect=DatabaseLink.ask_for_version)
+    with patch.object(opened, "store", return_value=store().with_options(consistency="lease")), spy as ask:
+        assert content_of(storage, name) == DIGITS
+    assert {call.args[1] for call in ask.call_args_list} == {"lease"}

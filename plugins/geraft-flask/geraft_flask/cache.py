@@ -244,8 +244,7 @@ class GeraftCache(BaseCache):
         """Whether the cache holds this value with nearly all of its time to live. If so, it need not be written
         again."""
         ttl_seconds, items = self._ttl_seconds(timeout), self._items()
-        # A node that lags may hold the same value from before a later write.
-        cache: Cache[Any] = Cache(items.cache.store.with_options(consistency="linearizable"), items.cache.name)
+        cache = items.cache  # it has no stale reads, which could find the same value from before a later write
         held = cache.get(key)
         try:
             if held is None or pack(held) != pack(self._stored_form(items, key, value, True)):

@@ -9,13 +9,13 @@ from typing import IO, cast
 from flask import abort, request
 from werkzeug import Response, wsgi
 
-from geraft.db.uploads import BYTES_MAX, CHUNK_BYTES, Upload, Uploads, shared_uploads
+from geraft.db.uploads import BYTES_MAX, CHUNK_BYTES, Upload, Uploads, uploads_of_site
 from geraft_flask.extension import current_geraft
 
 
 def files(bytes_max: int | str = BYTES_MAX) -> Uploads:
     """Return the files of the current site. Within Geraft.cluster_in_memory() they are in memory too."""
-    return shared_uploads(current_geraft.node, "uploads", bytes_max)
+    return uploads_of_site(current_geraft, "uploads", bytes_max)
 
 
 def save(name: str, source: IO[bytes], *, overwrite: bool = False, bytes_max: int | str = BYTES_MAX) -> str:

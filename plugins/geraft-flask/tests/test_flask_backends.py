@@ -559,6 +559,15 @@ def test_sessions_and_rate_limits_never_read_stale(cluster: MemoryCluster[Struct
             assert read.call_args.kwargs["consistency"] == "stale"
 
 
+def test_sessions_keep_lease_reads(cluster: MemoryCluster[Structures], store: Structures) -> None:
+    with patch.object(cluster, "read", wraps=cluster.read) as read:
+        site = site_with_sessions(store.with_options(consistency="lease"), "of the shop")
+        cookie = login(site)
+        read.reset_mock()
+        assert user_of(site, cookie) == "ann"
+    assert {call.kwargs["consistency"] for call in read.call_args_list} == {"lease"}
+
+
 def test_timeout_of_centuries_is_accepted(cluster: MemoryCluster[Structures], store: Structures) -> None:
     century = timedelta(days=36525)
     GeraftCache("pages", store).set("page", 1, century)

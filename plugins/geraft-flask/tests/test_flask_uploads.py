@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -20,6 +21,7 @@ pytest.importorskip("apsw", reason="make .venv/dev installs it")
 from flask import Flask
 from geraft_flask import Geraft, uploads
 
+from geraft.db.link import DatabaseLink
 from geraft.testing.cluster import free_addresses
 
 pytestmark = pytest.mark.slow  # the first test starts a node
@@ -57,6 +59,20 @@ def test_file_is_saved_opened_and_deleted(app: Flask) -> None:
         uploads.delete("a/b")
         with pytest.raises(FileNotFoundError):
             uploads.open("a/b")
+
+
+@pytest.mark.parametrize(("setting", "consistency"), [("lease", "lease"), ("stale", "linearizable")])
+def test_files_are_read_under_the_lease_but_never_stale(tmp_path: Path, setting: str, consistency: str) -> None:
+    app, extension = new_site(tmp_path / "n1")
+    app.config["GERAFT_CONSISTENCY"] = setting
+    spy = patch.object(DatabaseLink, "ask_for_version", autospec=True, side_effect=DatabaseLink.ask_for_version)
+    try:
+        url = post(app, "a.txt", b"content").text
+        with spy as ask:
+            assert app.test_client().get(url).data == b"content"
+    finally:
+        extension.stop()
+    assert {call.args[1] for call in ask.call_args_list} == {consistency}
 
 
 def test_file_is_sent_with_ranges_conditions_and_safe_headers(app: Flask) -> None:
