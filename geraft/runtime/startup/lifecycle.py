@@ -361,6 +361,7 @@ class Lifecycle:
                 self._report_unhealthy()
                 self.parts.dispatcher.send(signals.node_stopping)
                 if self.parts.has_user_code:
+                    self._return_read_lease(timeout_seconds / 8)  # a follower ignores new commands from here on
                     self._settle_log(timeout_seconds / 8)
                 self._hand_over((deadline - monotonic()) / 2)
                 if self.parts.has_user_code and self.parts.raft.process.needs_exclusive_lease:
