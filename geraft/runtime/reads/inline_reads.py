@@ -61,10 +61,12 @@ class InlineReader:
         if parts.applier.state_error:
             return False  # the node loop raises the right error
         if consistency is Consistency.LEASE:
-            if applied_index >= read_lease.read_index and parts.clock() < read_lease.until_seconds:
+            now = parts.clock()
+            has_read_lease = applied_index >= read_lease.read_index and now < read_lease.until_seconds
+            leads_alone = applied_index >= lease_view.commit_index and now < lease_view.sole_until_seconds
+            if has_read_lease or leads_alone:
                 parts.lease_reads.inline_count += 1
-                return True
-            return applied_index >= lease_view.commit_index and parts.clock() < lease_view.sole_until_seconds
+            return has_read_lease or leads_alone
         return consistency in LOCAL_CONSISTENCIES and applied_index >= min_index
 
     @property

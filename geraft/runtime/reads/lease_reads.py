@@ -35,7 +35,7 @@ class LeaseReads:
         self.is_allowed = is_allowed
         self._run_off_hub = run_off_hub
         self.inline_count = 0
-        """Reads under the lease in their callers' threads. These add to it without a lock, so it may miss some."""
+        """Reads under a lease in their callers' threads. These add to it without a lock, so it may miss some."""
         self.asked_count = 0
         """Reads that this node could not answer under a read lease. Any thread may read it."""
         self._queued_count = 0
@@ -76,8 +76,9 @@ class LeaseReads:
         return calls
 
     def tick(self) -> None:
-        """Keep the lease if it was used since the last tick, by reads that the node loop has not seen."""
-        if self._driver.before_effects is not None and self._count_at_tick != (count := self.local_count):
+        """Take or keep the lease if there were lease reads since the last tick that the node loop has not seen."""
+        count = self.local_count
+        if count != self._count_at_tick and self.is_allowed():
             self._count_at_tick = count
             self._want_lease()
 
