@@ -233,7 +233,17 @@ MAY_IMPORT: dict[str, set[str]] = {
         *("app", "errors", "names", "objects.app", "pages", "runtime.loop.lease_handler", "runtime.reports.status"),
         *("replicated.app_extras", "simple", "watches.notifications"),
     },
-    "pages.leases": {"calls.requests", "core", "errors", "names", "pages", "pb", "runtime", "threads"},
+    "pages.leases": {
+        "calls.requests",
+        "core",
+        "errors",
+        "names",
+        "pages",
+        "pb",
+        "replicated.sessions",
+        "runtime",
+        "threads",
+    },
     "db": {
         "calls.web_requests",
         "storage.lease_file",

@@ -15,7 +15,8 @@ the version on which the transaction is based, and the changed blocks of each pa
 sends its pages ahead in STAGE commands.
 
 5. Each node accepts the pages only if their base version is still the newest one, and writes them in one transaction.
-The leader passes the lease on when it has applied the commit, or to a writer that overlaps when it has appended it.
+The leader passes the lease on when the commit is durable and its result is known. A writer that overlaps gets the lease
+as soon as the commit is appended.
 
 Readers see only committed pages, so nothing has to be undone when a caller dies. state.py lists the states.
 """

@@ -24,6 +24,7 @@ from geraft.pages.commands import (
     Reply,
     Request,
     decode_commit,
+    decode_pages,
     decode_request,
     turn_topic,
 )
@@ -158,13 +159,11 @@ class DatabasesApp(TimedAppAdapter):
             self._space_use.note_pages(name, request, at)
             return partial(self._stage, name, token, decode_deltas(request, at))
         if kind is Kind.COMMIT:
-            _, _, version, base_token, page_count, staged_count, deltas_at = decode_commit(request)
-            deltas = decode_deltas(request, deltas_at)
-            if not page_count or (deltas and (staged_count or deltas[-1].number > page_count)):
-                raise ValueError("its pages do not fit its counts")
-            self._space_use.note_pages(name, request, deltas_at)
-            head = Head(version + 1, token, entry_index, page_count)
-            return partial(self._commit, name, head, base_token, deltas, staged_count)
+            commit = decode_commit(request)
+            deltas = decode_pages(commit)
+            self._space_use.note_pages(name, request, commit.deltas_at)
+            head = Head(commit.base_version + 1, token, entry_index, commit.page_count)
+            return partial(self._commit, name, head, commit.base_token, deltas, commit.staged_count)
         raise ValueError("its body does not fit its kind")
 
     def process_read(self, request: bytes) -> bytes:

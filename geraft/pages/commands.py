@@ -20,6 +20,7 @@ from enum import IntEnum
 from typing import NamedTuple
 
 from geraft.errors import ConfigError
+from geraft.pages.deltas import Delta, decode_deltas
 
 MARK = b"\xc1db"
 DATABASES_LEVEL = 3
@@ -146,6 +147,14 @@ def decode_commit(command: bytes) -> Commit:
         raise ValueError("its body does not fit its kind")
     version, base_token, page_count, staged_count = COMMIT_HEAD.unpack_from(command, at)
     return Commit(command, token, version, base_token, page_count, staged_count, at + COMMIT_HEAD.size)
+
+
+def decode_pages(commit: Commit) -> list[Delta]:
+    """Decode the pages of a COMMIT command. Raises ValueError."""
+    deltas = decode_deltas(commit.command, commit.deltas_at)
+    if not commit.page_count or (deltas and (commit.staged_count or deltas[-1].number > commit.page_count)):
+        raise ValueError("its pages do not fit its counts")
+    return deltas
 
 
 def turn_topic(name: str, token: bytes) -> tuple[str, str, bytes]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from geraft.pages.commands import DROPPED, NO_TOKEN, QueuePlace
+from geraft.pages.commands import DROPPED, NO_TOKEN, Commit, QueuePlace, decode_pages
 
 
 class Head(NamedTuple):
@@ -72,6 +72,18 @@ class DatabaseState:
         """
         is_current = (base_version, base_token) == (self.head.version, self.head.token)
         return is_current and self.holder in (token, None) and staged_count == self.staged_count
+
+    def is_sure_to_accept(self, commit: Commit) -> bool:
+        """Return whether the commit is accepted if it is the next command that is applied, at any log time.
+
+        The result is False while the log has writers, because their leases and staged pages may expire first.
+        """
+        try:
+            decode_pages(commit)
+        except ValueError:
+            return False
+        is_plain = self.head.version > 0 and not self.writers
+        return is_plain and self.may_commit(commit.token, commit.base_version, commit.base_token, commit.staged_count)
 
     def to_record(self) -> list[Any]:
         """Return the state as plain values, for snapshots and hashes."""

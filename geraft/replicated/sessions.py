@@ -162,6 +162,13 @@ class SessionTable:
         """Return whether the session is open. Any thread."""
         return id in self._sessions
 
+    def is_new_write(self, id: int, number: int, answered_below: int) -> bool:
+        """Return whether apply_write would pass this write to the app. Any thread, while no entry is being applied."""
+        session = self._sessions.get(id)
+        if session is None or number in session.answers:
+            return False
+        return 0 <= number - max(answered_below, session.answered_below) < session.writes_max
+
     def apply_write(
         self,
         index: int,

@@ -33,6 +33,7 @@ from geraft.errors import (
     GeraftError,
     NoLeader,
     OutcomeUnknown,
+    Refused,
     Rejected,
     SessionExpired,
     Unreachable,
@@ -40,9 +41,11 @@ from geraft.errors import (
 from geraft.kv import KeyValueApp
 from geraft.node.attached_routes import AttachedRoute
 from geraft.pages.app import DatabasesApp
-from geraft.pages.commands import LEASE_SECONDS, QUEUE_LEVEL
+from geraft.pages.commands import LEASE_SECONDS, QUEUE_LEVEL, decode_commit
 from geraft.pages.leases import local_writers
+from geraft.pages.leases.write_queue import WriteQueue
 from geraft.pb import geraft_pb2 as pb
+from geraft.replicated.sessions import SessionTable
 from geraft.rights import changed
 from geraft.runtime.key_authorizer import KeyAuthorizer
 from geraft.structures import Structures
@@ -212,7 +215,10 @@ def test_overlap_must_be_a_truth_value(store: Any) -> None:
 
 @contextmanager
 def undurable(writer: Connection, script: str, pool: ThreadPoolExecutor, *, is_lost: bool) -> Iterator[threading.Event]:
-    """Append the commit of the script, and keep it from being applied until the event is set or the block ends."""
+    """Append the commit of the script, and keep it from being applied until the event is set or the block ends.
+
+    The leader can't foresee its result either, as if an earlier entry were still to be applied.
+    """
     has_arrived, may_apply, commit = threading.Event(), threading.Event(), DatabasesApp._commit
 
     def commit_late(*arguments: Any) -> bool:
@@ -223,7 +229,7 @@ def undurable(writer: Connection, script: str, pool: ThreadPoolExecutor, *, is_l
                 return False
         return commit(*arguments)
 
-    with patch.object(DatabasesApp, "_commit", commit_late):
+    with patch.object(DatabasesApp, "_commit", commit_late), patch.object(WriteQueue, "foresee"):
         done = pool.submit(writer.executescript, f"BEGIN; {script}; COMMIT")
         assert has_arrived.wait(30)
         try:
@@ -294,6 +300,98 @@ def test_writers_that_overlap_build_on_commits_that_cut_and_grow_the_file(
     for one in ended:
         one.result()
     assert seen == (rows(connect()), [("ok",)]) == ([(1, 1), (3, bytes(20000))], [("ok",)])
+
+
+# Commits whose result the leader foresees
+
+
+@contextmanager
+def stalled(owner: Any, method: str) -> Iterator[threading.Event]:
+    """Block the calls of the method until the block ends. The event is set by the first call."""
+    is_called, may_go_on, real = threading.Event(), threading.Event(), getattr(owner, method)
+
+    def call_late(*arguments: Any) -> Any:
+        is_called.set()
+        assert may_go_on.wait(30)
+        return real(*arguments)
+
+    with patch.object(owner, method, call_late):
+        try:
+            yield is_called
+        finally:
+            may_go_on.set()
+
+
+@pytest.fixture
+def holder(store: Any, connect: Connect) -> Connection:
+    """A connection whose open transaction has set v to 1. Its commit will be the next entry that is applied."""
+    connection = connect()
+    connection.executescript("BEGIN; UPDATE t SET v = 1")
+    raft = store.node.raft_node._runtime.parts.raft
+    wait_until("the log is applied", lambda: raft.last_applied == raft.log.last_entry.index)
+    return connection
+
+
+def test_lease_is_passed_on_before_the_commit_is_applied(
+    connect: Connect, holder: Connection, pool: ThreadPoolExecutor
+) -> None:
+    following = connect()
+    with stalled(SessionTable, "apply_write") as is_committed:
+        done = pool.submit(holder.commit)
+        assert is_committed.wait(30)
+        following.execute("BEGIN IMMEDIATE")
+        assert rows(following) == [(1, 1)]
+        following.commit()  # its base is durable, so it needs no entry
+    done.result()
+
+
+def test_rule_29_lease_is_not_passed_on_before_the_commit_is_durable(
+    store: Any, name: str, connect: Connect, holder: Connection, pool: ThreadPoolExecutor
+) -> None:
+    following = connect()
+    with stalled(store.node.raft_node._runtime.parts.storage, "write") as is_appended:
+        done = pool.submit(holder.commit)
+        assert is_appended.wait(30)
+        begun = pool.submit(following.execute, "BEGIN IMMEDIATE")
+        wait_until("the writer waits", lambda: status(store, name).waiting_writers == 1)
+        with pytest.raises(TimeoutError):
+            begun.result(0.05)
+    done.result()
+    begun.result()
+    assert rows(following) == [(1, 1)]
+
+
+REFUSALS: dict[str, Callable[[bytes, SessionWrite], tuple[bytes, SessionWrite]]] = {
+    "number that was used before": lambda command, write: (command, SessionWrite(write.session, write.number - 1, 1)),
+    "incomplete page": lambda command, write: (command + b"\0", write),
+    "pages that were never staged": lambda command, write: (
+        command[: decode_commit(command).deltas_at - 1] + b"\1",
+        write,
+    ),
+}
+
+
+@pytest.mark.parametrize("reason", REFUSALS)
+def test_rule_29_lease_is_not_passed_on_with_a_committed_entry_that_has_no_effect(
+    store: Any, name: str, connect: Connect, holder: Connection, pool: ThreadPoolExecutor, reason: str
+) -> None:
+    following, session = connect(), holder._link._session
+    attempt = session._attempt
+
+    def attempt_changed(kind: CallKind, command: bytes, write: SessionWrite, deadline: float) -> Any:
+        attempt(kind, *REFUSALS[reason](command, write), deadline)
+        raise Refused("the changed command has ended")
+
+    with patch.object(session, "_attempt", attempt_changed), stalled(SessionTable, "apply_write") as is_committed:
+        done = pool.submit(holder.commit)
+        assert is_committed.wait(30)
+        begun = pool.submit(following.execute, "BEGIN IMMEDIATE")
+        wait_until("the writer waits", lambda: status(store, name).waiting_writers == 1)
+        with pytest.raises(TimeoutError):
+            begun.result(0.05)
+    assert isinstance(done.exception(), geraft.db.OperationalError)
+    begun.result()
+    assert rows(following) == [(1, 0)]
 
 
 # A process that commits in a loop

@@ -183,4 +183,19 @@ MUTATIONS = (
         " if False else sums",
         ("test_rule_27_hash_of_the_whole_state_reads_the_pages_from_the_disk",),
     ),
+    # Rule 29
+    Mutation(
+        "a commit is foreseen although its lease in the log may expire",
+        "state.py",
+        " and not self.writers",
+        "",
+        ("test_rule_29_commit_is_not_foreseen_if_its_staged_pages_may_expire_first",),
+    ),
+    Mutation(
+        "a commit is foreseen although its database does not exist",
+        "state.py",
+        "self.head.version > 0 and ",
+        "",
+        ("test_rule_29_commit_is_not_foreseen_for_a_database_that_does_not_exist",),
+    ),
 )

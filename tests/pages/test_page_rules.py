@@ -9,7 +9,16 @@ import pytest
 from single_app import NAME, change_store, page, single_app, store_path, token
 
 from geraft.errors import Refused, SnapshotFailed, StorageCorrupt
-from geraft.pages.commands import COMMIT_HEAD, DROPPED, LEASE_SECONDS, QUEUE_LEVEL, TOKEN_BYTES, Kind, encode_request
+from geraft.pages.commands import (
+    COMMIT_HEAD,
+    DROPPED,
+    LEASE_SECONDS,
+    QUEUE_LEVEL,
+    TOKEN_BYTES,
+    Kind,
+    decode_commit,
+    encode_request,
+)
 from geraft.pages.deltas import encode_difference, encode_whole
 from geraft.pages.reader import PageReader
 
@@ -237,3 +246,25 @@ def test_rule_27_hash_of_the_whole_state_reads_the_pages_from_the_disk() -> None
         assert node.hash(full=True) != before
         node.restart()
         assert node.hash(full=True) == before
+
+
+# 29: the leader foresees the result only of commits that are sure to be accepted
+
+
+def test_rule_29_commit_is_not_foreseen_if_its_staged_pages_may_expire_first() -> None:
+    with single_app() as node:
+        node.commit_in_turn("a")
+        node.write(Kind.ACQUIRE, "s")
+        node.write(Kind.STAGE, "s", encode_whole(1, page("s")))
+        command = encode_request(Kind.COMMIT, NAME, token("s"), COMMIT_HEAD.pack(1, token("a"), 2, 1))
+        assert not node.app._state_of(NAME).is_sure_to_accept(decode_commit(command))
+        node.pass_time(LEASE_SECONDS)
+        assert not node.commit("s", 1, "a", b"", staged=1)
+
+
+def test_rule_29_commit_is_not_foreseen_for_a_database_that_does_not_exist() -> None:
+    with single_app() as node:
+        deltas = encode_whole(1, page("s"))
+        command = encode_request(Kind.COMMIT, NAME, token("s"), COMMIT_HEAD.pack(0, token("\0"), 2, 0) + deltas)
+        assert not node.app._state_of(NAME).is_sure_to_accept(decode_commit(command))
+        assert not node.commit("s", 0, deltas=deltas)

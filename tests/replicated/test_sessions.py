@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from itertools import product
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given
@@ -24,6 +26,7 @@ from geraft.replicated.encoding import BadRecord, encode_session_write
 from geraft.replicated.sessions import (
     SessionAnswer,
     SessionLimits,
+    SessionTable,
     close_session_command,
     expire_sessions_command,
     open_session_command,
@@ -434,3 +437,13 @@ def test_session_table_stays_within_its_limits(story: list[tuple[Any, ...]]) -> 
     assert table.sessions._answers == sum(len(session.answers) for session in table.sessions._sessions.values())
     assert table.sessions._records_bytes <= table.sessions.bytes_max // 2 or not table.sessions._sessions
     assert table.sessions._reply_bytes + table.sessions._records_bytes <= table.sessions.bytes_max
+
+
+def test_table_foresees_which_writes_reach_the_app() -> None:
+    for id, number, answered_below in product((1, 2), range(1, 9), range(1, 7)):
+        table = SessionTable()
+        table.open(1, 1, pb.SessionLimits(writes_max=3), 1)
+        table.apply_write(2, (1, 3, 2, b""), lambda *_: b"", 1)
+        is_foreseen, write = table.is_new_write(id, number, answered_below), Mock(return_value=b"")
+        table.apply_write(3, (id, number, answered_below, b""), write, 1)
+        assert is_foreseen == write.called, (id, number, answered_below)

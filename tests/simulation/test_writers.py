@@ -19,7 +19,14 @@ from geraft.pages.state import DatabaseState
 
 pytestmark = pytest.mark.slow
 LONG = [pytest.mark.long, pytest.mark.timeout(1800)]
-ORDINARY = ("committed", "read", "grant on pending commits", "local pass", "logged ACQUIRE that waited")
+ORDINARY = (
+    "committed",
+    "read",
+    "grant before the commit is applied",
+    "grant on pending commits",
+    "local pass",
+    "logged ACQUIRE that waited",
+)
 RARE = (
     "commit held back",
     "lease presented to a new leader",
@@ -61,6 +68,12 @@ class Mutation(NamedTuple):
 MUTATIONS = {
     "pending commits for a writer that does not overlap": Mutation(
         WriteQueue._grant_first, "place.request.overlaps and ", "", "reads a version that is not committed", "calm", 0
+    ),
+    "grant on a foreseen commit that is not committed": Mutation(
+        WriteQueue._grant_first, " <= self._raft.commit_index", "", "reads a version that is not committed", "calm", 0
+    ),
+    "result of a commit is foreseen behind other entries": Mutation(
+        WriteLeases._reaches_app_next, "return is_next and", "return", "commit that was refused", "faults", 0
     ),
     "local pass to a writer that does not overlap": Mutation(
         WriteQueue.grant,

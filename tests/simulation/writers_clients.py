@@ -17,7 +17,7 @@ from geraft.calls.requests import ANSWER_GRACE_SECONDS, CallKind, RemoteCall, Re
 from geraft.client.retry import ATTEMPT_SECONDS, RETRY_SECONDS, RETRY_SECONDS_MAX
 from geraft.db import keeper, link
 from geraft.db.overlay import Overlay
-from geraft.errors import NothingHappened, OutcomeUnknown, Unreachable
+from geraft.errors import NothingHappened, OutcomeUnknown, SessionExpired, Unreachable
 from geraft.pages.commands import COMMIT_HEAD, Kind, QueuePlace, Reply, encode_request
 from geraft.pages.deltas import BLOCK_BYTES, encode_difference, encode_whole
 from geraft.pages.state import Head
@@ -129,8 +129,8 @@ class Writer:
         while True:
             try:
                 return (yield from attempt())
-            except UNAVAILABLE:
-                if self.world.now >= deadline:
+            except UNAVAILABLE as error:
+                if self.world.now >= deadline or isinstance(error, SessionExpired):
                     raise
             yield pause
             pause = min(2 * pause, RETRY_SECONDS_MAX)
@@ -145,7 +145,11 @@ class Writer:
             self.number += 1
             session, call_kind = SessionWrite(self.session, self.number, self.number), CallKind.APPLY
         attempt = partial(self._attempt, call_kind, encode_request(kind, NAME, token, body), ATTEMPT_SECONDS, session)
-        reply = Reply.decode((yield from self._retry(attempt, seconds)))
+        try:
+            reply = Reply.decode((yield from self._retry(attempt, seconds)))
+        except SessionExpired:
+            self.session = 0
+            raise
         self.seen_version = max(self.seen_version, reply.version)
         return reply
 
@@ -243,6 +247,9 @@ class Writer:
                 return "aborted"
         body = COMMIT_HEAD.pack(one.base.version, one.base.token, PAGE_COUNT, is_large)
         body += b"" if is_large else encode_difference(number, old, new)
+        if world.mode == "faults" and self.session and rng.random() < 0.05:  # as if other sessions had displaced it
+            closing = self._attempt(CallKind.CLOSE_SESSION, b"", ATTEMPT_SECONDS, SessionWrite(self.session, 0, 0))
+            self.resume(_quietly(closing), self.caller)
         reply = yield from self._command(Kind.COMMIT, one.token, body, link.COMMIT_SECONDS)
         one.has_ended = True
         return "committed" if reply.is_accepted else "aborted"

@@ -71,6 +71,8 @@ class WritersSimulation(cluster.Simulation):
         self._arrived: dict[bytes, None] = {}
         self._open: Transaction | None = None
         self._granting_term = 0
+        self._appended: dict[bytes, list[tuple[Any, int, int]]] = {}
+        """The entries of each transaction's commit, each as the core of its leader, its term and its index."""
         self._muted, self._hand_over_at = "", math.inf
 
     def play(self) -> Counter[str]:
@@ -78,10 +80,10 @@ class WritersSimulation(cluster.Simulation):
         with ExitStack() as stack:
             stack.callback(logging.disable, logging.NOTSET)
             logging.disable()
-            for kind, name in ((WriteQueue, "enter"), (WriteQueue, "renew"), (WriteLeases, "admit")):
-                stack.enter_context(self._watch(kind, name))
+            for name in ("enter", "renew", "appended", "grant"):
+                stack.enter_context(self._watch(WriteQueue, name))
+            stack.enter_context(self._watch(WriteLeases, "admit"))
             stack.enter_context(self._watch(LocalWriters, "_grant"))
-            stack.enter_context(self._watch(WriteQueue, "grant"))
             try:
                 self._play()
             except Exception as error:
@@ -195,6 +197,8 @@ class WritersSimulation(cluster.Simulation):
                 self.count("commit held back" if is_commit else "logged ACQUIRE that waited")
             elif name == "admit":
                 self.count("commit replaced by a release", result[-1] is not first)
+            elif name == "appended" and first.kind is Kind.COMMIT:
+                self._appended.setdefault(first.token, []).append((owner._raft, owner._raft.term, others[1]))
             elif name == "grant":
                 self._check_first_grant(owner._raft, first)
             elif name == "_grant":
@@ -216,6 +220,13 @@ class WritersSimulation(cluster.Simulation):
     def _is_committed(self, version: int, token: bytes) -> bool:
         return version < len(self.versions) and self.versions[version][0] == token
 
+    def _is_durable(self, version: int, token: bytes) -> bool:
+        """Return whether the commit is applied, or its entry is committed. _check_outcomes finds a refused entry."""
+        return self._is_committed(version, token) or any(
+            raft.commit_index >= index and raft.log.term_at(index) == term
+            for raft, term, index in self._appended.get(token, ())
+        )
+
     def begin(self, writer: Writer) -> Transaction:
         one = Transaction(writer, b"%016d" % (len(self.transactions) + 1), self.floor, writer.home.life, self.now)
         self.transactions[one.token] = one
@@ -225,10 +236,11 @@ class WritersSimulation(cluster.Simulation):
     def opened(self, one: Transaction) -> None:
         assert one.base is not None
         self.log("", f"{one} reads {one.base[:2]}")
-        is_committed = self._is_committed(*one.base[:2])
-        self.count("grant on pending commits", not is_committed)
+        is_durable = self._is_durable(*one.base[:2])
+        self.count("grant on pending commits", not is_durable)
         if one.writer.kind != "overlapping":
-            require(is_committed, f"{one} reads a version that is not committed")
+            self.count("grant before the commit is applied", not self._is_committed(*one.base[:2]))
+            require(is_durable, f"{one} reads a version that is not committed")
             require(one.base.version >= one.floor, f"{one} misses an answered commit")
         if self.mode == "calm":
             require(self._open is None, f"{one} and {self._open} are open at once")
@@ -261,8 +273,7 @@ class WritersSimulation(cluster.Simulation):
         writer, base, one.ended_at = one.writer, one.base, self.now
         if one.outcome in ("committed", "read"):
             assert base is not None
-            require(self._is_committed(*base[:2]), f"{one} succeeds, and has read a commit that is not durable")
-            require(one.read == self.versions[base.version][1], f"{one} has read other pages than those of its base")
+            require(self._is_durable(*base[:2]), f"{one} succeeds, and has read a commit that is not durable")
             require(base.version >= one.floor, f"{one} misses an answered commit")
             if one.outcome == "committed":
                 require(self._is_committed(base.version + 1, one.token), f"{one} is answered, and not committed")
@@ -278,6 +289,10 @@ class WritersSimulation(cluster.Simulation):
         committed, entries = {token for token, _ in self.versions}, Counter(self.entries.values())
         for one in self.transactions.values():
             require(one.outcome != "aborted" or one.token not in committed, f"{one} is aborted, and committed")
+            if one.base is not None and (one.writer.kind != "overlapping" or one.outcome in ("committed", "read")):
+                require(one.base.token in committed, f"{one} has read a commit that was refused")
+                pages = self.versions[one.base.version][1]
+                require(one.read == pages, f"{one} has read other pages than those of its base")
             self.count("lost commit that a writer had read", bool(one.base and one.base.token not in committed))
             if self.mode == "calm" and not one.is_logged:
                 wanted = one.outcome == "committed" or one.is_undurable

@@ -40,7 +40,7 @@ class RecentCommits:
             appended.popleft()
 
     def leading_to(self, head: Head, version: int, bytes_max: int) -> list[bytes]:
-        """Return the commits from `version` to the applied `head`, or as many of the last ones as fit bytes_max."""
+        """Return the commits from `version` to the durable `head`, or as many of the last ones as fit bytes_max."""
         commands, token = [], head.token
         for _, _, commit in reversed(self._appended):
             if commit.token == token:
@@ -52,7 +52,7 @@ class RecentCommits:
         return commands[::-1]
 
     def following(self, head: Head, applied_index: int) -> list[bytes]:
-        """Return the commits that will follow the applied `head`, unless the log loses them."""
+        """Return the commits that will follow the durable `head`, unless the log loses them."""
         commands, token = [], head.token
         for entry_index, _, commit in self._appended:
             if entry_index > applied_index and commit.base_token == token:

@@ -31,6 +31,7 @@ from geraft.pages.leases.local_writers import HOLDER, LocalWriters, Writer
 from geraft.pages.leases.write_queue import Place, WriteQueue, instead_of
 from geraft.pages.state import DatabaseState
 from geraft.pb import geraft_pb2 as pb
+from geraft.replicated.sessions import SessionTable
 from geraft.runtime.loop.callers import WaitingCallers
 from geraft.runtime.loop.feature_levels import FeatureLevels
 from geraft.runtime.loop.raft_driver import PeerTransport, RaftDriver
@@ -53,7 +54,7 @@ class WriteLeases:
     """The LeaseHandler of a node. For the node loop only, except for `describe`.
 
     state_of: a function that returns the applied state of a database, while the applier may be changing it.
-    has_session: a function that returns whether a session is open in the applied state.
+    sessions: a function that returns the applied table of sessions, which the applier may be changing too.
     redirect: a function that forwards calls to the leader.
     propose: a function that appends writes of sessions at once.
     """
@@ -61,7 +62,7 @@ class WriteLeases:
     def __init__(
         self,
         state_of: Callable[[str], DatabaseState],
-        has_session: Callable[[int], bool],
+        sessions: Callable[[], SessionTable],
         driver: RaftDriver,
         callers: WaitingCallers,
         inbox: Inbox,
@@ -72,7 +73,7 @@ class WriteLeases:
     ) -> None:
         self._raft, self._clock, self._inbox = driver.raft, driver.clock, inbox
         self._transport, self._levels = transport, levels
-        self._has_session, self._propose = has_session, propose
+        self._sessions, self._propose = sessions, propose
         self._waiting, self._state_of, self._redirect = callers.awaiting_lease, state_of, redirect
         self._local = LocalWriters(driver, state_of, self._waiting, self._send, inbox.put)
         self._queues: dict[str, WriteQueue] = {}
@@ -170,7 +171,7 @@ class WriteLeases:
                 self._local.note_command(request, call.message, may_pass=not self._has_expired(call))
 
     def _has_expired(self, call: Call) -> bool:
-        return call.session is not None and not self._has_session(call.session.session)
+        return call.session is not None and call.session.session not in self._sessions()
 
     def admit(self, call: Call) -> list[Call]:
         request = _command_of(call)
@@ -199,8 +200,19 @@ class WriteLeases:
         """Note the writes that this leader has appended, and pass on the leases that they end."""
         for index, call in enumerate(calls, first_index):
             if (request := _command_of(call)) is not None:
-                self._queue_of(request.name).appended(request, call.message, index, self._clock(), self._bytes_max)
+                queue = self._queue_of(request.name)
+                queue.appended(request, call.message, index, self._clock(), self._bytes_max)
+                if request.kind is Kind.COMMIT and self._reaches_app_next(call, index):
+                    queue.foresee(decode_commit(call.message), index)
         self.grant()
+
+    def _reaches_app_next(self, call: Call, entry_index: int) -> bool:
+        """Return whether the app gets this write in its present state, once the new entry is committed.
+
+        If so, the applier has nothing to do until then, and this thread may read its state.
+        """
+        is_next = entry_index == self._raft.last_applied + 1
+        return is_next and call.session is not None and self._sessions().is_new_write(*call.session)
 
     # Events
 

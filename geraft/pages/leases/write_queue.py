@@ -1,10 +1,12 @@
 """WriteQueue: the writers of one database in the order of their arrival, on the leader.
 
 The first writer gets the lease once a quorum has confirmed the leader, as for a read, and all earlier commits are
-applied. A writer that overlaps does not wait for these commits. Its place ends when its commit is appended.
+durable and accepted. Its place ends when its commit is appended. If that commit is the next entry to be applied, the
+leader can foresee its result, and passes the lease on as soon as the entry is committed. Otherwise it applies the entry
+first.
 
-While such writers wait, the leader holds their commits back until its next tick, so that they share one message and
-one sync.
+A writer that overlaps does not wait for earlier commits. While such writers wait, the leader holds their commits back
+until its next tick, so that they share one message and one sync.
 
 Writers that overlap and follow each other on one machine get the answer NEXT in advance. Their node then passes the
 lease on without a round trip to the leader (local_writers.py).
@@ -22,9 +24,9 @@ from itertools import islice, takewhile
 from geraft.calls.requests import Call, CallKind, RemoteCall, RemoteCaller
 from geraft.core.raft import Raft
 from geraft.errors import ProposalDropped
-from geraft.pages.commands import LEASE_SECONDS, Kind, Request, decode_commit, encode_request
+from geraft.pages.commands import LEASE_SECONDS, Commit, Kind, Request, decode_commit, encode_request
 from geraft.pages.leases.recent_commits import RecentCommits
-from geraft.pages.state import DatabaseState
+from geraft.pages.state import DatabaseState, Head
 from geraft.pb import geraft_pb2 as pb
 from geraft.threads.waiters import fail, finish
 
@@ -85,6 +87,8 @@ class WriteQueue:
         """The tokens of the leases that have ended lately, with the times. A late renewal must not revive them."""
         self._opaque_index = 0
         """The last appended entry whose effect on the database is known only once it is applied."""
+        self._foreseen = Head()
+        """The version that the last foreseen commit makes. It is durable once its entry is committed."""
         self._holder = b"", 0.0
         """The token of the last holder, and the time since when it has held the lease."""
 
@@ -194,6 +198,11 @@ class WriteQueue:
         elif request.kind is not Kind.RENEW:
             self.end(request.token, now)
 
+    def foresee(self, commit: Commit, entry_index: int) -> None:
+        """Note the result of an appended commit. It must be the next command that the app applies."""
+        if self._state().is_sure_to_accept(commit):
+            self._foreseen = Head(commit.base_version + 1, commit.token, entry_index, commit.page_count)
+
     # Answers
 
     def grant(self, now: float, bytes_max: int) -> None:
@@ -220,6 +229,8 @@ class WriteQueue:
         if not place.is_confirmed or applied_index < self._opaque_index or state.writers:
             return
         head = state.head  # after the writers, as the applier changes the head first
+        if head.entry_index < self._foreseen.entry_index <= self._raft.commit_index:
+            head = self._foreseen
         pending = self._commits.following(head, applied_index) + [call.message for call in self._held]
         bytes_max -= sum(map(len, pending))
         if pending and not (place.request.overlaps and bytes_max >= 0):

@@ -256,9 +256,7 @@ class NodeComponents:
         make_leases = may_change_databases = None
         if self.extras.databases is not None:
             may_change_databases = self.extras.databases._geraft_may_change_databases
-            make_leases = partial(
-                self.extras.databases._geraft_write_leases, lambda id: id in applier.cluster_state.sessions
-            )
+            make_leases = partial(self.extras.databases._geraft_write_leases, lambda: applier.cluster_state.sessions)
         self.lease_reads = LeaseReads(
             driver,
             callers,
