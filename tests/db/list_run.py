@@ -1,7 +1,8 @@
 """Runs six workers (list_worker.py) on three nodes under faults, and checks their history (list_history.py).
 
-Two workers open each node's directory: one runs the node, and the other is attached. The seed decides the plan of
-faults, not their effects. After a failure, the directory with history.jsonl and the logs is kept.
+Two workers open each node's directory: one runs the node, and the other is attached. The modes with read leases
+add a reader to each machine. The seed decides the plan of faults, not their effects. After a failure, the directory
+with history.jsonl and the logs is kept.
 """
 
 from __future__ import annotations
@@ -27,34 +28,50 @@ from random import Random
 from typing import Any, NamedTuple
 
 import list_worker
-from list_history import Checker, Read, Transaction
+from list_history import Checker, Read, Transaction, cache_violations
+from list_worker import LEASE_MODES
 
 import geraft
 import geraft.db
 from geraft.errors import GeraftError
+from geraft.storage.lease_file import LeaseFile, LeaseFileReader
 from geraft.structures import Structures
 from geraft.testing.cluster import free_addresses, wait_until
 from geraft.testing.fork_server import MODULES, start_forked
 from geraft.testing.links import Links
 
-MODES = ("default", "overlap", "mixed", "read committed")
+MODES = ("default", "overlap", "mixed", "read committed", *LEASE_MODES)
 FAULTS = (
     *("kill leader", "stop leader", "cut leader", "kill holder", "stop holder", "kill leader", "kill follower"),
     *("stop follower", "cut follower", "kill attached", "stop attached", "mute leader", "kill machine"),
 )
 """An action and its victim. "cut" holds back all traffic between a node and the others, and "mute" what the node
 receives, so that others store its entries without its knowledge. A holder is just before its commit."""
+LEASE_FAULTS = (
+    *("orphan follower", "orphan leader", "cut follower", "cut leader", "kill leader", "kill follower", "stop leader"),
+    *("orphan follower", "transfer leader", "stop follower", "mute follower", "mute leader", "kill machine"),
+    "stop reader",
+)
+"""The faults of the modes with read leases. "orphan" kills all workers that could run the node, while the reader of
+that machine lives on. After "kill", the other worker takes the node over."""
 COMMITS_BETWEEN_FAULTS = 10
+LOCAL_READS_BETWEEN_FAULTS = 100
 FAULT_SECONDS_MAX = 3.5
 PATIENCE_SECONDS = 60.0
 
 
-def plan_faults(count: int, seed: int) -> list[str]:
-    return Random(seed).sample([FAULTS[number % len(FAULTS)] for number in range(count)], count)
+def plan_faults(mode: str, count: int, seed: int) -> list[str]:
+    faults = LEASE_FAULTS if mode in LEASE_MODES else FAULTS
+    return Random(seed).sample([faults[number % len(faults)] for number in range(count)], count)
 
 
 class Outcome(NamedTuple):
-    """counts: of outcomes, errors, faults and events. longest_pause_seconds: between two commits of appends."""
+    """The result of a run.
+
+    counts: of outcomes, errors, faults and events. "reads" are the transactions that have read, and "local reads" those
+    of them that a read lease has covered.
+    longest_pause_seconds: between two commits of appends.
+    """
 
     violations: list[str]
     counts: dict[str, int]
@@ -89,7 +106,7 @@ class WorkerProcess:
         self._read_bytes += sum(len(line) + 1 for line in lines)
         for line in map(json.loads, lines):
             if "event" in line:
-                self.counts[line["event"]] += 1
+                self.counts[line["event"]] += line.get("count", 1)
             else:
                 one = self.transactions[line["id"]] = Transaction.from_json(line)
                 self.counts["committed writes"] += one.outcome == "committed" and bool(one.appends)
@@ -116,7 +133,8 @@ class Run:
         self._members = dict(zip(("n1", "n2", "n3"), free_addresses(3), strict=True))
         self._started: list[WorkerProcess] = []
         self._workers: list[WorkerProcess] = []
-        self._faults: Counter[str] = Counter()
+        self._counts: Counter[str] = Counter()
+        self._has_leases = mode in LEASE_MODES
 
     def run(self, faults: Iterable[str]) -> Outcome:
         """Inject the faults. It is a violation if a worker fails, or if too few writes commit after a fault."""
@@ -126,17 +144,17 @@ class Run:
             self._dial: dict[str, dict[str, str]] = {id: {} for id in members}
             for id, other in permutations(members, 2):
                 self._dial[id][members[other]] = self._links.add(id, other, members[other])
-            for place in range(list_worker.WORKERS):
+            for place in range(list_worker.WORKERS + list_worker.READERS * self._has_leases):
                 self._start(place)
             try:
                 self._wait_until("the tables exist", self._create_tables)
                 self._order("work")
-                self._wait_for_commits()
+                self._wait_for_progress()
                 for fault in faults:
                     print(f"{time.monotonic():.1f} {fault}", flush=True)  # the clock of the history
                     self._inject(*fault.split())
-                    self._faults[fault] += 1
-                    self._wait_for_commits()
+                    self._counts[fault] += 1
+                    self._wait_for_progress()
                 self._rest(self._workers)
             except AssertionError as error:
                 found.append(f"no progress: {error}")
@@ -183,12 +201,26 @@ class Run:
 
         return wait_until(what, look, PATIENCE_SECONDS)
 
-    def _wait_for_commits(self) -> None:
+    def _wait_for_more(self, event: str, more_count: int) -> None:
         def count() -> int:
-            return 1 + sum(worker.counts["committed writes"] for worker in self._started)
+            return 1 + sum(worker.counts[event] for worker in self._started)
 
-        wanted = self._wait_until("the journals are read", count) + COMMITS_BETWEEN_FAULTS
-        self._wait_until("writes commit", lambda: count() >= wanted)
+        wanted = self._wait_until("the journals are read", count) + more_count
+        self._wait_until(f"{more_count} more {event}", lambda: count() >= wanted)
+
+    def _wait_for_commits(self) -> None:
+        self._wait_for_more("committed writes", COMMITS_BETWEEN_FAULTS)
+
+    def _wait_for_progress(self) -> None:
+        """Wait for commits. With read leases, also wait until all nodes hold one, so that a fault hits a holder."""
+        self._wait_for_commits()
+        if self._has_leases:
+            self._wait_for_more("local reads of followers", LOCAL_READS_BETWEEN_FAULTS)
+            files = [LeaseFileReader(self._lease_path(id)) for id in self._members]
+            self._wait_until("all nodes hold read leases", lambda: all(file.read() for file in files))
+
+    def _lease_path(self, id: str) -> str:
+        return str(self._directory / id / "log.db.lease")
 
     def _rest(self, workers: Sequence[WorkerProcess]) -> None:
         for worker in workers:
@@ -215,9 +247,11 @@ class Run:
             self._kill(*killed)
             if victim == "machine":
                 self._compact_logs_without(worker.node)
-            for one in killed:
-                self._start(one.settings.place)
-            self._order("work")
+            self._replace(killed)
+        elif action == "orphan":
+            self._orphan_reader(worker.node, seconds)
+        elif action == "transfer":
+            self._wait_until("the leadership is transferred", lambda: self._client.transfer_leadership() is None)
         elif victim == "holder":
             self._resume_after_other_commits(worker)
         elif action == "stop":
@@ -235,8 +269,26 @@ class Run:
                 status = self._client.status(address, 0.5)
                 for worker in self._workers:
                     is_owner = worker.process.pid == status.process_id
-                    if worker.node == id and role == (status.role if is_owner else "attached"):
+                    other_role = "reader" if worker.settings.is_reader else "attached"
+                    if worker.node == id and role == (status.role if is_owner else other_role):
                         yield worker
+
+    def _replace(self, killed: Iterable[WorkerProcess]) -> None:
+        for one in killed:
+            self._start(one.settings.place)
+        self._order("work")
+
+    def _orphan_reader(self, id: str, seconds: float) -> None:
+        """Leave the reader of this machine without a node, and count its reads under the lease of the dead node."""
+        killed = [one for one in self._workers if one.node == id and not one.settings.is_reader]
+        for one in killed:
+            one.process.kill()  # all at once, so that none takes the node over
+        self._kill(*killed)
+        file = LeaseFile(self._lease_path(id))
+        before = file.read_count
+        time.sleep(seconds)  # the duration of the fault
+        self._counts["local reads of dead nodes"] += file.read_count - before
+        self._replace(killed)
 
     def _compact_logs_without(self, id: str) -> None:
         """Make the node need a snapshot. The others keep their logs from the older of two snapshots on."""
@@ -266,12 +318,21 @@ class Run:
                 raise sqlite3.DatabaseError(report)
             return last, hashlib.sha256(connection.serialize()).digest()
 
+    def _read_cache(self, id: str) -> Transaction:
+        """Return a transaction that reads each key that a worker has tried to set."""
+        keys = {key for worker in self._started for one in worker.transactions.values() for key, _ in one.appends}
+        with geraft.open(self._directory / id, Structures, role="attach") as store:
+            began = time.monotonic()
+            values = store.with_options(consistency="lease").cache(list_worker.CACHE).get_many(keys)
+            reads = [Read(key, values.get(key, "").split(), began) for key in keys]
+            return Transaction(id, began, time.monotonic(), "committed", reads=reads)
+
     def _judge(self, found: list[str]) -> Outcome:
         last_reads, digests = [], set()
         for id in self._members:
             try:
                 last, digest = self._read_node(id)
-                last_reads.append(last)
+                last_reads.append(self._read_cache(id) if self._mode == "lease cache" else last)
                 digests.add(digest)
             except (sqlite3.Error, GeraftError) as error:
                 found.append(f"unreadable node: {id} raises {error!r}")
@@ -282,10 +343,13 @@ class Run:
         history = [one for worker in self._started for one in worker.transactions.values()] + last_reads
         history.sort(key=lambda one: one.began)
         (self._directory / "history.jsonl").write_text("".join(f"{json.dumps(vars(one))}\n" for one in history))
-        if last_reads:
+        if self._mode == "lease cache":
+            found += cache_violations(history)
+        elif last_reads:
             checker = Checker(history, {read.key: read.values for read in last_reads[-1].reads})
             found += checker.violations(is_read_committed=self._mode == "read committed")
-        counts = sum((one.counts for one in self._started), self._faults + Counter(one.outcome for one in history))
+        counts = sum((one.counts for one in self._started), self._counts + Counter(one.outcome for one in history))
+        counts["reads"] = sum(bool(one.reads) for one in history)
         found += [f"{name}: {counts[name]} times" for name in ("state_diverged", "apply_failed") if counts[name]]
         commits = sorted(one.ended for one in history if one.outcome == "committed" and one.appends)
         pause = max((later - earlier for earlier, later in pairwise(commits)), default=math.inf)
@@ -299,7 +363,7 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=1)
     given = parser.parse_args()
     directory = Path(tempfile.mkdtemp(prefix="geraft-lists-"))
-    outcome = Run(directory, given.mode, given.seed).run(plan_faults(given.faults, given.seed))
+    outcome = Run(directory, given.mode, given.seed).run(plan_faults(given.mode, given.faults, given.seed))
     print(f"{outcome.counts}\nlongest pause: {outcome.longest_pause_seconds} s")
     if outcome.violations:
         print(*outcome.violations[:20], f"{len(outcome.violations)} violations: see {directory}", sep="\n")

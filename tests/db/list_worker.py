@@ -2,6 +2,8 @@
 
 Its argument is a Settings in JSON. Lines on stdin: "freeze" makes it stop itself (SIGSTOP) before its next commit of an
 append, "rest" suspends its transactions, and "work" resumes them. It exits when stdin closes.
+
+In the mode "lease cache", each transaction is one call of a cache, and an append stands for setting its key.
 """
 
 from __future__ import annotations
@@ -14,8 +16,8 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from itertools import count
 from random import Random
@@ -27,10 +29,18 @@ import geraft
 import geraft.db
 import geraft.opening
 from geraft import signals
+from geraft.core import lease_holders
+from geraft.errors import GeraftError, NothingHappened
 from geraft.structures import Structures
 
 CONFIG = geraft.Config(compaction_log_bytes=300_000, trailing_entries=10, state_check_entries=100)
 WORKERS, THREADS = 6, 2
+LEASE_MODES = ("lease", "lease cache")
+READERS = 3
+"""In these modes, each machine has a further worker that only reads, and that never takes its node over."""
+CACHE = "history"
+CACHE_WRITE_SHARE = 0.2
+"""A follower's first read after a write often asks the leader, so more writes would leave few local reads."""
 SCHEMA = """CREATE TABLE IF NOT EXISTS lists (id INTEGER PRIMARY KEY, items TEXT, padding DEFAULT (zeroblob(3000)));
 CREATE TABLE IF NOT EXISTS ballast (id INTEGER PRIMARY KEY, data BLOB)"""
 """Each list has a page of its own, so a commit on a wrong base mixes the pages of two versions."""
@@ -41,12 +51,13 @@ REPLACE INTO ballast SELECT i, randomblob(3000) FROM n"""
 KINDS = {"write": 40, "deferred write": 8, "large write": 1, "single write": 12}
 KINDS |= {"read": 14, "locked read": 15, "single read": 10}
 """The weight of each kind of transaction. A single one is one statement with autocommit."""
+READER_KINDS = {"read": 1, "single read": 3}
 ROUND_SECONDS, BURST_SECONDS = 3.0, 0.6
 """Each round begins with a burst, in which one caller runs alone and without pauses."""
 
 
 class Settings(NamedTuple):
-    """mode: "default", "overlap" or "read committed". mutations: arguments of break_in_one_place."""
+    """mode: "default", "overlap", "read committed" or one of LEASE_MODES. mutations: for break_in_one_place."""
 
     name: str
     place: int
@@ -56,6 +67,10 @@ class Settings(NamedTuple):
     members: dict[str, str]
     dial: dict[str, str]
     mutations: list[list[str]]
+
+    @property
+    def is_reader(self) -> bool:
+        return self.place >= WORKERS
 
 
 class SqlDriver:
@@ -146,8 +161,16 @@ class Worker:
         geraft.opening.RaftNode = partial(geraft.RaftNode, dial=settings.dial)  # geraft.open has no such argument
         id = os.path.basename(settings.directory)
         store = geraft.open(
-            settings.directory, Structures, id=id, members=settings.members, config=CONFIG, timeout_seconds=120
+            settings.directory,
+            Structures,
+            id=id,
+            members=settings.members,
+            config=CONFIG,
+            role="attach" if settings.is_reader else "",
+            timeout_seconds=120,
         )
+        if settings.mode in LEASE_MODES and not settings.is_reader:
+            threading.Thread(target=self._count_local_reads, args=(store.node,), daemon=True).start()
         if settings.mode == "read committed":
             DjangoDriver.set_up(store, settings.directory)
         for thread in range(THREADS):
@@ -156,30 +179,67 @@ class Worker:
         for line in sys.stdin:
             orders[line.strip()]()
 
+    def _count_local_reads(self, opened: geraft.OpenedNode) -> None:
+        """Note how many reads of this machine the lease has covered, while this process runs the node."""
+        noted_count = 0
+        while True:
+            time.sleep(0.1)  # the interval of the samples
+            if (node := opened.raft_node) is not None:
+                with suppress(GeraftError):  # the node is starting, or this process was stopped
+                    status = node.status()
+                    self._note(event=f"local reads of {status.role}s", count=status.lease_reads_local - noted_count)
+                    noted_count = status.lease_reads_local
+
     def _call(self, store: Structures, thread: int) -> None:
         settings = self._settings
-        options = {"overlap": True} if settings.mode == "overlap" else {}
-        driver = DjangoDriver() if settings.mode == "read committed" else SqlDriver(store, **options)
+        run_once: Callable[[Random, str], None]
+        if settings.mode == "lease cache":
+            run_once = partial(self._call_cache, store.with_options(consistency="lease").cache(CACHE))
+        elif settings.mode == "read committed":
+            run_once = partial(self._run_transaction, DjangoDriver())
+        else:
+            options = {"overlap": {"overlap": True}, "lease": {"consistency": "lease"}}.get(settings.mode, {})
+            run_once = partial(self._run_transaction, SqlDriver(store, **options))
         random = Random(f"{settings.seed} {settings.name} {thread}")
         for number in count():
             self._works.wait()
             round, seconds = divmod(time.monotonic(), ROUND_SECONDS)
-            if seconds > BURST_SECONDS:
+            if settings.is_reader:
+                time.sleep(random.uniform(0, 0.05))  # about twenty reads in each lease
+            elif seconds > BURST_SECONDS:
                 time.sleep(random.uniform(0, 0.3))  # so that the queue of writers is sometimes empty
             elif (round % WORKERS, thread) != (settings.place, 0):
                 time.sleep(BURST_SECONDS - seconds)  # another caller has its burst
             if self._works.is_set():
-                self._run_transaction(driver, random, f"{settings.name}.{thread}.{number}")
+                run_once(random, f"{settings.name}.{thread}.{number}")
+
+    def _call_cache(self, cache: Any, random: Random, id: str) -> None:
+        one = Transaction(id, time.monotonic())
+        key = _draw_key(one, random)
+        if not self._settings.is_reader and random.random() < CACHE_WRITE_SHARE:
+            one.appends.append((key, id))
+        self._note(**vars(one))
+        try:
+            if one.appends:
+                cache.set(key, id)
+            else:
+                one.reads.append(Read(key, cache.get(key, "").split(), one.began))
+            one.outcome = "committed"
+        except GeraftError as error:
+            one.outcome = "failed" if isinstance(error, NothingHappened) else "unknown"
+            self._note(event=type(error).__name__)
+        one.ended = time.monotonic()
+        self._note(**vars(one))
 
     def _run_transaction(self, driver: SqlDriver | DjangoDriver, random: Random, id: str) -> None:
         """Run a random transaction. It is in the journal before it begins, in case the process is killed."""
-        (kind,) = random.choices(list(KINDS), list(KINDS.values()))
+        kinds = READER_KINDS if self._settings.is_reader else KINDS
+        (kind,) = random.choices(list(kinds), list(kinds.values()))
         is_single, writes = kind.startswith("single"), kind.endswith("write")
         commits = is_single or random.random() < (0.9 if writes else 0.5)
         one = Transaction(id, time.monotonic())
         one.overlaps = self._settings.mode == "overlap" and kind not in ("read", "single read")
-        # The range of keys moves with the time, which keeps the lists short.
-        keys = [int(one.began) + random.randrange(6) for _ in range(1 if is_single else random.randint(2, 5))]
+        keys = [_draw_key(one, random) for _ in range(1 if is_single else random.randint(2, 5))]
         values = [f"{id}-{n}" if writes and (is_single or random.random() < 0.6) else "" for n in range(len(keys))]
         one.appends = [(key, value) for key, value in zip(keys, values, strict=True) if value]
         self._note(**vars(one))
@@ -216,6 +276,11 @@ class Worker:
         self._note(**vars(one))
 
 
+def _draw_key(one: Transaction, random: Random) -> int:
+    """Return a key from a range that moves with the time, which keeps the history of each key short."""
+    return int(one.began) + random.randrange(6)
+
+
 def _fail(error: Any) -> None:
     logging.error("the worker failed", exc_info=error.exc_value)
     os._exit(1)
@@ -225,6 +290,9 @@ if __name__ == "__main__":
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(process)d %(name)s %(message)s")
     threading.excepthook = _fail
     given = Settings(*json.loads(sys.argv[1]))
+    # On a busy machine all holders are slow, and would soon be refused for so long that few reads use a lease.
+    lease_holders.TOLERATED_SECONDS = 0.2
+    lease_holders.REFUSAL_SECONDS_MAX = lease_holders.FIRST_REFUSAL_SECONDS
     if given.mutations:
         import broken_package
 

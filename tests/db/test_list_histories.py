@@ -7,8 +7,9 @@ from pathlib import Path
 
 import pytest
 from broken_package import ROOT, module_of
-from list_history import Checker, Read, Transaction
-from list_run import MODES, Run, plan_faults
+from list_history import Checker, Read, Transaction, cache_violations
+from list_run import MODES, Outcome, Run, plan_faults
+from list_worker import LEASE_MODES
 
 RENUMBER = [
     "pages/app.py",
@@ -16,6 +17,8 @@ RENUMBER = [
     "if store.head.version < (head := head._replace(version=database.head.version + 1)).version:",
 ]
 """A mutation that gives a commit the next version. Without it, the page store detects an outdated commit itself."""
+IGNORE_HOLDERS = ["core/read_leases.py", "if raft.now < holder.until_seconds:", "if False:"]
+"""A mutation with which the leader commits without waiting for the holders of read leases."""
 
 
 @pytest.mark.slow
@@ -26,6 +29,15 @@ def test_mixed_writers_survive_a_muted_leader_a_killed_leader_and_a_killed_machi
     assert outcome.counts["snapshot_installed"]
 
 
+@pytest.mark.slow
+@pytest.mark.linux
+@pytest.mark.parametrize(("mode", "first_fault"), [("lease", "orphan follower"), ("lease cache", "cut follower")])
+def test_rule_33_history_of_lease_reads_has_no_violation(tmp_path: Path, mode: str, first_fault: str) -> None:
+    outcome = Run(tmp_path, mode, seed=1).run([first_fault, "transfer leader", "kill leader"])
+    assert outcome.violations == []
+    assert_reads_were_local(outcome)
+
+
 @pytest.mark.long
 @pytest.mark.linux
 @pytest.mark.timeout(900)
@@ -33,9 +45,41 @@ def test_mixed_writers_survive_a_muted_leader_a_killed_leader_and_a_killed_machi
 def test_history_has_no_violation_under_50_faults(tmp_path: Path, mode: str) -> None:
     if mode == "read committed" and not find_spec("django"):
         pytest.skip("make .venv/dev installs Django")
-    outcome = Run(tmp_path, mode, seed=2).run(plan_faults(50, seed=2))
+    outcome = Run(tmp_path, mode, seed=2).run(plan_faults(mode, 50, seed=2))
     print(outcome)
     assert outcome.violations == []
+    if mode in LEASE_MODES:
+        assert_reads_were_local(outcome)
+    if mode == "lease":  # a dead node answers no read of a cache
+        assert outcome.counts["local reads of dead nodes"]
+
+
+def assert_reads_were_local(outcome: Outcome) -> None:
+    """Followers get two thirds of the reads, and have no lease during many of the faults."""
+    assert outcome.counts["local reads of followers"] > outcome.counts["reads"] / 4, outcome.counts
+
+
+@pytest.mark.long
+@pytest.mark.linux
+@pytest.mark.parametrize(
+    ("mode", "fault", "expected"),
+    [
+        ("lease", "orphan follower", "real time"),
+        ("lease", "cut follower", "real time"),
+        ("lease cache", "cut follower", "illegal"),
+    ],
+)
+def test_rule_33_history_detects_a_leader_that_does_not_wait_for_holders(
+    tmp_path: Path, mode: str, fault: str, expected: str
+) -> None:
+    """A fault has no effect if a writer of that machine holds the write lease, so it is repeated."""
+    found = Run(tmp_path, mode, seed=1, mutations=[IGNORE_HOLDERS]).run([fault] * 8).violations
+    assert kinds_of(found) == {expected}
+
+
+def test_mutations_apply() -> None:
+    for file, old, _ in (RENUMBER, IGNORE_HOLDERS):
+        assert (ROOT / "geraft" / file).read_text().count(old) == 1
 
 
 @pytest.mark.long
@@ -100,6 +144,7 @@ def ran(*steps: str, at: float = 0, outcome: str = "committed", overlaps: bool =
         ([ran("1=", "2+b"), ran("2=", "1+a")], ["a", "b"], "G2", ""),
         ([ran("1+a"), ran("1+b", at=2)], ["ba"], "real time", "real time"),
         ([ran("1+a"), ran("1=", at=2, outcome="rolled back")], ["a"], "real time", "stale read"),
+        ([ran("1+a", outcome="unknown"), ran("1=a"), ran("1=", at=2)], ["a"], "real time", ""),
     ],
 )
 def test_checker_names_each_kind_of_violation(
@@ -108,3 +153,17 @@ def test_checker_names_each_kind_of_violation(
     checker = Checker(history, {key: list(values) for key, values in enumerate(lists, 1)})
     assert kinds_of(checker.violations()) == {serializable} - {""}
     assert kinds_of(checker.violations(is_read_committed=True)) == {read_committed} - {""}
+
+
+@pytest.mark.parametrize(
+    ("history", "expected"),
+    [
+        ([ran("1+a"), ran("1="), ran("1=a", at=2), ran("2=", at=2)], ""),
+        ([ran("1+a", outcome="unknown"), ran("1=", at=2), ran("1=a", at=4)], ""),
+        ([ran("1+a"), ran("1+b", at=2), ran("1=a", at=4)], "illegal"),
+        ([ran("1+a", outcome="failed"), ran("1=a", at=2)], "illegal"),
+        ([ran("1+a", outcome="unknown"), ran("1=a"), ran("1=", at=2)], "illegal"),
+    ],
+)
+def test_check_of_a_cache_finds_stale_and_uncommitted_values(history: list[Transaction], expected: str) -> None:
+    assert kinds_of(cache_violations(history)) == {expected} - {""}
