@@ -1,12 +1,14 @@
 """The lease file (log.db.lease), in which a node shows its read lease to the other processes of its machine.
 
-The node writes one record through a mapping, so its hub makes no system call for it. Python has no memory fences, so a
+The node writes one record through a mapping, so its hub does not wait for the disk. Python has no memory fences, so a
 reader may see a mixture of two records. The checksum reveals that, and the reader then asks the node instead. Both
 sides pass through system calls that order their accesses, also on ARM: the node sends its acknowledgement after it has
 written the record, and a reader gets the record from pread before it opens a version of a database.
 
 The checksum also covers the identities of the file and of the clock. So a record is void in a copy of the directory,
 after a reboot, and in a process whose clock has another origin. Nothing in the file is ever synced or needed again.
+
+A record counts only while its file is at its path, because a new process of the node can clear no other file.
 """
 
 from __future__ import annotations
@@ -60,6 +62,7 @@ class LeaseFile:
     """
 
     def __init__(self, path: str, *, create: bool = False) -> None:
+        self._path = path
         self._descriptor = descriptor = open_file(path, os.O_RDWR | (os.O_CREAT if create else 0))
         weakref.finalize(self, os.close, descriptor).atexit = False
         if create:
@@ -67,7 +70,7 @@ class LeaseFile:
         found = os.fstat(descriptor)
         if found.st_size < FILE_BYTES:
             raise OSError(f"{path} is incomplete")
-        self.inode = found.st_ino
+        self._inode = found.st_ino
         clock = clock_identity()
         self._is_usable = bool(clock)
         self._seed = crc32(b"%s %d %s" % (FORMAT, found.st_ino, clock))
@@ -76,25 +79,38 @@ class LeaseFile:
     def write(self, record: LeaseRecord | None) -> None:
         """Replace the record; None stands for no lease. Only one thread of the node may call this."""
         fields = FIELDS.pack(*record or (0.0, 0, 0, 0))
-        self._mapping[:RECORD_BYTES] = fields + CHECKSUM.pack(crc32(fields, self._seed))
+        if self._has_page():
+            self._mapping[:RECORD_BYTES] = fields + CHECKSUM.pack(crc32(fields, self._seed))
+
+    def _has_page(self) -> bool:
+        """Return whether the mapping may be used. If the file has been emptied, that would end the process (SIGBUS)."""
+        return self._mapping.size() > 0
+
+    def is_at_path(self) -> bool:
+        """Return False if another file has replaced this one. Raises OSError if there is none."""
+        return os.stat(self._path).st_ino == self._inode
 
     def read(self) -> LeaseRecord | None:
-        """Return the record if its lease is valid now."""
+        """Return the record if its lease is valid now. Raises OSError."""
         data = os.pread(self._descriptor, RECORD_BYTES, 0)
         fields = data[: FIELDS.size]
         if not self._is_usable or data[FIELDS.size :] != CHECKSUM.pack(crc32(fields, self._seed)):
             return None
         record = LeaseRecord._make(FIELDS.unpack(fields))
-        return record if monotonic() < record.until_seconds else None
+        return record if monotonic() < record.until_seconds and self.is_at_path() else None
 
     @property
     def read_count(self) -> int:
         """The number of reads that processes have counted since the node opened the file."""
-        count: int = COUNTER.unpack_from(self._mapping, COUNTER_AT)[0]
-        return count
+        return self._counter() if self._has_page() else 0
 
     def count_read(self) -> None:
-        self._mapping[COUNTER_AT : COUNTER_AT + COUNTER.size] = COUNTER.pack((self.read_count + 1) % 2**64)
+        """Call this only just after `read` has returned a record, which shows that the file is not empty."""
+        self._mapping[COUNTER_AT : COUNTER_AT + COUNTER.size] = COUNTER.pack((self._counter() + 1) % 2**64)
+
+    def _counter(self) -> int:
+        count: int = COUNTER.unpack_from(self._mapping, COUNTER_AT)[0]
+        return count
 
 
 class LeaseFileReader:
@@ -115,7 +131,7 @@ class LeaseFileReader:
             record = file.read() if file is not None else None
             if record is None and self._path and monotonic() >= self._reopen_at_seconds:
                 self._reopen_at_seconds = monotonic() + REOPEN_SECONDS
-                if file is None or os.stat(self._path).st_ino != file.inode:
+                if file is None or not file.is_at_path():
                     file = self._file = LeaseFile(self._path)
                     record = file.read()
         except OSError as error:
