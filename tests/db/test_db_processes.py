@@ -199,3 +199,53 @@ print(value(connection), reader.ready())
 reader.kill()
 """
     assert run(tmp_path, program, is_patched=True) == ["3", "False"]
+
+
+LEASE_READER = """
+from geraft.testing.cluster import wait_until
+worker = geraft.open(sys.argv[1], Structures, role="attach")
+messages, read = [], worker.node.read
+worker.node.read = lambda *arguments, **options: messages.append(1) or read(*arguments, **options)
+def is_local(reader):
+    messages.clear()
+    value(reader)
+    return not messages
+reader = geraft.db.connect(worker, consistency="lease")
+wait_until("a query sends no message", lambda: is_local(reader))
+"""
+
+
+@pytest.mark.linux
+@pytest.mark.parametrize("is_patched", [False, True])
+def test_forked_child_reads_under_the_lease_and_sees_later_commits(tmp_path: Path, is_patched: bool) -> None:
+    program = """
+if not (child := os.fork()):
+    wait_until("a query sends no message", lambda: is_local(reader))
+    connection.execute("UPDATE t SET v = 1")
+    print(value(reader), flush=True)
+    os._exit(0)
+os.waitpid(child, 0)
+print(value(reader))
+"""
+    assert run(tmp_path, LEASE_READER + program, is_patched=is_patched) == ["1", "1"]
+
+
+@pytest.mark.linux
+def test_greenlets_read_under_the_lease_and_see_each_answered_commit(tmp_path: Path) -> None:
+    program = """
+import gevent
+answered = [0]
+def follow():
+    own = geraft.db.connect(worker, consistency="lease")
+    while (least := answered[-1]) < 20:
+        assert value(own) >= least
+        gevent.sleep(0.001)  # lets the writer run
+    wait_until("a query sends no message", lambda: is_local(own))
+    return value(own)
+followers = [gevent.spawn(follow) for _ in range(4)]
+for number in range(1, 21):
+    connection.execute("UPDATE t SET v = ?", (number,))
+    answered.append(number)
+print(*(follower.get() for follower in followers))
+"""
+    assert run(tmp_path, LEASE_READER + program, is_patched=True) == ["20"] * 4
