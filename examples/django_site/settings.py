@@ -22,4 +22,5 @@ STORAGES = {
     "staticfiles": {"BACKEND": "django.contrib.staticfiles.storage.StaticFilesStorage"},
 }
 MEDIA_URL = "/media/"
-GERAFT = {"DIRECTORY": os.environ.get("GERAFT_DIRECTORY", BASE_DIR / "data" / "n1"), "ROLE": "spawn"}
+GERAFT = {"ROLE": "spawn", "CONSISTENCY": "lease"}
+GERAFT["DIRECTORY"] = os.environ.get("GERAFT_DIRECTORY", BASE_DIR / "data" / "n1")

@@ -15,7 +15,8 @@ from flask import Flask, request
 from geraft_flask import Geraft, current_geraft
 
 app = Flask(__name__)
-app.config.update(GERAFT_DIRECTORY=os.environ.get("GERAFT_DIRECTORY", "data/n1"), GERAFT_ROLE="spawn")
+app.config.update(GERAFT_ROLE="spawn", GERAFT_CONSISTENCY="lease")
+app.config["GERAFT_DIRECTORY"] = os.environ.get("GERAFT_DIRECTORY", "data/n1")
 Geraft(app)
 
 
