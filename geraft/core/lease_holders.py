@@ -12,10 +12,10 @@ from geraft.core.membership import Member
 
 TOLERATED_SECONDS = 0.025
 """How long a commit may wait for a holder before the wait counts against that holder."""
-DEBT_SECONDS_MAX = 0.1
+DEBT_SECONDS_MAX = 0.2
 """Sum of such waits at which a holder loses its lease."""
-FORGIVEN_SHARE = 0.02
-"""Share of the passing time by which that sum falls, so that a rare hiccup costs no lease."""
+FORGIVEN_SHARE = 0.1
+"""Share of the passing time by which that sum falls, so that the hiccups of a busy machine cost no lease."""
 TICK_SECONDS_MAX = 0.05
 """Longest time between two ticks that counts against a holder. The rest was a pause of the leader itself."""
 FIRST_REFUSAL_SECONDS = 1.0
