@@ -106,6 +106,10 @@ class LeaseHolders:
         self.wanted_at_seconds = -math.inf
         self._ticked_at_seconds = now_seconds
 
+    def has_leases(self, now_seconds: float) -> bool:
+        """Return whether commits wait for a follower that has a lease of this leader."""
+        return any(now_seconds < holder.until_seconds for holder in self.by_id.values())
+
     def tick(self, now_seconds: float, followers: Collection[str]) -> None:
         """Refuse the holders that hold commits up, and drop the records of removed members whose leases have ended."""
         passed_seconds = now_seconds - self._ticked_at_seconds

@@ -6,10 +6,11 @@ from types import SimpleNamespace
 from typing import Any
 
 from geraft.calls.requests import Call, CallKind, Consistency
+from geraft.core.lease_holders import LeaseHolder, LeaseHolders
 from geraft.core.messages import ReadIndexAnswer
 from geraft.core.parts.stores import StoreStanding
 from geraft.runtime.loop.callers import WaitingCallers
-from geraft.runtime.loop.tick_schedule import COMMIT_NOTICE_SECONDS, SERIES_SECONDS, TickSchedule
+from geraft.runtime.loop.tick_schedule import COMMIT_NOTICE_SECONDS, HOLDER_NOTICE_SECONDS, SERIES_SECONDS, TickSchedule
 from geraft.runtime.reads.follower_reads import FollowerReads, ReadIndexReply
 from geraft.runtime.reads.leader_questions import LeaderQuestions
 from geraft.threads.native import monotonic
@@ -103,7 +104,7 @@ def test_no_read_waits_behind_a_question_whose_connection_has_ended() -> None:
 
 def test_commit_notice_waits_longer_during_a_series_of_writes() -> None:
     times = [1.0, 1.01, 1.02, 2.0]
-    driver: Any = SimpleNamespace(raft=None, clock=iter(times).__next__)
+    driver: Any = SimpleNamespace(raft=SimpleNamespace(leadership=None), clock=iter(times).__next__)
     unused: Any = None
     ticks = TickSchedule(driver, unused, unused, unused)
     delays: list[float] = []
@@ -111,3 +112,19 @@ def test_commit_notice_waits_longer_during_a_series_of_writes() -> None:
     for _ in times:
         ticks.delay_commit_notice()
     assert delays == [COMMIT_NOTICE_SECONDS, SERIES_SECONDS, SERIES_SECONDS, COMMIT_NOTICE_SECONDS]
+
+
+def test_commit_notice_follows_soon_while_a_follower_holds_a_read_lease() -> None:
+    holders = LeaseHolders((), 1.0)
+    holders.by_id["2"] = LeaseHolder()
+    holders.by_id["2"].until_seconds = 1.015
+    raft = SimpleNamespace(leadership=SimpleNamespace(holders=holders), now=0.0)
+    driver: Any = SimpleNamespace(raft=raft, clock=lambda: raft.now)
+    unused: Any = None
+    ticks = TickSchedule(driver, unused, unused, unused)
+    delays: list[float] = []
+    ticks.restart_notice_timer = delays.append
+    for now_seconds in (1.0, 1.01, 1.02):
+        raft.now = now_seconds
+        ticks.delay_commit_notice()
+    assert delays == [HOLDER_NOTICE_SECONDS, HOLDER_NOTICE_SECONDS, SERIES_SECONDS]

@@ -17,7 +17,7 @@ time, because waking the thread costs several times as much as applying one entr
 
 Under a stream of writes, the pause delays a follower's stale reads, its watches with stale reads, and its signal
 `applied`. The applier does not pause while a read needs an entry, a call waits for an index, a feed is read, the node
-campaigns, or more than RESTING_ENTRIES_MAX entries wait.
+campaigns or holds a read lease, or more than RESTING_ENTRIES_MAX entries wait.
 """
 
 

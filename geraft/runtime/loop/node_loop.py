@@ -169,6 +169,7 @@ class NodeLoop:
             self._applier.allow_rest(
                 raft.role is Role.FOLLOWER
                 and not is_urgent
+                and raft.now >= raft.read_lease.until_seconds
                 and raft.commit_index - raft.last_applied <= RESTING_ENTRIES_MAX
             )
 

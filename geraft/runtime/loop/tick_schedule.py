@@ -32,6 +32,8 @@ SERIES_SECONDS = 0.025
 In a series, the next append will probably carry the commit index. The longer delay avoids needless notices, even on a
 busy machine.
 """
+HOLDER_NOTICE_SECONDS = 0.001
+"""Delay of the commit notice while followers hold read leases. Their reads ask the leader until the notice arrives."""
 FOLLOWER_TICK_HEARTBEATS = 5
 """Time after which an idle follower ticks if it receives no heartbeats, in heartbeat intervals."""
 
@@ -110,6 +112,10 @@ class TickSchedule:
         """Schedule a commit notice, replacing any notice scheduled earlier. Call this when the leader's whole log is
         committed."""
         before, self._committed_at = self._committed_at, self._driver.clock()
+        leader = self._raft.leadership
+        if leader is not None and leader.holders.has_leases(self._raft.now):
+            self.restart_notice_timer(HOLDER_NOTICE_SECONDS)
+            return
         is_series = self._committed_at - before < SERIES_SECONDS
         self.restart_notice_timer(SERIES_SECONDS if is_series else COMMIT_NOTICE_SECONDS)
 
