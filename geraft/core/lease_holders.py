@@ -28,6 +28,7 @@ PROBATION_SECONDS = 120.0
 class LeaseHolder:
     """A follower that has asked for a read lease in this term.
 
+    store_id: the store from which the follower has asked.
     asked_us: the follower's last request; 0 if it wants no lease.
     asked_at_seconds: the time at which that request arrived.
     owed_index: the commit index at that time. The follower gets a lease only if it holds this entry.
@@ -46,10 +47,12 @@ class LeaseHolder:
         "granted_round",
         "owed_index",
         "refused_until_seconds",
+        "store_id",
         "until_seconds",
     )
 
     def __init__(self) -> None:
+        self.store_id = ""
         self.asked_us = 0
         self.asked_at_seconds = -math.inf
         self.owed_index = 0

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from geraft.core.events import ReadLeaseGivenUp, ReadLeaseWanted
     from geraft.core.leadership import Leadership
     from geraft.core.membership import Member
-    from geraft.core.messages import HeartbeatReply
+    from geraft.core.messages import HeartbeatReply, RaftMessage
     from geraft.core.state import RaftState
 
 WAIT_SECONDS = 0.5
@@ -102,6 +102,15 @@ def possible_holders(raft: RaftState) -> set[Member]:
     }
 
 
+def is_of_other_store(raft: RaftState, leader: Leadership, reply: RaftMessage) -> bool:
+    """Return whether a reply must be ignored, because another store with the sender's id may still hold a lease.
+
+    Any store may use the id of a member whose removal has been appended. Its replies say nothing about that lease.
+    """
+    holder = leader.holders.by_id.get(reply.sender)
+    return holder is not None and holder.store_id != reply.sender_store and raft.now < holder.until_seconds
+
+
 def note_request(raft: RaftState, leader: Leadership, reply: HeartbeatReply) -> None:
     """Record the request in a follower's reply to a new round, or that the follower has returned its lease."""
     holders = leader.holders
@@ -111,6 +120,7 @@ def note_request(raft: RaftState, leader: Leadership, reply: HeartbeatReply) -> 
         if holder is None:
             holder = holders.by_id[reply.sender] = LeaseHolder()
         if holder.asked_us != reply.lease_asked_us:
+            holder.store_id = reply.sender_store
             holder.asked_us = reply.lease_asked_us
             holder.asked_at_seconds = raft.now
             holder.owed_index = raft.commit_index

@@ -70,7 +70,7 @@ def start_read_round(raft: RaftState, leader: Leadership) -> None:
 def handle_heartbeat_reply(raft: RaftState, leader: Leadership, reply: HeartbeatReply) -> None:
     """Update the follower's progress. Its reply shows that it had seen no later leader when it answered this round."""
     progress = leader.progress.get(reply.sender)
-    if progress is None or reply.round > leader.round:
+    if progress is None or reply.round > leader.round or read_leases.is_of_other_store(raft, leader, reply):
         return
     if reply.lacks_acknowledged and progress.match_index:
         replication.restart_replication(raft, leader, reply.sender)

@@ -284,7 +284,7 @@ def note_append_reply(raft: RaftState, leader: Leadership, reply: AppendEntriesR
     """Update the follower's progress from its reply. Return the progress if the follower accepted the entries, else
     None."""
     progress = leader.progress.get(reply.sender)
-    if progress is None:
+    if progress is None or read_leases.is_of_other_store(raft, leader, reply):
         return None
     progress.heard_at_seconds = raft.now
     if reply.rejected is not None:

@@ -38,7 +38,14 @@ from geraft.core.events import (
     Tick,
 )
 from geraft.core.membership import Configuration, RemoveServer
-from geraft.core.messages import AppendEntries, Heartbeat, HeartbeatReply, ReadLeaseGrant, RequestVoteReply
+from geraft.core.messages import (
+    AppendEntries,
+    AppendEntriesReply,
+    Heartbeat,
+    HeartbeatReply,
+    ReadLeaseGrant,
+    RequestVoteReply,
+)
 from geraft.core.raft import Raft
 
 LEASE_SECONDS = 0.432
@@ -184,6 +191,22 @@ def test_rule_33_only_a_reply_after_the_grant_returns_the_lease() -> None:
     assert raft.commit_index == index - 1
     reply(raft, "3")
     tick(raft, 0.0)
+    assert raft.commit_index == index
+
+
+@pytest.mark.parametrize("kind", [HeartbeatReply, AppendEntriesReply])
+def test_rule_33_another_store_with_the_id_of_a_removed_holder_does_not_end_the_wait(kind: type[Any]) -> None:
+    """The workers of the old store may still use its lease."""
+    raft = leader_with_leases()
+    assert grant_to(raft, "3")
+    write(raft, step(raft, ChangeMembership(token=1, change=RemoveServer(id="3"), timeout_seconds=5.0)))
+    index = raft.log.configuration_index
+    acknowledge(raft, index, "2")
+    fields = {"round": raft.leadership.round} if kind is HeartbeatReply else {"match_index": index}
+    step(raft, kind(sender="3", sender_store="new", term=raft.term, **fields))
+    tick(raft, 0.49)
+    assert raft.commit_index < index
+    tick(raft, 0.02)
     assert raft.commit_index == index
 
 
