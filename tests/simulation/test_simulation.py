@@ -153,7 +153,7 @@ def test_paused_leader_answers_no_read_once_another_may_lead() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("run", ["7 --seconds 5", "4 --seconds 5 --state-checks --nodes 5"])
+@pytest.mark.parametrize("run", ["7 --seconds 5", "14 --seconds 5", "4 --seconds 5 --state-checks --nodes 5"])
 def test_a_seed_gives_the_same_trace_in_every_process(run: str) -> None:
     one, other = (simulate(ROOT, "--trace", *run.split(), hash_seed=hash_seed) for hash_seed in "12")
     assert one.returncode == 0, one.stdout[-3000:] + one.stderr

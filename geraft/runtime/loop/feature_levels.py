@@ -74,6 +74,8 @@ class FeatureLevels:
         """Members that get no entries, each with the reason and the remedy. Any thread."""
         self.became_leader = False
         """Whether this node has won an election and start_leadership() has not been called yet."""
+        self.draw_identity: Callable[[], str] = lambda: uuid.uuid4().hex
+        """Returns a random identity for the cluster. A simulation draws it from its seed."""
 
     # What the members support -----------------------------------------------------------------------------------------
 
@@ -143,7 +145,7 @@ class FeatureLevels:
         leader = self._raft.leadership
         if leader is not None and self._holds_no_writes(leader.noop_index):
             heard = self._others & self._members.keys()
-            birth = replace(self._applied_birth(), identity=uuid.uuid4().hex)
+            birth = replace(self._applied_birth(), identity=self.draw_identity())
             self._raise_to(self._agreed(heard | leader.elected_by - {self._raft.id}), birth.identity)
             if self.awaits_birth:  # this is the first identity in the log, so the birth is known before it is applied
                 self._driver.step(Born(birth=birth, index=self.raised_index))
@@ -178,7 +180,7 @@ class FeatureLevels:
         if self.awaits_birth and self._cluster_level() >= BIRTH_LEVEL:
             self._driver.step(Born(birth=self._applied_birth()))
         if self.level < self.allowed and self._others <= self._raft.peers.connected:
-            self._raise_to(self._agreed(self._others), uuid.uuid4().hex)
+            self._raise_to(self._agreed(self._others), self.draw_identity())
 
     def _agreed(self, ids: set[str]) -> int:
         """Return the highest level that all these members allow; 0 if the level of any of them is unknown."""

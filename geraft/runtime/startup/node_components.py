@@ -93,6 +93,7 @@ class NodeComponents:
     readers_kind: type[ReadWorkers] = ReadWorkers
     snapshot_manager_kind: type[SnapshotManager] = SnapshotManager
     raft_kind: type[Raft] = Raft
+    publisher_kind: type[LeasePublisher] = LeasePublisher
 
     identity: Identity
     raft: Raft
@@ -163,8 +164,11 @@ class NodeComponents:
 
     def recover_app(self, state: StoredState) -> Snapshot | None:
         """Restore the app, as restore_app does. On the applier's thread."""
-        end_earlier_lease(self.storage.lease_path)
+        self._end_earlier_lease()
         return restore_app(state, self.storage, self.extras, self.applier, self.snapshot_manager)
+
+    def _end_earlier_lease(self) -> None:
+        end_earlier_lease(self.storage.lease_path)
 
     # The core and the node loop
 
@@ -260,7 +264,7 @@ class NodeComponents:
         self.lease_reads = LeaseReads(
             driver,
             callers,
-            LeasePublisher(self.raft, self.storage.lease_path, may_change_databases, label),
+            self.publisher_kind(self.raft, self.storage.lease_path, may_change_databases, label),
             # A group that may quiesce has no regular heartbeats, which would renew its leases.
             is_allowed=lambda: applier.cluster_state.feature_level >= READ_LEASE_LEVEL and not ticks.may_quiesce,
             run_off_hub=lambda run: applier.queue.put(run),

@@ -14,11 +14,14 @@ own_disk.py   replicated state on a disk of the app's own, which loses the last 
 keepalives.py streams of keep-alives between the processes of quiescent servers
 forgetting.py last phase of some runs: a server returns with an older copy of its store
 later_faults.py  servers in quarantine, and leaders deposed within their leases
+lease_faults.py  storms around the holders of read leases, and a holder that is replaced by an empty store
 clock_jumps.py  wall clocks that jump by hours or years, and a job scheduled by log time
 turned_bit.py last phase of other runs: a bit flips in the memory of one server
 clients.py    clients that write, read, time out, and remember the replies
 numbered_clients.py  clients that repeat each write until its outcome is known; it must be applied once
 feed_readers.py  consumers of feeds, which read applied entries
+lease_readers.py  workers that read under the read lease of their node, even after its end
+published_leases.py  the lease file of a server, and the check of all read leases at each commit
 referee.py    checks every step, message and reply; counts rare situations
 register.py   the replicated state
 app_under_test.py  a user's state machine beside the replicated state

@@ -62,7 +62,7 @@ class SimulatedClient:
         consistency = Consistency.LINEARIZABLE
         if kind is CallKind.READ:
             message = key
-            consistency = rng.choice((Consistency.LINEARIZABLE, Consistency.LEASE, Consistency.LEASE))
+            consistency = rng.choice(world.read_consistencies)
             if world.followers_read and rng.random() < 0.5:
                 consistency = Consistency.LINEARIZABLE
             elif rng.random() < 0.05:

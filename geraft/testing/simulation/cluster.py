@@ -9,7 +9,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 
-from geraft.calls.requests import READ_KINDS, Call, MembershipRequest, RemoteCall
+from geraft.calls.requests import READ_KINDS, Call, Consistency, MembershipRequest, RemoteCall
 from geraft.core.effects import Effect, Persist, Role, Send
 from geraft.core.entries import EntryBatch, EntryId, EntryKind
 from geraft.core.events import Event
@@ -40,6 +40,8 @@ from geraft.testing.simulation.forgetting import keep_copies, let_one_lose_data
 from geraft.testing.simulation.injector import LONGEST_ELECTION_TIMEOUT_SECONDS, FaultInjector
 from geraft.testing.simulation.keepalives import KeepAlives
 from geraft.testing.simulation.later_faults import LaterFaults
+from geraft.testing.simulation.lease_faults import LeaseFaults
+from geraft.testing.simulation.lease_readers import LeaseReader
 from geraft.testing.simulation.numbered_clients import NumberedClient
 from geraft.testing.simulation.referee import Referee, require
 from geraft.testing.simulation.server import SimulatedServer
@@ -81,6 +83,8 @@ If the limit is exceeded, that check is skipped.
 """
 OVERDUE_SECONDS = 2.0
 """Maximum time for which an item of the app may outlive its deadline, checked at the end of a simulation."""
+SWITCH_OFF_SECONDS = 5.0
+"""Time limit, after QUIET_SECONDS, for switching read leases off."""
 TRACE_LINES = 60
 """Number of trace lines, the last ones, that are included in the error message of a failed run."""
 
@@ -136,6 +140,8 @@ class Simulation(World):
     commands: the commands for your state machine, of which each write carries one. It may also be a function that makes
     a command from a random.Random. geraft.testing.objects.record creates commands from method calls.
     trace: a function that is called with each line of the trace. Equal arguments give equal lines, in every process.
+
+    With every third seed (2, 5, 8 and so on) the nodes take read leases, unless they may quiesce.
 
     The attribute `counters` holds how often each rare situation occurred, and `now` holds the simulated seconds so far.
     """
@@ -259,6 +265,10 @@ class Simulation(World):
         if chance.random() < 0.5:
             self.clients += [NumberedClient(self, self.referee) for _ in range(2)]
         self._feed_readers = [FeedReader(self, self.referee, number) for number in range(2)]
+        self.read_leases = False
+        self.read_consistencies = (Consistency.LINEARIZABLE, Consistency.LEASE, Consistency.LEASE)
+        self._lease_faults = LeaseFaults(self, self.servers, self.injector)
+        self._lease_readers: list[LeaseReader] = []
         self.keepalives: KeepAlives | None = None
         if quiescent:
             self.keepalives = KeepAlives(self)
@@ -319,7 +329,35 @@ class Simulation(World):
             pass
         return list(lines)
 
+    def _use_read_leases(self) -> None:
+        """Let the nodes take read leases, and add their readers and faults. Call this before the servers start."""
+        self.read_leases = True
+        chance = random.Random(f"read leases {self.seed}")
+        self.settings = replace(  # short times, so that leases are returned, and switched on and off
+            self.settings,
+            read_lease_wanted_seconds=chance.choice((0.4, 1.0, 2.0)),
+            read_leases_unused_seconds=chance.choice((0.3, 0.6, 2.0)),
+        )
+        has_storms = self.faults.storms
+        if self._faults_given is None:
+            drift = self.faults.clock_drift  # the settings allow for exactly this drift
+            self.settings = replace(self.settings, clock_drift_max=1 - (1 - drift) / (1 + drift))
+            if self.seed % 2 == 0:  # other faults leave little time in which leases run, so these runs have few
+                has_storms = True
+                few = Faults(per_second=0.1, storms=False, tunings=False, members=self.faults.members)
+                self.faults = self.injector.faults = few
+        if has_storms:
+            self._lease_faults.begin()
+        rest_together = chance.random() < 0.5
+        if rest_together:  # there are no lease reads at all then, so the leader switches read leases off
+            self.read_consistencies = (Consistency.LINEARIZABLE,)
+        self._lease_readers = [LeaseReader(server, self.referee, rest_together) for server in self.servers.values()]
+        for reader in self._lease_readers:
+            self.at(0.0, reader.act)
+
     def _play(self) -> None:
+        if self.seed % 3 == 2 and self.keepalives is None:
+            self._use_read_leases()
         for server in self.servers.values():
             server.start(self.settings)
         for client in self.clients:
@@ -354,6 +392,10 @@ class Simulation(World):
         if self._jumps is not None:
             self.wait_until(self._jumps.describe_problem, RETURN_SECONDS)
         self._stay_calm(CALM_SECONDS)
+        if self.read_leases and self.faults.members and self.faults.crashes:
+            self._lease_faults.replace_a_store(self.referee)
+            self.wait_until(self._reunite, REUNITE_SECONDS)
+            self.wait_until(self._describe_missing_recovery, HEAL_SECONDS)
         one_is_cut_off = self.nodes > 2 and self.rng.random() < 0.5
         idle = self.rng.random() < 0.5
         if one_is_cut_off and not idle:
@@ -391,7 +433,10 @@ class Simulation(World):
         """Stop the clients, wait for the last replies, and check that all servers have recovered."""
         for client in self.clients:
             client.stopped = True
+        for reader in self._lease_readers:
+            reader.stopped = True
         self.agenda.run_until(self.now + QUIET_SECONDS)
+        self.wait_until(self._describe_unused_read_leases, SWITCH_OFF_SECONDS)
         rafts = [server.raft for server in self.servers.values() if server.raft is not None]
         missing = max(raft.commit_index for raft in rafts) - min(raft.last_applied for raft in rafts)
         self.wait_until(self._describe_lagging_servers, CATCH_UP_SECONDS + missing * ENTRY_SECONDS)
@@ -462,7 +507,7 @@ class Simulation(World):
 
         Servers pause for less than acceptable_pause_seconds. They also receive forged messages that no server of this
         cluster could have sent. Messages with a foreign store id are forged only if the configuration contains the
-        members' store ids.
+        members' store ids, and no birth.
         """
         self.referee.calm_for = frozenset(self.servers)
         end = self.now + seconds
@@ -499,7 +544,8 @@ class Simulation(World):
                 sender=member.id, sender_store=member.store_id, term=raft.term, match_index=last.index + 1000
             ),
         ]
-        to, message = leader, self.rng.choice(nonsense if member.store_id else nonsense[1:])
+        checks_stores = member.store_id and raft.configuration.birth is None  # otherwise the transport compares births
+        to, message = leader, self.rng.choice(nonsense if checks_stores else nonsense[1:])
         contradiction = self._contradiction(raft, member.id)
         if contradiction is not None and self.rng.random() < 0.3:
             to, message = member.id, contradiction
@@ -611,6 +657,12 @@ class Simulation(World):
                 return f"{raft.id} does not follow {leaders[0].id} after the faults ended"
         return ""
 
+    def _describe_unused_read_leases(self) -> str:
+        """Describe the leaders that have not committed the end of read leases; "" if there are none."""
+        rafts = [raft for id in self.leaders() if (raft := self.servers[id].raft) is not None]
+        ids = [raft.id for raft in rafts if raft.log.configuration_at(raft.commit_index)[1].has_read_leases]
+        return f"{ids} do not switch read leases off after the last read" if ids else ""
+
     def _describe_lagging_servers(self) -> str:
         """Describe the servers that have not applied all committed entries. Returns an empty string if there are
         none."""
@@ -717,6 +769,8 @@ class Simulation(World):
             self.at(self._delay(sender, to), self.arrive, to, message)
         if injector.is_active and self.faults.duplicates and type(message) is OfferSnapshot:
             self.at(self.chance.uniform(0.1, 4.0), self.arrive, to, message)  # may arrive after the transfer
+        if injector.is_active and self.faults.duplicates and type(message) is Heartbeat and message.read_lease:
+            self.at(self.chance.uniform(0.0, 0.4), self.arrive, to, message)  # may arrive after the lease was dropped
 
     def arrive(self, to: str, message: PeerMessage) -> None:
         server = self.servers.get(to)

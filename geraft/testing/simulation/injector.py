@@ -267,7 +267,10 @@ class FaultInjector(Injector):
         self.world.at(seconds, self.slow_disks.pop, victim.id, None)
 
     def _transfer(self, victim: SimulatedServer) -> None:
-        target = self._rng.choice(["", *self.servers])
+        self.transfer(victim, self._rng.choice(["", *self.servers]))
+
+    def transfer(self, victim: SimulatedServer, target: str) -> None:
+        """Ask a server to hand its leadership to the target; "" for any voter."""
         if victim.raft is not None:
             self.world.log(victim.id, f"is asked to hand leadership to {target or 'anyone'}")
             transfer = TransferRequest(target, victim.clock() + self.world.patience_seconds / 2)
@@ -576,9 +579,13 @@ class FaultInjector(Injector):
             ((leader, candidate), 0.05),
             ((candidate, leader), 0.05),
         ):
-            if link not in self._held:
-                self._held[link] = []
-                self.world.at(seconds + later_seconds, self._let_go, link)
+            self.hold(link, seconds + later_seconds)
+
+    def hold(self, link: Link, seconds: float) -> None:
+        """Hold back all messages on the link for the given time, then deliver them in random order."""
+        if link not in self._held:
+            self._held[link] = []
+            self.world.at(seconds, self._let_go, link)
 
     def _let_go(self, link: Link) -> None:
         held = self._held.pop(link, [])

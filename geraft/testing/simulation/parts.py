@@ -5,6 +5,7 @@ A simulated power failure may occur in most calls between the components.
 
 from __future__ import annotations
 
+import random
 from _queue import Empty, SimpleQueue
 from collections import deque
 from collections.abc import Callable
@@ -23,6 +24,7 @@ from geraft.runtime.applying.applier import Applier, FetchWork
 from geraft.runtime.applying.applier_events import NodeApplierEvents
 from geraft.runtime.loop.loop_events import LoopEvents
 from geraft.runtime.loop.raft_driver import PeerTransport
+from geraft.runtime.reads.lease_publisher import LeasePublisher
 from geraft.runtime.reads.read_workers import ReadWorkers
 from geraft.runtime.reports.signal_dispatcher import SignalDispatcher
 from geraft.runtime.snapshots.snapshot_catalogue import WRONG_STATE
@@ -33,6 +35,7 @@ from geraft.runtime.startup.settings import ComponentSettings
 from geraft.simple import to_raft_app
 from geraft.storage.base import StoredState
 from geraft.testing.simulation.own_disk import RegistersOnDisk
+from geraft.testing.simulation.published_leases import PublishedLeases, SimulatedLeaseFile, may_change_database
 from geraft.testing.simulation.referee import Referee, Watched
 from geraft.testing.simulation.register import HashedRegisters, Registers, TimedRegisters
 from geraft.testing.simulation.world import Server
@@ -244,6 +247,27 @@ class CheckedApplierEvents(NodeApplierEvents):
         super().installed(snapshot)
 
 
+class CheckedPublisher(LeasePublisher):
+    """Publishes the read lease in a simulated lease file, and has each lease checked."""
+
+    def connect(self, file: SimulatedLeaseFile, leases: PublishedLeases) -> None:
+        self._simulated_file = file
+        self._leases = leases
+        self._may_change_databases = may_change_database
+
+    def open_file(self) -> None:
+        self._file = self._simulated_file
+
+    def publish(self) -> None:
+        super().publish()
+        self._simulated_file.view = self.view
+        self._leases.check(self._simulated_file)
+
+    def withdraw(self) -> None:
+        super().withdraw()
+        self._simulated_file.view = self.view
+
+
 NODE_LOOP_SIGNALS = (
     signals.role_changed,
     signals.leader_changed,
@@ -261,9 +285,10 @@ The power may fail at such a signal, before the effect is carried out.
 class CheckingDispatcher(SignalDispatcher):
     """A signal dispatcher without receivers, which checks the signals that the node loop sends."""
 
-    def __init__(self, server: Server) -> None:
+    def __init__(self, server: Server, leases: PublishedLeases) -> None:
         super().__init__(server, unexpected)
         self._server = server
+        self._leases = leases
         self.committed_index = 0
 
     def has_receivers(self, *of: Signal) -> bool:
@@ -278,6 +303,8 @@ class CheckingDispatcher(SignalDispatcher):
     def send(self, signal: Signal, **fields: Any) -> None:
         if signal not in NODE_LOOP_SIGNALS:
             return
+        if signal is signals.committed:
+            self._leases.committed(fields["last_index"])
         self._server.may_lose_power()
         if signal is signals.role_changed:
             self._server.tick_soon()
@@ -332,6 +359,7 @@ class SimulatedParts(NodeComponents):
     readers_kind = DelayedReaders
     snapshot_manager_kind = CountingSnapshotManager
     raft_kind = Watched
+    publisher_kind = CheckedPublisher
 
     raft: Watched
     events: FragileEvents
@@ -359,7 +387,7 @@ class SimulatedParts(NodeComponents):
             raft_app,
             server.disk,
             settings,
-            dispatcher=CheckingDispatcher(server),
+            dispatcher=CheckingDispatcher(server, referee.read_leases),
             on_crash=unexpected,
             clock=server.clock,
             wall_clock=server.wall_clock,
@@ -385,6 +413,9 @@ class SimulatedParts(NodeComponents):
         self.dispatcher.committed_index = self.applied_index
         return snapshot
 
+    def _end_earlier_lease(self) -> None:
+        self._server.lease_file.write(None)
+
     def connect_mail(self, mail: PeerTransport) -> None:
         """Create the node loop. A simulated server has no status and no health service."""
         self.connect(
@@ -395,6 +426,11 @@ class SimulatedParts(NodeComponents):
         )
         self.applier_events.server = self._server
         self.applier_events.on_installed = self._installed
+        publisher = self.lease_reads.publisher
+        assert isinstance(publisher, CheckedPublisher)
+        publisher.connect(self._server.lease_file, self._referee.read_leases)
+        identities = random.Random(f"identity {self._world.seed} {self.label} {self._server.life}")
+        self.calls.levels.draw_identity = lambda: identities.randbytes(16).hex()
 
     # The workers ------------------------------------------------------------------------------------------------------
 
@@ -471,7 +507,7 @@ class SimulatedParts(NodeComponents):
         if isinstance(item, FetchWork) and not (item.fetch.ended or item.fetch.complete):
             self._fetch_held = item  # the app's thread waits for the bytes
         else:
-            self.applier.work(item)
+            self.applier._take(item)
         if self._fetch_held is not None or self.applier.queue.qsize():
             self._app_has_work()
 

@@ -24,6 +24,7 @@ from geraft.core.effects import (
     LeaderLost,
     LogTruncated,
     Persist,
+    ProposalAccepted,
     ProposalRefused,
     ReadConfirmed,
     ReadRefused,
@@ -37,7 +38,7 @@ from geraft.core.effects import (
 )
 from geraft.core.election import hears_leader
 from geraft.core.entries import EntryBatch, EntryId, EntryKind, EntryTime, to_microseconds
-from geraft.core.events import ChangeMembership, EntriesLoaded, Event, ReadRequested, Tick
+from geraft.core.events import ChangeMembership, EntriesLoaded, Event, Propose, ReadRequested, Tick
 from geraft.core.invariants import ClusterHistory, InvariantBroken
 from geraft.core.membership import Configuration
 from geraft.core.messages import (
@@ -53,10 +54,12 @@ from geraft.core.messages import (
     TimeoutNow,
 )
 from geraft.core.raft import Raft
+from geraft.core.read_leases import held_until_seconds
 from geraft.core.reads import holds_lease
 from geraft.core.replication import holds_acknowledged
 from geraft.feeds.items import FeedPage
 from geraft.storage.base import StoredState
+from geraft.testing.simulation.published_leases import PublishedLeases
 from geraft.testing.simulation.register import Cell, Registers, number_of
 from geraft.testing.simulation.world import Server
 
@@ -226,6 +229,7 @@ class Referee:
     servers: the simulated servers, which the simulation sets.
     calm_for: the servers that have no reason to campaign at present.
     nonsense: a forged message, which its receiver must reject.
+    read_leases: the check of the read leases that the servers publish.
     """
 
     servers: Mapping[str, Server]
@@ -239,6 +243,7 @@ class Referee:
         self.nonsense: PeerMessage | None = None
         self.counters: Counter[str] = Counter(dict.fromkeys(SITUATIONS, 0))
         self.history = ClusterHistory()
+        self.read_leases = PublishedLeases(must_hold=leases_hold, committed_terms=self.history.committed)
         self.forgetful: set[str] = set()  # servers that returned without entries they had acknowledged
         self.wrong = ""  # the server in whose app state a bit has flipped
         self._committed = 0  # the last index that any server committed
@@ -269,6 +274,7 @@ class Referee:
             ReadRefused: self._read_refused,
             RoleChanged: self._role_changed,
             TransferEnded: self._transfer_ended,
+            ProposalAccepted: self._proposal_accepted,
             ProposalRefused: self._proposal_refused,
             LogTruncated: self._truncated_to,
             RecordSnapshot: self._counted("snapshot recorded"),
@@ -604,8 +610,9 @@ class Referee:
                 committed, led, lease = raft.reads_asked.pop(token)
             if lease and not self.leases_hold:
                 continue
+            has_read_lease = lease and raft.now < held_until_seconds(raft)  # a later leader commits nothing meanwhile
             require(
-                led <= raft.term,
+                led <= raft.term or has_read_lease,
                 f"{raft.id} of term {raft.term} confirms a read that began when term {led} had a leader",
             )
             require(
@@ -651,6 +658,10 @@ class Referee:
             self.counters["transfer done"] += 1
         elif effect.reason is RefusalReason.TIMED_OUT:
             self.counters["transfer aborted"] += 1
+
+    def _proposal_accepted(self, raft: Watched, event: Event, effect: ProposalAccepted) -> None:
+        assert type(event) is Propose
+        self.read_leases.proposed(event, effect.term, effect.first_index)
 
     def _proposal_refused(self, raft: Watched, event: Event, effect: ProposalRefused) -> None:
         if effect.reason is RefusalReason.OVERLOADED:
@@ -709,13 +720,19 @@ class Referee:
         require(bool(configuration.voters) or not raft.log.configurations, f"{raft.id}: there are no voters")
         for member in configuration.members.values():
             server = self.servers.get(member.id)
-            if server is not None and member.store_id not in ("", server.store_id):
+            if server is not None and member.store_id not in ("", *server.store_ids):
                 raise InvariantBroken(f"{raft.id}: {member.id} is a member with the store {member.store_id!r}")
         if raft.role is Role.LEADER:
             for other in self.servers:  # a server that returns is offered another snapshot
                 self._offered.pop((raft.id, other), None)
             self._judge_change(raft, event, configuration)
+            self._count_switch(raft)
             raft.server.world.injector.changes_configuration(raft.id)
+
+    def _count_switch(self, leader: Watched) -> None:
+        before, after = (configuration.has_read_leases for _, configuration in leader.log.configurations[-2:])
+        if before != after:
+            self.counters["read leases switched on" if after else "read leases switched off"] += 1
 
     def _judge_change(self, raft: Watched, event: Event, configuration: Configuration) -> None:
         """Check a membership change of a leader (Raft dissertation 4.1, 4.2.1).

@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any
 
 from geraft.calls.requests import Call, Consistency, RemoteCall, TransferRequest
+from geraft.common.versions import READ_LEASE_LEVEL
 from geraft.core.effects import Persist
 from geraft.core.entries import EntryBatch, EntryId
 from geraft.core.events import CommitNoticeDue, SettingsChanged
@@ -24,6 +25,7 @@ from geraft.errors import BootstrapRefused, StorageCorrupt, StorageFailed
 from geraft.feeds.items import FeedPage
 from geraft.runtime.loop.loop_events import TICK_DUE, WAKE_UP
 from geraft.runtime.reads.inline_reads import InlineReader, answer_read_question
+from geraft.runtime.reads.lease_publisher import NO_LEASE
 from geraft.runtime.startup.lifecycle import Lifecycle, StartDeadline
 from geraft.runtime.startup.settings import ComponentSettings
 from geraft.storage.base import Identity, StoredState
@@ -33,8 +35,9 @@ from geraft.testing.simulation.keepalives import BEAT_SECONDS, KeepAlives
 from geraft.testing.simulation.mail import SimulatedMail
 from geraft.testing.simulation.own_disk import SimulatedAppDisk
 from geraft.testing.simulation.parts import AgendaInbox, InboxEmpty, PowerFailed, SimulatedParts, is_of_wrong_state
+from geraft.testing.simulation.published_leases import SimulatedLeaseFile
 from geraft.testing.simulation.referee import Referee, Watched, term_in
-from geraft.testing.simulation.register import parts_of
+from geraft.testing.simulation.register import Cell, cell_of, parts_of
 from geraft.testing.simulation.world import Server, World
 from geraft.testing.virtual import bootstrap_batch, configuration_of
 from geraft.threads.waiters import Waiter, fail, finish
@@ -71,7 +74,7 @@ class SimulatedServer(Server):
         self.world = world
         self._referee = referee
         self.id = id
-        self.store_id = f"store{id}"
+        self.store_ids = []
         self.clock_rate = clock_rate
         self.clock_zero = 1000.0 * int(id)  # differs, to reveal code that compares the clocks of two servers
         self.wall_ahead_seconds = 0.0
@@ -96,6 +99,14 @@ class SimulatedServer(Server):
         self.calls: dict[int, tuple[RemoteCall, Callable[[], None]]] = {}  # unanswered, each with its crash handler
         self.taken: set[int] = set()  # numbers of the calls that reached the node
         self.on_their_way: dict[int, Call] = {}  # forwarded calls, on their way to the leader or back
+        self._create_store(f"store{id}", batches)
+
+    def _create_store(self, store_id: str, batches: Sequence[EntryBatch]) -> None:
+        id, referee = self.id, self._referee
+        self.store_id = store_id
+        self.store_ids.append(store_id)
+        self.lease_file = SimulatedLeaseFile(store_id, self.clock)
+        referee.read_leases.files.append(self.lease_file)
         self.repository = SimulatedFiles(self._snapshot_saved, self._files_fail)
         self.app_disk = SimulatedAppDisk()
         self.disk = SimulatedDisk()
@@ -104,6 +115,19 @@ class SimulatedServer(Server):
         self.disk.open()
         self.disk.initialise(Identity("simulated", id, self.store_id), batches)
         self.disk.close()
+
+    def replace_store(self) -> None:
+        """End the process, and give the server an empty store. The lease file of the old store stays as it is."""
+        self.crash()
+        self._create_store(f"{self.store_id}+", [])
+        self.world.log(self.id, f"gets the empty store {self.store_id}")
+
+    @property
+    def _feature_level(self) -> int:
+        """The highest feature level that all servers allow."""
+        if self.world.read_leases:
+            return READ_LEASE_LEVEL
+        return CLOCK_LEVEL if self.world.clock_jumps else 1
 
     def enable_quiescence(self, keepalives: KeepAlives) -> None:
         """Let the server's nodes quiesce when idle. Call this before the first start."""
@@ -142,6 +166,7 @@ class SimulatedServer(Server):
         self._tick_at = math.inf
         self._idle_seconds = _idle_seconds(settings)
         self._quiescent = False
+        self._leased_count = 0
         self._parts = SimulatedParts(
             self,
             self._referee,
@@ -151,7 +176,7 @@ class SimulatedServer(Server):
                 compaction_log_bytes=world.compaction_log_bytes,
                 compaction_interval_seconds=world.compaction_interval_seconds,
                 followers_read=world.followers_read,
-                level_allowed=CLOCK_LEVEL if world.clock_jumps else 1,
+                level_allowed=self._feature_level,
             ),
         )
         self._lifecycle = Lifecycle(self._parts, self.id)
@@ -381,6 +406,7 @@ class SimulatedServer(Server):
     def _end(self) -> None:
         self.raft = None
         self._quiescent = False
+        self.lease_file.view = NO_LEASE
         self._parts.store_opener.close()
 
     # The node loop ----------------------------------------------------------------------------------------------------
@@ -405,6 +431,18 @@ class SimulatedServer(Server):
             pass
         finally:
             self._running = False
+        if self.world.read_leases:
+            self._count_leased_reads()
+
+    def _count_leased_reads(self) -> None:
+        """Count the reads that the node has answered under a lease since the last call."""
+        raft, lease_reads = self._parts.raft, self._parts.lease_reads
+        count = lease_reads.local_count - lease_reads.publisher.file_read_count
+        if count > self._leased_count:
+            is_voter = self.id in raft.configuration.voter_ids
+            role = "leader" if raft.leadership is not None else "follower" if is_voter else "learner"
+            self.world.count(f"local lease read on a {role}", count - self._leased_count)
+            self._leased_count = count
 
     def _tick_in(self, seconds: float) -> None:
         """Schedule the next tick no later than the given number of seconds from now."""
@@ -425,7 +463,9 @@ class SimulatedServer(Server):
         if self.snapshots_asked:
             self._judge_snapshots_asked()
         # Only a tick checks the parked calls, however often heartbeats postpone the deadline.
-        if self._parts.inbox.items or self.loop.callers.any_waiting or self.clock() >= self._deadline(raft):
+        # Only a tick keeps a read lease that other threads and processes use.
+        is_needed = self.loop.callers.any_waiting or self.lease_file.read() is not None
+        if self._parts.inbox.items or is_needed or self.clock() >= self._deadline(raft):
             self._parts.inbox.items.append(TICK_DUE)
             self._turn()
         resolution = self.world.settings.heartbeat_interval_seconds / 4
@@ -505,6 +545,10 @@ class SimulatedServer(Server):
     def answer_read_question(self, sender: str, sender_store: str, term: int) -> ReadIndexAnswer:
         return answer_read_question(self._parts, self._lifecycle, sender, sender_store, term)
 
+    def read_stored(self, key: bytes) -> tuple[int, Cell]:
+        """Return the last applied entry and a register, as other processes find them in the files of the app."""
+        return self._parts.applier.applied_index, cell_of(self._parts.registers.process_read(key))
+
     def _answer_here(self, call: RemoteCall) -> None:
         finish([call], [self._local_reads.read(call.message)])
 
@@ -516,8 +560,8 @@ class SimulatedServer(Server):
     def arrived(self, message: PeerMessage) -> None:
         """Receive a message from a peer."""
         self.heard[message.sender] = self._agenda.now
-        if self.world.clock_jumps:  # with the peers' feature level, date and time may go back
-            self._parts.calls.levels.heard(MemberSupport(message.sender, CLOCK_LEVEL, CLOCK_LEVEL))
+        if (level := self._feature_level) > 1:  # a cluster gets a higher level only if all members report it
+            self._parts.calls.levels.heard(MemberSupport(message.sender, level, level))
         self._parts.events.message_arrived(message)
 
     def answered(self, number: int) -> None:

@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
-from geraft.calls.requests import Call, RemoteCall, TransferRequest
+from geraft.calls.requests import Call, Consistency, RemoteCall, TransferRequest
 from geraft.core.effects import Role
 from geraft.core.entries import EntryId
 from geraft.core.membership import Member, MembershipChange
@@ -30,6 +30,7 @@ from geraft.testing.simulation.app_under_test import AppFactory, AppUnderTest, C
 from geraft.testing.simulation.disk import SimulatedDisk, SimulatedFiles
 from geraft.testing.simulation.faults import Faults
 from geraft.testing.simulation.own_disk import SimulatedAppDisk
+from geraft.testing.simulation.published_leases import SimulatedLeaseFile
 from geraft.transport.members.read_questions import OnReadIndex
 from geraft.transport.services import SnapshotSink
 
@@ -50,12 +51,15 @@ class Server(ABC):
     life: the number of times that the server's node was started.
     process: the number of times that the server's process was started. It can be lower than `life`, because a process
     with many groups outlives a node that fails.
+    store_ids: the ids of all stores that the server has had.
     calls: the unanswered calls, each with the function to run if the server crashes.
     """
 
     world: World
     id: str
     store_id: str
+    store_ids: list[str]
+    lease_file: SimulatedLeaseFile
     raft: Raft | None
     loop: NodeLoop
     disk: SimulatedDisk
@@ -197,6 +201,8 @@ class World(ABC):
 
     rng: the main random generator, which the seed determines.
     chance: a separate random generator. Drawing from it leaves the rest of the history unchanged.
+    read_leases: whether the cluster has the feature level for read leases.
+    read_consistencies: those from which clients choose for a read.
     at: a function that runs an action after the given number of seconds.
     """
 
@@ -218,6 +224,8 @@ class World(ABC):
     comparison: Comparison
     session_limits: SessionLimits
     followers_read: bool
+    read_leases: bool
+    read_consistencies: tuple[Consistency, ...]
     own_disks: bool
     clock_jumps: bool
     folds: bool

@@ -1,0 +1,60 @@
+"""Read leases in the simulator (docs/hazards.md, rule 33). test_found_mutations.py breaks each part of the rule."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+
+from geraft.core import read_leases
+from geraft.testing.simulation import Simulation, SimulationFailed
+
+SITUATIONS = (
+    "local lease read on a leader",
+    "local lease read on a follower",
+    "local lease read on a learner",
+    "read through the lease file",
+    "read through the lease file of a dead node",
+    "read through the lease file of a paused node",
+    "holder replaced by an empty store",
+)
+
+
+@pytest.mark.essential
+@pytest.mark.slow
+def test_every_kind_of_holder_answers_reads_under_its_lease() -> None:
+    met: Counter[str] = Counter()
+    for seed in range(14, 600, 30):  # members change, and the faults aim at holders
+        counters = Simulation(seed).run().counters
+        met += counters
+        met["read leases switched on again"] += counters["read leases switched on"] > 1
+        if all(met[situation] for situation in (*SITUATIONS, "read leases switched on again")):
+            return
+    pytest.fail(f"some situations did not occur: {met}")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("nodes", "holder", "state_checks"), [(1, "leader", False), (5, "follower", False), (3, "follower", True)]
+)
+def test_leases_are_used_with_any_number_of_voters_and_beside_quarantines(
+    nodes: int, holder: str, state_checks: bool
+) -> None:
+    simulation = Simulation(2, nodes=nodes, seconds=10, followers_read=True, state_checks=state_checks).run()
+    assert simulation.counters[f"local lease read on a {holder}"] > 0
+    assert simulation.counters["read through the lease file"] > 0
+
+
+@pytest.mark.slow
+def test_other_seeds_use_only_the_leases_of_the_leader() -> None:
+    counters = Simulation(1, seconds=10).run().counters
+    assert counters["lease granted"] > 0
+    assert counters["read leases switched on"] == 0
+
+
+@pytest.mark.slow
+def test_commit_beside_a_valid_lease_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(read_leases, "commit_limit", lambda raft, leader, agreed_index: agreed_index)
+    with pytest.raises(SimulationFailed, match="allows reads at entry"):
+        for seed in range(2, 60, 6):
+            Simulation(seed).run(replay=False)
