@@ -10,11 +10,15 @@ from broken_package import Mutation, noticed_by
 from mutations import MUTATIONS
 
 ROOT = Path(__file__).resolve().parent.parent.parent
-RULES = ROOT / "tests" / "core" / "test_rules.py"
+RULE_FILES = (ROOT / "tests" / "core" / "test_rules.py", ROOT / "tests" / "core" / "test_read_leases.py")
+
+
+def rule_tests_in(file: Path) -> set[str]:
+    return set(re.findall(r"^def (test_rule_\w+)", file.read_text(), re.MULTILINE))
 
 
 def rule_tests() -> set[str]:
-    return set(re.findall(r"^def (test_rule_\w+)", RULES.read_text(), re.MULTILINE))
+    return {name for file in RULE_FILES for name in rule_tests_in(file)}
 
 
 def test_every_mutation_fits_the_core_and_names_tests_that_exist() -> None:
@@ -34,7 +38,12 @@ def test_every_test_of_a_rule_is_proved_by_a_mutation() -> None:
 @pytest.fixture(scope="module")
 def failed(tmp_path_factory: pytest.TempPathFactory) -> dict[str, set[str] | str]:
     """By mutation: the tests that failed, or another error."""
-    return noticed_by(MUTATIONS, "core/", RULES, tmp_path_factory.mktemp("core"))
+    failed: dict[str, set[str] | str] = {}
+    for file in RULE_FILES:
+        names = rule_tests_in(file)
+        mutations = [mutation for mutation in MUTATIONS if mutation.tests[0] in names]
+        failed |= noticed_by(mutations, "core/", file, tmp_path_factory.mktemp("core"))
+    return failed
 
 
 @pytest.mark.slow

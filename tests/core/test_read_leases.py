@@ -39,6 +39,7 @@ from geraft.core.events import (
 )
 from geraft.core.membership import Configuration, RemoveServer
 from geraft.core.messages import (
+    AcknowledgedState,
     AppendEntries,
     AppendEntriesReply,
     Heartbeat,
@@ -147,6 +148,19 @@ def test_rule_33_follower_ignores_a_grant_for_a_request_of_another_process() -> 
     asked_us = heartbeat_to(raft)
     heartbeat_to(raft, ReadLeaseGrant(asked_us + 1, 0.4, 1))
     assert read_leases.held_until_seconds(raft) == -math.inf
+
+
+def test_rule_33_member_with_lost_data_confirms_no_lease() -> None:
+    raft = leader_with_leases()
+    heartbeats(raft)
+    reply(raft, "2", lost_data=True)
+    assert read_leases.held_until_seconds(raft) == -math.inf
+
+
+def test_rule_33_follower_takes_no_lease_that_is_longer_than_the_wait() -> None:
+    raft, grant = holder()
+    heartbeat_to(raft, grant._replace(seconds=60.0))
+    assert read_leases.held_until_seconds(raft) == pytest.approx(100 + read_leases.WAIT_SECONDS)
 
 
 def test_only_voter_renews_its_lease_without_replies() -> None:
@@ -261,6 +275,26 @@ def test_rule_33_follower_reads_wait_for_its_whole_log_and_for_the_index_of_the_
     assert read_leases.read_index(raft) == 5
 
 
+def test_rule_33_leader_reads_wait_for_its_commit_index() -> None:
+    raft = leader_with_leases()
+    index = propose(raft)
+    propose(raft, acknowledged_by="")
+    assert raft.last_applied < read_leases.read_index(raft) == index
+
+
+def test_rule_33_follower_that_may_have_entries_of_an_earlier_leader_gets_no_lease() -> None:
+    """The leader may replace these entries, and the lease file would not examine their successors."""
+    raft = elected(make_raft(log=log_of(first=switched_on())), matched="2")
+    reply(raft, "3", asks=True)
+    acknowledge(raft, 1, "3")
+    assert raft.commit_index == raft.leadership.noop_index
+    heartbeats(raft)
+    reply(raft, "2")
+    assert heartbeats(raft)["3"] is None
+    acknowledge(raft, raft.leadership.noop_index, "3")
+    assert heartbeats(raft)["3"]
+
+
 # 4: the end of a lease
 
 
@@ -294,6 +328,14 @@ def test_rule_33_server_in_quarantine_has_no_lease() -> None:
     assert read_leases.held_until_seconds(raft) == -math.inf
 
 
+def test_rule_33_learner_that_has_lost_acknowledged_entries_takes_no_lease() -> None:
+    """The leader would commit these entries without waiting for the learner."""
+    raft, grant = holder()
+    acknowledged = AcknowledgedState("s1", EntryId(2, 2), counted=False)
+    step(raft, from_peer(Heartbeat, term=2, commit_index=1, round=2, acknowledged=acknowledged, read_lease=grant))
+    assert (read_leases.held_until_seconds(raft), raft.lost_data) == (-math.inf, False)
+
+
 # 5: a new leader
 
 
@@ -318,9 +360,11 @@ def test_rule_33_new_leader_waits_for_a_member_whose_removal_may_not_be_committe
     assert raft.commit_index < raft.leadership.noop_index
 
 
-def test_rule_33_leader_of_a_recovered_cluster_waits_for_the_old_stores() -> None:
+@pytest.mark.parametrize("replaced_id", ["1", "3"])
+def test_rule_33_leader_of_a_recovered_cluster_waits_for_the_old_stores(replaced_id: str) -> None:
     old = switched_on()
-    log = log_of(first=replace(old, voters=(*old.voters[:2], old.voters[2]._replace(store_id="lost"))))
+    voters = tuple(member._replace(store_id="lost") if member.id == replaced_id else member for member in old.voters)
+    log = log_of(first=replace(old, voters=voters))
     log.append(configuration_batch(2, 2, configuration()))
     raft = make_leader(log=log)
     assert raft.commit_index < raft.leadership.noop_index
@@ -350,6 +394,35 @@ def test_rule_33_removed_member_gets_no_lease_and_its_last_one_is_respected() ->
     assert raft.commit_index == index
     assert raft.configuration.has_read_leases
     assert grant_to(raft, "4") is None
+
+
+def test_rule_33_leader_takes_no_lease_while_leases_are_switched_off() -> None:
+    raft = make_leader()
+    heartbeats(raft)
+    reply(raft, "2")
+    assert read_leases.held_until_seconds(raft) == -math.inf
+
+
+def test_rule_33_leader_takes_no_lease_before_it_has_committed_an_entry_of_its_term() -> None:
+    raft = make_raft(log=log_of(first=switched_on()))
+    heartbeat_to(raft)
+    assert raft.commit_index == raft.log.configuration_index
+    elected(raft, matched="")
+    reply(raft, "2")
+    assert read_leases.held_until_seconds(raft) == -math.inf
+
+
+def test_rule_33_removed_leader_takes_no_lease() -> None:
+    raft = leader_with_leases()
+    heartbeats(raft)
+    reply(raft, "2")
+    reply(raft, "3")
+    write(raft, step(raft, ChangeMembership(token=1, change=RemoveServer(id="1"), timeout_seconds=5.0)))
+    for peer in "23":
+        acknowledge(raft, raft.log.configuration_index, peer)
+    assert "1" not in raft.log.configuration_at(raft.commit_index)[1].members
+    heartbeats(raft)
+    assert read_leases.held_until_seconds(raft) == -math.inf
 
 
 def test_leader_switches_unused_leases_off() -> None:

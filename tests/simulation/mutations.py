@@ -221,4 +221,66 @@ MUTATIONS = (
         "0 < reply.index <= raft.commit_index",
         "reply.index <= raft.commit_index",
     ),
+    Mutation(
+        33,
+        "the read lease is published only after the effects of a step",
+        "runtime/loop/raft_driver.py",
+        "        if self.before_effects is not None:\n"
+        "            self.before_effects()\n"
+        "        for effect in effects:\n"
+        "            handlers[type(effect)](effect)",
+        "        for effect in effects:\n"
+        "            handlers[type(effect)](effect)\n"
+        "        if self.before_effects is not None:\n"
+        "            self.before_effects()",
+    ),
+    Mutation(
+        33,
+        "an inline read under a read lease does not wait for the app",
+        "runtime/reads/inline_reads.py",
+        "applied_index >= read_lease.read_index and ",
+        "",
+    ),
+    Mutation(
+        33,
+        "an inline read uses a read lease that has ended",
+        "runtime/reads/inline_reads.py",
+        "now < read_lease.until_seconds",
+        "read_lease.until_seconds > 0",
+    ),
+    Mutation(
+        33,
+        "a queued read under a read lease does not wait for the app",
+        "runtime/reads/lease_reads.py",
+        "wait_for(read_index, call)",
+        "wait_for(0, call)",
+    ),
+    Mutation(
+        33,
+        "a queued read uses a read lease that has ended",
+        "runtime/reads/lease_reads.py",
+        "self._driver.clock() < until_seconds",
+        "until_seconds > 0",
+    ),
+    Mutation(
+        33,
+        "the lease file misses an entry that changes a database",
+        "runtime/reads/lease_publisher.py",
+        "cached(examined_index + 1, read_index,",
+        "cached(read_index, read_index,",
+    ),
+    Mutation(
+        33,
+        "a dropped read lease stays in the lease file",
+        "runtime/reads/lease_publisher.py",
+        "            self._file.write(None)\n",
+        "",
+    ),
+    Mutation(
+        33,
+        "a new process does not clear the lease file",
+        "runtime/startup/node_components.py",
+        "        self._end_earlier_lease()\n",
+        "",
+    ),
 )

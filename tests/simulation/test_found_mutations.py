@@ -159,6 +159,50 @@ FOUND_AMONG_FOLLOWER_READS = {
 }
 """The same as FOUND, for followers that answer linearizable reads and get commit notices."""
 
+FOUND_AMONG_READ_LEASES = {
+    # 33, point 1: the length of a lease
+    "a read lease allows for no drift of the clocks": 600,
+    "a read lease needs no quorum": 600,
+    "a read lease counts from the arrival of its grant": 120,
+    # 2: commits wait for holders
+    "commits do not wait for holders": 120,
+    "the leader waits only for the length of a read lease": 300,
+    # 3: the index of a read
+    "a holder reads at its own commit index": 120,
+    "a holder ignores the index of its grant": 600,
+    "a leader reads at its last applied entry": 120,
+    "the read lease is published only after the effects of a step": 120,
+    "an inline read under a read lease does not wait for the app": 300,
+    "an inline read uses a read lease that has ended": 300,
+    "a queued read under a read lease does not wait for the app": 300,
+    "a queued read uses a read lease that has ended": 300,
+    "the lease file misses an entry that changes a database": 300,
+    # 4: the end of a lease
+    "a read lease outlives its term": 300,
+    "a returned read lease stays in use": 300,
+    "a dropped read lease stays in the lease file": 120,
+    "a new process does not clear the lease file": 300,
+    # 5: a new leader
+    "a new leader does not wait for read leases": 120,
+    "a new leader waits half as long for read leases": 600,
+    # 6: the switch
+    "read leases are granted before their configuration is committed": 600,
+    "read leases do not wait for an entry of our term": 300,
+}
+"""The same as FOUND, for seeds 2, 5, 8 and so on, in which the nodes take read leases."""
+
+FOUND_AMONG_READ_LEASES_AND_CHANGING_MEMBERS = {
+    "a late request gets a whole read lease": 9000,
+    "a follower accepts a grant for any request": 9000,
+    "commits do not wait for a removed holder": 600,
+    "another store returns a read lease": 600,
+    "a read lease outlives its configuration": 9000,
+    "a grant revives a dropped read lease": 9000,
+    "a new leader does not wait for learners": 3000,
+    "a removed follower gets a read lease": 9000,
+}
+"""The same for seeds 14, 44, 74 and so on, in which members change, and most faults aim at holders of read leases."""
+
 FOUND_BY_MANY_SEEDS = {
     "a lower term is handled like our own": 400,
     "replies do not make a leader step down": 400,
@@ -199,10 +243,9 @@ def all_mutations() -> dict[str, tuple[str, str, str]]:
 MUTATIONS = all_mutations()
 
 
-def jobs_of(bounds: dict[str, int], *, members: bool = False, **arguments: bool) -> dict[str, list[Any]]:
-    """Return the input of broken_clusters.py for each mutation. members: use only seeds in which members change.
-    arguments: of the simulations."""
-    first, step = (4, 5) if members else (1, 1)
+def jobs_of(bounds: dict[str, int], *, first: int = 1, step: int = 1, **arguments: bool) -> dict[str, list[Any]]:
+    """Return the input of broken_clusters.py for each mutation. first, step: select the seeds. arguments: of the
+    simulations."""
     likely: dict[str, int] = json.loads(FOUND_BY.read_text())
     return {
         name: [*MUTATIONS[name], first, bound, 3, step, arguments, likely.get(name)] for name, bound in bounds.items()
@@ -240,11 +283,13 @@ def all_campaigns(directory: Path, search_seconds: float = 0.0) -> dict[str, tup
     """Run the campaigns for all mutations that few seeds find."""
     jobs = (
         jobs_of(FOUND)
-        | jobs_of(FOUND_AMONG_CHANGING_MEMBERS, members=True)
+        | jobs_of(FOUND_AMONG_CHANGING_MEMBERS, first=4, step=5)
         | jobs_of(FOUND_AMONG_QUIESCENT, quiescent=True)
-        | jobs_of(FOUND_AMONG_QUIESCENT_AND_CHANGING_MEMBERS, members=True, quiescent=True)
+        | jobs_of(FOUND_AMONG_QUIESCENT_AND_CHANGING_MEMBERS, first=4, step=5, quiescent=True)
         | jobs_of(FOUND_AMONG_QUARANTINES, state_checks=True)
         | jobs_of(FOUND_AMONG_FOLLOWER_READS, followers_read=True)
+        | jobs_of(FOUND_AMONG_READ_LEASES, first=2, step=3)
+        | jobs_of(FOUND_AMONG_READ_LEASES_AND_CHANGING_MEMBERS, first=14, step=30, followers_read=True)
     )
     return campaigns(directory, jobs, search_seconds)
 
@@ -272,6 +317,8 @@ def found(tmp_path_factory: Any) -> dict[str, tuple[int | None, str]]:
         *FOUND_AMONG_QUIESCENT_AND_CHANGING_MEMBERS,
         *FOUND_AMONG_QUARANTINES,
         *FOUND_AMONG_FOLLOWER_READS,
+        *FOUND_AMONG_READ_LEASES,
+        *FOUND_AMONG_READ_LEASES_AND_CHANGING_MEMBERS,
     ],
     ids=lambda name: name.replace(" ", "-"),
 )
