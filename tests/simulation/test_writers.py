@@ -73,7 +73,7 @@ MUTATIONS = {
         WriteQueue._grant_first, " <= self._raft.commit_index", "", "reads a version that is not committed", "calm", 0
     ),
     "result of a commit is foreseen behind other entries": Mutation(
-        WriteLeases._reaches_app_next, "return is_next and", "return", "commit that was refused", "faults", 0
+        WriteLeases._reaches_app_next, "return is_next and", "return", "commit that was refused", "faults", 11
     ),
     "local pass to a writer that does not overlap": Mutation(
         WriteQueue.grant,
@@ -84,10 +84,10 @@ MUTATIONS = {
         0,
     ),
     "no confirmation of the leader": Mutation(
-        WriteLeases._confirm, "if place.is_confirmed or", "if True or", "misses an answered commit", "faults", 73
+        WriteLeases._confirm, "if place.is_confirmed or", "if True or", "misses an answered commit", "faults", 79
     ),
     "no collection by a new leader": Mutation(
-        WriteLeases._has_collected, "self._leads_since + seconds", "0", "does not survive", "handovers", 25
+        WriteLeases._has_collected, "self._leads_since + seconds", "0", "does not survive", "handovers", 46
     ),
     "collection begins only after the wait for read leases": Mutation(
         WriteLeases._has_collected,
@@ -101,7 +101,7 @@ MUTATIONS = {
         DatabasesApp._prepare, "self._state_of(name).head.token == request[at:]", "True", "is not durable", "faults", 31
     ),
     "no check of the base version": Mutation(
-        DatabaseState.may_commit, "return is_current and", "return", "breaks the chain", "faults", 2
+        DatabaseState.may_commit, "return is_current and", "return", "breaks the chain", "faults", 4
     ),
     "newest writer goes first": Mutation(
         WriteQueue._place_of,
