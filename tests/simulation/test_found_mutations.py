@@ -162,7 +162,6 @@ FOUND_AMONG_FOLLOWER_READS = {
 FOUND_AMONG_READ_LEASES = {
     # 33, point 1: the length of a lease
     "a read lease allows for no drift of the clocks": 600,
-    "a read lease needs no quorum": 600,
     "a read lease counts from the arrival of its grant": 120,
     # 2: commits wait for holders
     "commits do not wait for holders": 120,
@@ -184,7 +183,6 @@ FOUND_AMONG_READ_LEASES = {
     "a new process does not clear the lease file": 300,
     # 5: a new leader
     "a new leader does not wait for read leases": 120,
-    "a new leader waits half as long for read leases": 600,
     # 6: the switch
     "read leases are granted before their configuration is committed": 600,
     "read leases do not wait for an entry of our term": 300,
@@ -192,7 +190,6 @@ FOUND_AMONG_READ_LEASES = {
 """The same as FOUND, for seeds 2, 5, 8 and so on, in which the nodes take read leases."""
 
 FOUND_AMONG_READ_LEASES_AND_CHANGING_MEMBERS = {
-    "a late request gets a whole read lease": 9000,
     "a follower accepts a grant for any request": 9000,
     "commits do not wait for a removed holder": 600,
     "another store returns a read lease": 600,
@@ -202,6 +199,13 @@ FOUND_AMONG_READ_LEASES_AND_CHANGING_MEMBERS = {
     "a removed follower gets a read lease": 9000,
 }
 """The same for seeds 14, 44, 74 and so on, in which members change, and most faults aim at holders of read leases."""
+
+FOUND_AMONG_READ_LEASES_AND_FIVE_VOTERS = {
+    "a late request gets a whole read lease": 1200,
+    "a read lease needs no quorum": 1200,
+    "a new leader waits half as long for read leases": 1200,
+}
+"""The same for seeds 2, 8, 14 and so on, in which most faults aim at holders, and for five voters."""
 
 FOUND_BY_MANY_SEEDS = {
     "a lower term is handled like our own": 400,
@@ -243,12 +247,15 @@ def all_mutations() -> dict[str, tuple[str, str, str]]:
 MUTATIONS = all_mutations()
 
 
-def jobs_of(bounds: dict[str, int], *, first: int = 1, step: int = 1, **arguments: bool) -> dict[str, list[Any]]:
-    """Return the input of broken_clusters.py for each mutation. first, step: select the seeds. arguments: of the
+def jobs_of(
+    bounds: dict[str, int], *, first: int = 1, step: int = 1, nodes: int = 3, **arguments: bool
+) -> dict[str, list[Any]]:
+    """Return the input of broken_clusters.py for each mutation. first, step: select the seeds. nodes, arguments: of the
     simulations."""
     likely: dict[str, int] = json.loads(FOUND_BY.read_text())
     return {
-        name: [*MUTATIONS[name], first, bound, 3, step, arguments, likely.get(name)] for name, bound in bounds.items()
+        name: [*MUTATIONS[name], first, bound, nodes, step, arguments, likely.get(name)]
+        for name, bound in bounds.items()
     }
 
 
@@ -290,6 +297,7 @@ def all_campaigns(directory: Path, search_seconds: float = 0.0) -> dict[str, tup
         | jobs_of(FOUND_AMONG_FOLLOWER_READS, followers_read=True)
         | jobs_of(FOUND_AMONG_READ_LEASES, first=2, step=3)
         | jobs_of(FOUND_AMONG_READ_LEASES_AND_CHANGING_MEMBERS, first=14, step=30, followers_read=True)
+        | jobs_of(FOUND_AMONG_READ_LEASES_AND_FIVE_VOTERS, first=2, step=6, nodes=5)
     )
     return campaigns(directory, jobs, search_seconds)
 
@@ -319,6 +327,7 @@ def found(tmp_path_factory: Any) -> dict[str, tuple[int | None, str]]:
         *FOUND_AMONG_FOLLOWER_READS,
         *FOUND_AMONG_READ_LEASES,
         *FOUND_AMONG_READ_LEASES_AND_CHANGING_MEMBERS,
+        *FOUND_AMONG_READ_LEASES_AND_FIVE_VOTERS,
     ],
     ids=lambda name: name.replace(" ", "-"),
 )
