@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import threading
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -57,6 +58,38 @@ def test_follower_reads_need_no_round_of_heartbeats(nodes: Nodes, monkeypatch: p
         assert decode_value(follower.read(get("key"), timeout_seconds=30)) == value
         assert decode_value(read_at(follower.address, "key", 30)) == value
     monkeypatch.undo()
+
+
+def test_leader_answers_the_lease_reads_of_a_holder_whose_app_hangs(
+    nodes: Nodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    leader, (follower, _) = nodes.roles()
+
+    def has_lease_after_a_read() -> bool:
+        follower.read(get("key"), "lease")
+        return follower.status().has_read_lease
+
+    wait_until("the follower has a lease", has_lease_after_a_read)
+    released = threading.Event()
+    batches = follower._runtime.parts.applier.batches
+    apply = batches.apply
+    monkeypatch.setattr(batches, "apply", lambda *arguments: released.wait(60) and apply(*arguments))
+    try:
+        index = leader.commit(put("key", b"new"), 30)
+        wait_until("the follower has the commit", lambda: follower.status().commit_index >= index)
+        assert decode_value(follower.read(get("key"), "lease", 10)) == b"new"
+    finally:
+        released.set()
+
+
+def test_no_lease_read_is_counted_below_the_level_of_read_leases() -> None:
+    with running(1, config=replace(PATIENT, feature_level_max=4)) as nodes:
+        node = nodes.leader()
+        node.read(get("key"), "lease")
+        wait_until("no other node can lead", node.lease_seconds)
+        node.read(get("key"), "lease")
+        status = node.status()
+        assert (status.lease_reads_local, status.lease_reads_asked) == (0, 0)
 
 
 def test_rule_24_followers_apply_a_write_without_a_heartbeat(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:

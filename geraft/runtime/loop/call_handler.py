@@ -325,7 +325,7 @@ class CallHandler:
             if not calls:
                 return
         if not self._watchdog.apply_error and any(call.consistency is Consistency.LEASE for call in calls):
-            calls = self.lease_reads.take(calls, asks_for_index=self.follower_reads.confirming_questions() is not None)
+            calls = self.lease_reads.take(calls)
             self.run_ready_reads()
         if self._raft.role is not Role.LEADER:
             if not self._watchdog.apply_error:

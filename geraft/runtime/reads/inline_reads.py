@@ -64,7 +64,7 @@ class InlineReader:
             now = parts.clock()
             has_read_lease = applied_index >= read_lease.read_index and now < read_lease.until_seconds
             leads_alone = applied_index >= lease_view.commit_index and now < lease_view.sole_until_seconds
-            if has_read_lease or leads_alone:
+            if has_read_lease or (leads_alone and parts.lease_reads.is_allowed()):
                 parts.lease_reads.inline_count += 1
             return has_read_lease or leads_alone
         return consistency in LOCAL_CONSISTENCIES and applied_index >= min_index

@@ -8,14 +8,14 @@ from geraft.calls.requests import Call, Consistency
 from geraft.core.events import ReadLeaseWanted
 from geraft.runtime.loop.callers import WaitingCallers
 from geraft.runtime.loop.raft_driver import RaftDriver
-from geraft.runtime.reads.follower_reads import LAG_ENTRIES_MAX
 from geraft.runtime.reads.lease_publisher import LeasePublisher
 
 
 class LeaseReads:
     """The reads with the consistency "lease". Use it only in the node loop, unless a member states otherwise.
 
-    is_allowed: a function that returns whether this node may hold read leases. Any thread may call it.
+    is_allowed: a function that returns whether this node may hold read leases. Any thread may call it. While the node
+    may not, no read is counted.
     run_off_hub: a function that runs its argument on a thread that may block.
     """
 
@@ -46,39 +46,32 @@ class LeaseReads:
         """The reads that were answered under the lease, without a message to another member. Any thread."""
         return self.inline_count + self._queued_count + self.publisher.file_read_count
 
-    def take(self, calls: list[Call], *, asks_for_index: bool) -> list[Call]:
-        """Start the lease reads that the read lease covers, and return the other calls.
+    def take(self, calls: list[Call]) -> list[Call]:
+        """Start the lease reads that the read lease covers, and return the other calls, which the leader answers.
 
-        asks_for_index: whether this node is a follower that gets a read index in one round trip. It then runs the other
-        lease reads as linearizable ones, which also tells it the commit index early.
+        No lease read waits for a follower's app, as that app may be slow or hang.
         """
         raft = self._raft
         leads = raft.leadership is not None
         leased = [call for call in calls if call.consistency is Consistency.LEASE and (leads or not call.forwarded)]
-        if not leased:
-            return calls
-        if not self.is_allowed():
-            self.asked_count += len(leased)
+        if not leased or not self.is_allowed():
             return calls
         self._want_lease()
         until_seconds, read_index = self.publisher.view
-        is_near = read_index <= min(raft.commit_index, raft.last_applied + LAG_ENTRIES_MAX)
-        if is_near and self._driver.clock() < until_seconds:
+        is_reached = leads or read_index <= raft.last_applied
+        if is_reached and self._driver.clock() < until_seconds:
             self._queued_count += len(leased)
             for call in leased:
                 self._callers.reads.wait_for(read_index, call)
             taken = set(leased)
             return [call for call in calls if call not in taken]
         self.asked_count += len(leased)
-        if asks_for_index:
-            for call in leased:
-                call.consistency = Consistency.LINEARIZABLE
         return calls
 
     def tick(self) -> None:
         """Take or keep the lease if there were lease reads since the last tick that the node loop has not seen."""
         count = self.local_count
-        if count != self._count_at_tick and self.is_allowed():
+        if count != self._count_at_tick:
             self._count_at_tick = count
             self._want_lease()
 
