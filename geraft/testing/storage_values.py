@@ -85,6 +85,7 @@ def sample_configuration(generation: int) -> Configuration:
         outgoing=members[1:3],
         birth=Birth("cluster", "0123456789abcdef", 2**32 + generation),
         lossy_stores=("store-4", f"store-5-{generation}"),
+        has_read_leases=True,
     )
 
 
