@@ -2629,7 +2629,7 @@ class CallItem(_message.Message):
     that has no restrictions itself.
     """
     leader_only: _builtins.bool
-    """With CONSISTENCY_LEASE: only the leader may answer, and the read makes no node ask for a read lease."""
+    """With CONSISTENCY_LEASE: only the leader may answer, and the read makes no node ask for a lease."""
     def __init__(
         self,
         *,

@@ -44,7 +44,7 @@ def roles_without_heartbeats(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> t
     leader, (follower, _) = nodes.roles()
     leader.apply(put("key", b"first"), 30)
     wait_until("the follower can confirm its leader", lambda: confirms(follower))
-    monkeypatch.setattr(replication, "send_round", lambda *_: None)
+    monkeypatch.setattr(replication, "send_round", lambda *_, **__: None)
     return leader, follower
 
 

@@ -550,12 +550,23 @@ def test_only_the_first_read_of_a_request_asks_with_the_consistency_request(
         assert len(questions) == 3, "outside of a request each read asks"
 
 
-@pytest.mark.parametrize(("consistency", "count"), [("stale", 0), ("linearizable", 3), ("own_writes", 3), ("lease", 3)])
+@pytest.mark.parametrize(("consistency", "count"), [("stale", 0), ("linearizable", 3), ("own_writes", 3)])
 def test_each_read_asks_unless_the_consistency_is_stale(questions: list[object], consistency: str, count: int) -> None:
     with override_settings(GERAFT={**settings.GERAFT, "CONSISTENCY": consistency}), database():
         add_one()  # the restarted node has applied its log after this
         questions.clear()
         assert (get_by_wsgi("/read"), len(questions)) == (b"[1, 1, 1]", count)
+
+
+def test_no_read_asks_under_a_read_lease(questions: list[object]) -> None:
+    def request_asks_nothing() -> bool:
+        questions.clear()
+        assert get_by_wsgi("/read") == b"[1, 1, 1]"
+        return not questions
+
+    with override_settings(GERAFT={**settings.GERAFT, "CONSISTENCY": "lease"}), database():
+        add_one()
+        wait_until("the node has its lease", request_asks_nothing)
 
 
 @pytest.mark.parametrize("others", [[], [f"{__name__}.writing_middleware"]])
