@@ -114,17 +114,17 @@ def test_commit_notice_waits_longer_during_a_series_of_writes() -> None:
     assert delays == [COMMIT_NOTICE_SECONDS, SERIES_SECONDS, SERIES_SECONDS, COMMIT_NOTICE_SECONDS]
 
 
-def test_commit_notice_follows_soon_while_a_follower_holds_a_read_lease() -> None:
+def test_commit_notice_follows_soon_for_holders_of_read_leases_unless_writes_are_dense() -> None:
     holders = LeaseHolders((), 1.0)
     holders.by_id["2"] = LeaseHolder()
-    holders.by_id["2"].until_seconds = 1.015
+    holders.by_id["2"].until_seconds = 1.04
     raft = SimpleNamespace(leadership=SimpleNamespace(holders=holders), now=0.0)
     driver: Any = SimpleNamespace(raft=raft, clock=lambda: raft.now)
     unused: Any = None
     ticks = TickSchedule(driver, unused, unused, unused)
     delays: list[float] = []
     ticks.restart_notice_timer = delays.append
-    for now_seconds in (1.0, 1.01, 1.02):
+    for now_seconds in (1.0, 1.02, 1.03, 1.05):
         raft.now = now_seconds
         ticks.delay_commit_notice()
-    assert delays == [HOLDER_NOTICE_SECONDS, HOLDER_NOTICE_SECONDS, SERIES_SECONDS]
+    assert delays == [HOLDER_NOTICE_SECONDS, HOLDER_NOTICE_SECONDS, SERIES_SECONDS, SERIES_SECONDS]

@@ -34,6 +34,9 @@ busy machine.
 """
 HOLDER_NOTICE_SECONDS = 0.001
 """Delay of the commit notice while followers hold read leases. Their reads ask the leader until the notice arrives."""
+HOLDER_GAP_SECONDS = 0.015
+"""Shortest time between two commits at which holders get that early notice. In a denser series the next entry would
+soon stop their local reads again, and the notices cost a tenth of the rate of writes."""
 FOLLOWER_TICK_HEARTBEATS = 5
 """Time after which an idle follower ticks if it receives no heartbeats, in heartbeat intervals."""
 
@@ -113,10 +116,11 @@ class TickSchedule:
         committed."""
         before, self._committed_at = self._committed_at, self._driver.clock()
         leader = self._raft.leadership
-        if leader is not None and leader.holders.has_leases(self._raft.now):
+        gap_seconds = self._committed_at - before
+        if gap_seconds >= HOLDER_GAP_SECONDS and leader is not None and leader.holders.has_leases(self._raft.now):
             self.restart_notice_timer(HOLDER_NOTICE_SECONDS)
             return
-        is_series = self._committed_at - before < SERIES_SECONDS
+        is_series = gap_seconds < SERIES_SECONDS
         self.restart_notice_timer(SERIES_SECONDS if is_series else COMMIT_NOTICE_SECONDS)
 
     def end_idle_pause(self) -> None:
