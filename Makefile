@@ -106,10 +106,10 @@ proto: $(VENV)/dev ## Generate geraft/pb from proto/
 bench: $(VENV)/runtime ## Writes and reads per second, compared with the same components without Raft: about five minutes
 	$(BIN)/python benchmarks/writes.py $(ARGS)
 
-bench-peers: $(VENV)/peers ## geraft compared with etcd, ZooKeeper, PySyncObj and Redis, called from Python: about four minutes
+bench-peers: $(VENV)/peers ## geraft compared with etcd, ZooKeeper, PySyncObj and Redis, called from Python: about six minutes
 	$(BIN)/python benchmarks/peers.py $(ARGS)
 
-bench-models: $(VENV)/peers ## Django's ORM on geraft, compared with PostgreSQL and plain SQLite: about seven minutes
+bench-models: $(VENV)/peers ## Django's ORM on geraft, compared with PostgreSQL and plain SQLite: about eight minutes
 	$(BIN)/python benchmarks/models.py $(ARGS)
 
 docs: $(VENV)/docs ## The pages of docs/ and the reference as HTML, in build/docs

@@ -8,7 +8,8 @@ started again, again and again. Prints the seconds until writes were answered ag
 --lost-machine: the leader gets SIGSTOP, so it closes no connection and only stops answering. It is killed after the
 writes have continued. Unlike a lost machine, its kernel still accepts connections and acknowledges bytes.
 --leases: each node makes a lease read after each write, so that all nodes hold read leases.
---follower: a follower is killed in place of the leader. The pause is the longest within two seconds of the kill.
+--follower: a follower is killed in place of the leader. The pause is the longest within two seconds of the kill. Take
+the highest figure: a follower that dies again and again gets no lease for a growing time, and then holds no write up.
 """
 
 from __future__ import annotations
