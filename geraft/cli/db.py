@@ -246,6 +246,7 @@ def _opened(
 
     may_create: whether to create the node of a web site if it has never run.
     """
+    from geraft.node.directory_client import wait_for_node_address
     from geraft.opening import storage_in
     from geraft.storage.store_lock import is_held
 
@@ -258,14 +259,14 @@ def _opened(
     storage = storage_in(directory)
     if not os.path.exists(storage.path) and not (site is not None and may_create):
         raise Failed(f"{directory} holds no node: name the directory of a node that has run")
-    is_running = is_held(storage.lock_path)
     with explain_state_errors(directory):
         if site is not None:
+            is_running = is_held(storage.lock_path)
             role = "attach" if is_running and site.role != "spawn" else site.role  # a node process needs a user
             _make_structures(site.app)
             store = replace(site, role=role, timeout_seconds=timeout_seconds).open()
-        elif is_running:
-            store = _attach(directory, storage, timeout_seconds)
+        elif address := wait_for_node_address(storage, timeout_seconds):
+            store = _attach(directory, storage, address, timeout_seconds)
         else:
             store = _run(directory, storage, factory, timeout_seconds)
     with store:
@@ -275,21 +276,20 @@ def _opened(
             raise Failed(str(error)) from error
 
 
-def _attach(directory: str, storage: DiskStorage, timeout_seconds: float) -> Any:
+def _attach(directory: str, storage: DiskStorage, address: str, timeout_seconds: float) -> Any:
     """Attach to the process that runs the node, and return the replicated object.
 
     The node's real class is not imported: a placeholder class with the same name is enough.
     """
     from geraft import Config, opening
     from geraft.node.directory_client import directory_client
-    from geraft.storage.store_lock import holder_of
     from geraft.structures import Structures
 
     tls, bytes_max = current_credentials(), Config().largest_message_bytes
     with directory_client(
         storage, (), exactly_once=False, message_bytes_max=bytes_max, tls=tls, timeout_seconds=timeout_seconds
     ) as client:
-        status = client.status(holder_of(storage.lock_path)[1])
+        status = client.status(address)
     word, _, class_name = status.app.partition(" ")
     if word != "object":
         raise Failed(f"the cluster holds a {status.app}, which has no databases")

@@ -12,6 +12,9 @@ from geraft.admin.command import current_credentials, current_site
 from geraft.errors import ConfigError
 from geraft.security.secret import new_secret
 
+START_SECONDS = 30.0
+"""Longest wait for a node that is starting."""
+
 
 @click.command()
 @click.option(
@@ -45,10 +48,9 @@ def _identity_in(directory: str) -> str:
     """Return the identity of the cluster of the directory's node; UNNAMED if it is unknown; "" without a cluster."""
     from geraft.config import Config
     from geraft.core.founding import UNNAMED
-    from geraft.node.directory_client import directory_client
+    from geraft.node.directory_client import directory_client, wait_for_node_address
     from geraft.opening import storage_in
     from geraft.storage.identity_file import read_identity
-    from geraft.storage.store_lock import is_held
 
     try:
         storage = storage_in(directory)
@@ -56,7 +58,7 @@ def _identity_in(directory: str) -> str:
         return UNNAMED
     if not (path := Path(storage.path)).exists():
         return ""
-    if is_held(storage.lock_path):
+    if wait_for_node_address(storage, START_SECONDS):
         try:
             tls = current_credentials()
         except ConfigError:  # the shell may have just emptied the secret's file; the node's Unix socket needs none

@@ -8,14 +8,17 @@ from typing import Any
 from geraft.client.binding import Binding
 from geraft.client.client import Client
 from geraft.client.remote_route import RemoteRoute
-from geraft.errors import NoFitProcess, Unreachable
+from geraft.errors import NoFitProcess, StorageLocked, Unreachable
 from geraft.node.candidates import why_none_runs
 from geraft.node.store_binding import StoreBinding
 from geraft.security.tls import Tls
 from geraft.storage.base import Identity, RaftStorage
 from geraft.storage.disk import DiskStorage
-from geraft.storage.store_lock import addresses_of_holder, holder_of
+from geraft.storage.store_lock import addresses_of_holder, holder_of, is_held
+from geraft.threads.native import monotonic
+from geraft.threads.waiters import sleep
 
+POLL_SECONDS = 0.02
 NO_ADDRESS = "127.0.0.1:0"
 """Placeholder seed address for a client while the node starts and no address is known.
 
@@ -67,6 +70,27 @@ def seeds_of(storage: DiskStorage, addresses: tuple[str, ...]) -> tuple[str, ...
     """Return the address of the process that runs the node, or ran it last, and then the given addresses."""
     address = holder_of(storage.lock_path)[1]
     return (address, *addresses) if address else addresses
+
+
+def wait_for_node_address(storage: DiskStorage, timeout_seconds: float) -> str:
+    """Return the address of the store's node, or "" if no process holds the store. Blocks while the node starts.
+
+    Raises StorageLocked if a process holds the store, but runs no node when the time is over.
+    """
+    deadline = monotonic() + timeout_seconds
+    while is_held(storage.lock_path):
+        holder, address = holder_of(storage.lock_path)
+        if address:
+            return address
+        if monotonic() >= deadline:
+            raise StorageLocked(
+                f"{storage.path} is in use by {f'process {holder}' if holder else 'another process'}, which has started"
+                f" no node within {timeout_seconds:g} s: try again when its node runs, or when that process has ended",
+                path=storage.path,
+                holder=holder,
+            )
+        sleep(POLL_SECONDS)
+    return ""
 
 
 def _socket_for(storage: DiskStorage, address: str, *, needs_grpc: bool = False) -> str:

@@ -159,9 +159,10 @@ class NodeRuntime:
         self._standing.check(self.spec.advertise)
         if parts.storage.socket_path:
             self.transport.listen_unix(parts.storage.socket_path)
-        writer.queue.put(lambda: parts.storage.announce(life.reached_at))
         start.left()
         life.runs()
+        # A process that finds the address calls the node at once, so the node must already accept calls.
+        writer.run(lambda: parts.storage.announce(life.reached_at), start.left(), start.too_long("writing the address"))
         hub.call(self._run, workers, timeout_seconds=start.left())
         self.transport.health.set_running(parts.events.is_open)
         if admission.must_request_admission:

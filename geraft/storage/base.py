@@ -261,7 +261,7 @@ class RaftStorage(ABC):
     """The address at which other members reach the node. The node sets it before it calls announce()."""
 
     def announce(self, address: str) -> None:  # noqa: B027  # optional
-        """Publish the node's address for processes that find the store locked. Called once the node listens."""
+        """Publish the node's address for processes that find the store locked. Called before its start returns."""
 
     @abstractmethod
     def close(self) -> None:

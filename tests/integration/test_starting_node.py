@@ -1,0 +1,83 @@
+"""The lock file has a node's address when the start returns, and commands for its directory wait for the address."""
+
+from __future__ import annotations
+
+import sqlite3
+import threading
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+import geraft
+from geraft.cli import main
+from geraft.errors import StorageLocked
+from geraft.node.directory_client import wait_for_node_address
+from geraft.opening import storage_in
+from geraft.storage.disk import DiskStorage
+from geraft.storage.store_lock import holder_of, locked
+from geraft.structures import Structures
+from geraft.testing.cluster import free_addresses
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def is_announcing(monkeypatch: pytest.MonkeyPatch) -> threading.Event:
+    """Delay the write of the address into the lock file. The event is set when the delay begins."""
+    event, announce = threading.Event(), DiskStorage.announce
+
+    def announce_late(storage: DiskStorage, address: str) -> None:
+        event.set()
+        time.sleep(0.5)  # a busy machine does not run the log writer's thread at once
+        announce(storage, address)
+
+    monkeypatch.setattr(DiskStorage, "announce", announce_late)
+    return event
+
+
+@pytest.fixture
+def starting(tmp_path: Path, is_announcing: threading.Event) -> Iterator[Path]:
+    """A directory whose node holds the lock and has not written its address yet."""
+    with ThreadPoolExecutor(1) as threads:
+        start = threads.submit(geraft.open, tmp_path / "n1", Structures, members={"n1": free_addresses(1)[0]})
+        try:
+            assert is_announcing.wait(30)
+            yield tmp_path / "n1"
+        finally:
+            start.result(30).node.stop()
+
+
+@pytest.mark.usefixtures("is_announcing")
+def test_lock_file_has_the_address_when_the_start_returns(tmp_path: Path) -> None:
+    (address,) = free_addresses(1)
+    with geraft.open(tmp_path, Structures, members={"n1": address}):
+        assert holder_of(storage_in(tmp_path).lock_path)[1] == address
+
+
+def test_secret_waits_for_a_starting_node(starting: Path) -> None:
+    done = CliRunner().invoke(main, ["secret", "--data-dir", str(starting)], catch_exceptions=False)
+    assert (done.exit_code, done.stdout.count("\n")) == (0, 1), done.output
+
+
+def test_database_command_waits_for_a_starting_node(starting: Path, tmp_path: Path) -> None:
+    with closing(sqlite3.connect(tmp_path / "shop.db")) as source:
+        source.execute("create table item (name)")
+    arguments = ["db", "import", str(tmp_path / "shop.db"), "--data-dir", str(starting)]
+    done = CliRunner().invoke(main, arguments, catch_exceptions=False)
+    assert done.exit_code == 0, done.output
+
+
+def test_wait_for_the_address_ends_if_the_holder_runs_no_node(tmp_path: Path) -> None:
+    storage = storage_in(tmp_path)
+    with locked(storage.path), pytest.raises(StorageLocked, match=r"has started no node within 0\.1 s"):
+        wait_for_node_address(storage, 0.1)
+
+
+def test_stopped_node_has_no_address(tmp_path: Path) -> None:
+    geraft.open(tmp_path, Structures, members={"n1": free_addresses(1)[0]}).node.stop()
+    assert wait_for_node_address(storage_in(tmp_path), 30) == ""
