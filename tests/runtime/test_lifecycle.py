@@ -191,6 +191,37 @@ def test_signal_handler_can_stop_a_starting_node() -> None:
     assert "was stopped" in repr(node)
 
 
+@pytest.mark.parametrize("caller", ["signal handler", "other thread"])
+def test_stop_after_the_last_step_of_a_start_ends_the_node(caller: str) -> None:
+    storage = TamedStorage()
+    node = lone_node(storage=storage)
+    begin = node._runtime._begin
+    stoppers = []
+
+    def stop_and_look() -> bool:
+        node.stop()
+        return storage.is_open
+
+    def begin_and_be_stopped(start: lifecycle.StartDeadline) -> None:
+        begin(start)
+        if caller == "signal handler":
+            node.stop()
+        else:
+            stoppers.append(in_thread(stop_and_look))
+            wait_until(lambda: node._runtime.life.stop_wanted)
+
+    node._runtime._begin = begin_and_be_stopped  # type: ignore[method-assign]
+    try:
+        with pytest.raises(NodeStopped, match="stopped while it started"):
+            node.start()
+        assert (node.running, storage.is_open) == (False, False)
+        for thread, was_open_after_stop in stoppers:
+            thread.join(20)
+            assert was_open_after_stop == [False]
+    finally:
+        node.stop()
+
+
 ENDS = [
     "says that it is not healthy",
     "answers its callers",

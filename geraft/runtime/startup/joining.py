@@ -151,7 +151,7 @@ class ClusterJoin:
             except GeraftError as error:
                 reason = error
                 sleep(SEED_PAUSE_SECONDS)
-        while not self._parts.raft.leader_id:
+        while not self._parts.raft.leader_id and not self._life.stop_wanted:
             if monotonic() > deadline or self._life.phase is not Phase.RUNNING:
                 raise JoinRefused(
                     f"{self._id} was added as a learner, but the leader does not reach it at {address}: correct"

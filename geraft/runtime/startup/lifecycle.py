@@ -49,7 +49,7 @@ log = Logger(__name__)
 LEAVE_SECONDS = 2.0
 """Time limit for a failing node to end its loop, answer its callers and leave the network (steps 2 to 4 above)."""
 TEAR_DOWN_SECONDS = 5.0
-"""Time limit for releasing everything after a failed start."""
+"""Time limit for releasing everything after a start that has failed or was stopped."""
 LOG_SECONDS = 1.0
 """Longest time for which `stop` waits until the logging handlers have written the node's last log records."""
 SETTLE_POLL_SECONDS = 0.002
@@ -153,6 +153,8 @@ class Lifecycle:
     def start(self, begin: Callable[[StartDeadline], None], timeout_seconds: float) -> None:
         """Start the node by calling `begin`. If that raises, everything is released again.
 
+        Raises NodeStopped if `stop` was called at any time during the start.
+
         begin: a function that starts the components and then calls runs().
         """
         with self._lock:
@@ -173,6 +175,9 @@ class Lifecycle:
             raise
         finally:
             self._end_transition()
+        if self.stop_wanted:  # the caller of `stop` may have returned, as a signal handler does
+            call_in_this_process(self.stop, TEAR_DOWN_SECONDS)
+            self._check_not_stopped()
 
     def _check_not_stopped(self) -> None:
         if self.stop_wanted:
@@ -352,10 +357,11 @@ class Lifecycle:
                 self._transition_waiters.append(transition)
             else:
                 self._transition_owner = gevent.getcurrent()
-        if transition is not None:
-            transition.wait(timeout_seconds)
-            return
         deadline = monotonic() + timeout_seconds
+        if transition is not None:
+            if transition.wait(timeout_seconds):
+                self.stop(max(deadline - monotonic(), 0.0))  # a start may have ended with a running node
+            return
         try:
             if self.phase is Phase.RUNNING:
                 self._report_unhealthy()
