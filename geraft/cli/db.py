@@ -37,6 +37,7 @@ from geraft.cli.times import TimestampParam
 
 if TYPE_CHECKING:
     from geraft.objects.app import ObjectApp
+    from geraft.runtime.reports.status import NodeStatus
     from geraft.storage.base import RaftStorage, StoredState
     from geraft.storage.disk import DiskStorage
 
@@ -246,7 +247,8 @@ def _opened(
 
     may_create: whether to create the node of a web site if it has never run.
     """
-    from geraft.node.directory_client import wait_for_node_address
+    from geraft.client import Client
+    from geraft.node.directory_client import ask_node_of
     from geraft.opening import storage_in
     from geraft.storage.store_lock import is_held
 
@@ -265,8 +267,8 @@ def _opened(
             role = "attach" if is_running and site.role != "spawn" else site.role  # a node process needs a user
             _make_structures(site.app)
             store = replace(site, role=role, timeout_seconds=timeout_seconds).open()
-        elif address := wait_for_node_address(storage, timeout_seconds):
-            store = _attach(directory, storage, address, timeout_seconds)
+        elif (status := ask_node_of(storage, Client.status, current_credentials(), timeout_seconds)) is not None:
+            store = _attach(directory, status, timeout_seconds)
         else:
             store = _run(directory, storage, factory, timeout_seconds)
     with store:
@@ -276,20 +278,15 @@ def _opened(
             raise Failed(str(error)) from error
 
 
-def _attach(directory: str, storage: DiskStorage, address: str, timeout_seconds: float) -> Any:
+def _attach(directory: str, status: NodeStatus, timeout_seconds: float) -> Any:
     """Attach to the process that runs the node, and return the replicated object.
 
     The node's real class is not imported: a placeholder class with the same name is enough.
     """
-    from geraft import Config, opening
-    from geraft.node.directory_client import directory_client
+    from geraft import opening
     from geraft.structures import Structures
 
-    tls, bytes_max = current_credentials(), Config().largest_message_bytes
-    with directory_client(
-        storage, (), exactly_once=False, message_bytes_max=bytes_max, tls=tls, timeout_seconds=timeout_seconds
-    ) as client:
-        status = client.status(address)
+    tls = current_credentials()
     word, _, class_name = status.app.partition(" ")
     if word != "object":
         raise Failed(f"the cluster holds a {status.app}, which has no databases")

@@ -12,8 +12,8 @@ from geraft.admin.command import current_credentials, current_site
 from geraft.errors import ConfigError
 from geraft.security.secret import new_secret
 
-START_SECONDS = 30.0
-"""Longest wait for a node that is starting."""
+WAIT_SECONDS = 30.0
+"""Longest wait for a node that is starting or stopping."""
 
 
 @click.command()
@@ -46,9 +46,8 @@ def secret(data_dir: str | None) -> None:
 
 def _identity_in(directory: str) -> str:
     """Return the identity of the cluster of the directory's node; UNNAMED if it is unknown; "" without a cluster."""
-    from geraft.config import Config
     from geraft.core.founding import UNNAMED
-    from geraft.node.directory_client import directory_client, wait_for_node_address
+    from geraft.node.directory_client import ask_node_of
     from geraft.opening import storage_in
     from geraft.storage.identity_file import read_identity
 
@@ -58,14 +57,11 @@ def _identity_in(directory: str) -> str:
         return UNNAMED
     if not (path := Path(storage.path)).exists():
         return ""
-    if wait_for_node_address(storage, START_SECONDS):
-        try:
-            tls = current_credentials()
-        except ConfigError:  # the shell may have just emptied the secret's file; the node's Unix socket needs none
-            tls = None
-        bytes_max = Config().largest_message_bytes
-        with directory_client(storage, (), exactly_once=False, message_bytes_max=bytes_max, tls=tls) as client:
-            info = client.cluster_info()
+    try:
+        tls = current_credentials()
+    except ConfigError:  # the shell may have just emptied the secret's file; the node's Unix socket needs none
+        tls = None
+    if (info := ask_node_of(storage, lambda client, _: client.cluster_info(), tls, WAIT_SECONDS)) is not None:
         return info.identity or (UNNAMED if info.term else "")
     if read_identity(storage.path) is None:  # only releases without births have opened the store
         return UNNAMED

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 from geraft.client.binding import Binding
 from geraft.client.client import Client
 from geraft.client.remote_route import RemoteRoute
-from geraft.errors import NoFitProcess, StorageLocked, Unreachable
+from geraft.config import Config
+from geraft.errors import NodeStopped, NoFitProcess, StorageLocked, Unreachable
 from geraft.node.candidates import why_none_runs
 from geraft.node.store_binding import StoreBinding
 from geraft.security.tls import Tls
@@ -18,7 +20,9 @@ from geraft.storage.store_lock import addresses_of_holder, holder_of, is_held
 from geraft.threads.native import monotonic
 from geraft.threads.waiters import sleep
 
-POLL_SECONDS = 0.02
+Answer = TypeVar("Answer")
+
+POLL_SECONDS = 0.1
 NO_ADDRESS = "127.0.0.1:0"
 """Placeholder seed address for a client while the node starts and no address is known.
 
@@ -72,25 +76,39 @@ def seeds_of(storage: DiskStorage, addresses: tuple[str, ...]) -> tuple[str, ...
     return (address, *addresses) if address else addresses
 
 
-def wait_for_node_address(storage: DiskStorage, timeout_seconds: float) -> str:
-    """Return the address of the store's node, or "" if no process holds the store. Blocks while the node starts.
+def ask_node_of(
+    storage: DiskStorage, ask: Callable[[Client, str], Answer], tls: Tls | None, timeout_seconds: float
+) -> Answer | None:
+    """Return the answer of the store's node, or None if no process holds the store. Blocks while a node starts or ends.
 
-    Raises StorageLocked if a process holds the store, but runs no node when the time is over.
+    Raises StorageLocked if a process holds the store, but no node has answered when the time is over.
+
+    ask: a function that gets a client and the node's address.
     """
     deadline = monotonic() + timeout_seconds
+    bytes_max = Config().largest_message_bytes
     while is_held(storage.lock_path):
         holder, address = holder_of(storage.lock_path)
+        reason = "it has started no node"
         if address:
-            return address
+            with directory_client(
+                storage, (), exactly_once=False, message_bytes_max=bytes_max, tls=tls, timeout_seconds=timeout_seconds
+            ) as client:
+                try:
+                    return ask(client, address)
+                except (Unreachable, NodeStopped) as error:
+                    reason = str(error)
         if monotonic() >= deadline:
+            who = f"process {holder}" if holder else "another process"
             raise StorageLocked(
-                f"{storage.path} is in use by {f'process {holder}' if holder else 'another process'}, which has started"
-                f" no node within {timeout_seconds:g} s: try again when its node runs, or when that process has ended",
+                f"{storage.path} is in use by {who}, which has not answered within {timeout_seconds:g} s ({reason}):"
+                " try again when its node runs, or when that process has ended",
                 path=storage.path,
                 holder=holder,
+                address=address,
             )
         sleep(POLL_SECONDS)
-    return ""
+    return None
 
 
 def _socket_for(storage: DiskStorage, address: str, *, needs_grpc: bool = False) -> str:

@@ -1,4 +1,4 @@
-"""The lock file has a node's address when the start returns, and commands for its directory wait for the address."""
+"""The lock file has a node's address when the start returns, and commands wait while a node starts or ends."""
 
 from __future__ import annotations
 
@@ -15,13 +15,15 @@ from click.testing import CliRunner
 
 import geraft
 from geraft.cli import main
+from geraft.client import Client
 from geraft.errors import StorageLocked
-from geraft.node.directory_client import wait_for_node_address
+from geraft.node.directory_client import ask_node_of
 from geraft.opening import storage_in
+from geraft.security.secret import SecretTls
 from geraft.storage.disk import DiskStorage
 from geraft.storage.store_lock import holder_of, locked
 from geraft.structures import Structures
-from geraft.testing.cluster import free_addresses
+from geraft.testing.cluster import free_addresses, wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -72,12 +74,27 @@ def test_database_command_waits_for_a_starting_node(starting: Path, tmp_path: Pa
     assert done.exit_code == 0, done.output
 
 
-def test_wait_for_the_address_ends_if_the_holder_runs_no_node(tmp_path: Path) -> None:
+def test_secret_waits_for_a_stopping_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    node = geraft.open(tmp_path, Structures, members={"n1": free_addresses(1)[0]}).node
+    identity = wait_until("the birth", lambda: node.status().identity)
+    is_closing, close = threading.Event(), DiskStorage.close
+
+    def close_late(storage: DiskStorage) -> None:
+        if not is_closing.is_set():
+            is_closing.set()
+            time.sleep(0.5)  # as for a last snapshot: the node has left the network, and still holds the lock
+        close(storage)
+
+    monkeypatch.setattr(DiskStorage, "close", close_late)
+    with ThreadPoolExecutor(1) as threads:
+        threads.submit(node.stop)
+        assert is_closing.wait(30)
+        done = CliRunner().invoke(main, ["secret", "--data-dir", str(tmp_path)], catch_exceptions=False)
+    assert done.exit_code == 0, done.output
+    assert SecretTls(done.stdout).identity_in_secret == identity
+
+
+def test_wait_for_a_node_ends_if_the_holder_runs_none(tmp_path: Path) -> None:
     storage = storage_in(tmp_path)
-    with locked(storage.path), pytest.raises(StorageLocked, match=r"has started no node within 0\.1 s"):
-        wait_for_node_address(storage, 0.1)
-
-
-def test_stopped_node_has_no_address(tmp_path: Path) -> None:
-    geraft.open(tmp_path, Structures, members={"n1": free_addresses(1)[0]}).node.stop()
-    assert wait_for_node_address(storage_in(tmp_path), 30) == ""
+    with locked(storage.path), pytest.raises(StorageLocked, match=r"within 0\.1 s \(it has started no node\)"):
+        ask_node_of(storage, Client.status, None, 0.1)
