@@ -261,13 +261,16 @@ def _opened(
     storage = storage_in(directory)
     if not os.path.exists(storage.path) and not (site is not None and may_create):
         raise Failed(f"{directory} holds no node: name the directory of a node that has run")
+    is_running = is_held(storage.lock_path)
     with explain_state_errors(directory):
         if site is not None:
-            is_running = is_held(storage.lock_path)
             role = "attach" if is_running and site.role != "spawn" else site.role  # a node process needs a user
             _make_structures(site.app)
             store = replace(site, role=role, timeout_seconds=timeout_seconds).open()
-        elif (status := ask_node_of(storage, Client.status, current_credentials(), timeout_seconds)) is not None:
+        elif is_running:
+            status = ask_node_of(storage, Client.status, current_credentials(), timeout_seconds)
+            if status is None:  # the node may be restarting, so this command must not take its store
+                raise Failed(f"the node of {directory} has just stopped: run the command again")
             store = _attach(directory, status, timeout_seconds)
         else:
             store = _run(directory, storage, factory, timeout_seconds)

@@ -7,7 +7,7 @@ import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import pytest
@@ -54,6 +54,36 @@ def starting(tmp_path: Path, is_announcing: threading.Event) -> Iterator[Path]:
             start.result(30).node.stop()
 
 
+@contextmanager
+def stopping_node(directory: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
+    """Yield the identity of a node that has left the network and still holds its lock, as during a last snapshot.
+
+    The node releases the lock after a command has first asked it.
+    """
+    node = geraft.open(directory, Structures, members={"n1": free_addresses(1)[0]}).node
+    identity = wait_until("the birth", lambda: node.status().identity)
+    is_closing, was_asked = threading.Event(), threading.Event()
+    close_store, close_client = DiskStorage.close, Client.close
+    command_thread = threading.current_thread()
+
+    def close_store_late(storage: DiskStorage) -> None:
+        is_closing.set()
+        was_asked.wait(30)
+        close_store(storage)
+
+    def close_client_and_note(client: Client) -> None:
+        close_client(client)
+        if threading.current_thread() is command_thread:
+            was_asked.set()
+
+    monkeypatch.setattr(DiskStorage, "close", close_store_late)
+    with ThreadPoolExecutor(1) as threads:
+        threads.submit(node.stop, 60)
+        assert is_closing.wait(30)
+        monkeypatch.setattr(Client, "close", close_client_and_note)
+        yield identity
+
+
 @pytest.mark.usefixtures("is_announcing")
 def test_lock_file_has_the_address_when_the_start_returns(tmp_path: Path) -> None:
     (address,) = free_addresses(1)
@@ -75,23 +105,20 @@ def test_database_command_waits_for_a_starting_node(starting: Path, tmp_path: Pa
 
 
 def test_secret_waits_for_a_stopping_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    node = geraft.open(tmp_path, Structures, members={"n1": free_addresses(1)[0]}).node
-    identity = wait_until("the birth", lambda: node.status().identity)
-    is_closing, close = threading.Event(), DiskStorage.close
-
-    def close_late(storage: DiskStorage) -> None:
-        if not is_closing.is_set():
-            is_closing.set()
-            time.sleep(0.5)  # as for a last snapshot: the node has left the network, and still holds the lock
-        close(storage)
-
-    monkeypatch.setattr(DiskStorage, "close", close_late)
-    with ThreadPoolExecutor(1) as threads:
-        threads.submit(node.stop)
-        assert is_closing.wait(30)
+    with stopping_node(tmp_path, monkeypatch) as identity:
         done = CliRunner().invoke(main, ["secret", "--data-dir", str(tmp_path)], catch_exceptions=False)
     assert done.exit_code == 0, done.output
     assert SecretTls(done.stdout).identity_in_secret == identity
+
+
+def test_database_command_does_not_take_the_store_of_a_stopping_node(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The node may be restarting, and its next process would find the store locked."""
+    arguments = ["db", "drop", "shop", "--yes", "--data-dir", str(tmp_path), "--app", "geraft.structures:Structures"]
+    with stopping_node(tmp_path, monkeypatch):
+        done = CliRunner().invoke(main, arguments, catch_exceptions=False)
+    assert done.exit_code == 1 and "has just stopped" in done.output, done.output
 
 
 def test_wait_for_a_node_ends_if_the_holder_runs_none(tmp_path: Path) -> None:

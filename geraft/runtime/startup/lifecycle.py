@@ -153,7 +153,7 @@ class Lifecycle:
     def start(self, begin: Callable[[StartDeadline], None], timeout_seconds: float) -> None:
         """Start the node by calling `begin`. If that raises, everything is released again.
 
-        Raises NodeStopped if `stop` was called at any time during the start.
+        If `stop` is called at any time during the start, the node ends and this method raises.
 
         begin: a function that starts the components and then calls runs().
         """
