@@ -94,8 +94,8 @@ class ObjectApp(SimpleRaftApp, OffersExtras):
             make_adapter=self.kind._geraft_make_adapter,
         )
 
-    def _way_out(self) -> str:
-        return omit_instructions(self._last.begun_index, self._last.begun_request)
+    def _way_out(self, index: int) -> str:
+        return omit_instructions(index, self._last.begun_request) if index == self._last.begun_index else ""
 
     # Steps
 

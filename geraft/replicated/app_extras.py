@@ -25,8 +25,8 @@ from geraft.replicated.user_class import UserClassApp
 class AppExtras:
     """The optional functions and parts of one app. The defaults describe an app that has none."""
 
-    way_out: Callable[[], str] = lambda: ""
-    """Return advice for an operator in case all nodes hang at the current entry, or "". Any thread."""
+    way_out: Callable[[int], str] = lambda index: ""
+    """Return advice for an operator in case all nodes hang at the command of this entry, or "". Any thread."""
 
     space_need: Callable[[bytes], SpaceNeed] = lambda command: CHANGES
     """Return the free disk space that a command needs. Runs on the node's hub, so it only parses the command."""

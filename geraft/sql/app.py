@@ -271,8 +271,9 @@ class DatabaseApp(DiskRaftApp, OffersExtras):
             return REMOVES
         return CHANGES
 
-    def _way_out(self) -> str:
-        return omit_instructions(*self._newest)
+    def _way_out(self, index: int) -> str:
+        begun_index, request = self._newest
+        return omit_instructions(index, request) if index == begun_index else ""
 
     # Reads
 

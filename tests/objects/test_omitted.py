@@ -17,6 +17,7 @@ from geraft.objects.app import ObjectApp
 from geraft.objects.calls import read_answer, seal_method
 from geraft.objects.omitted import VARIABLE, mark_of
 from geraft.objects.values import pack
+from geraft.replicated.app_extras import extras_of
 from geraft.sql import DatabaseApp, Statement
 from geraft.sql.statements import pack_statements, read_results
 from geraft.testing.cluster import free_addresses, wait_until
@@ -79,10 +80,12 @@ def test_all_nodes_omit_a_configured_entry(monkeypatch: pytest.MonkeyPatch) -> N
 
 
 class Slow(ReplicatedObject):
+    is_hanging = threading.Event()
     gate = threading.Event()
 
     @geraft.command
     def wait(self) -> None:
+        self.is_hanging.set()
         assert self.gate.wait(60)
 
 
@@ -97,8 +100,9 @@ def test_status_names_the_entry_at_which_an_app_hangs(monkeypatch: pytest.Monkey
         hanging = threading.Thread(target=lambda: node.apply(request, timeout_seconds=60))
         hanging.start()
         try:
-            wait_until("the status names the entry", lambda: VARIABLE in node.status().apply_error)
-            found = re.search(rf"entry (\d+) for .*{VARIABLE}=(\S+):", node.status().apply_error)
+            assert Slow.is_hanging.wait(60)
+            error = wait_until("the status reports the app", lambda: node.status().apply_error)
+            found = re.search(rf"entry (\d+) for .*{VARIABLE}=(\S+):", error)
         finally:
             Slow.gate.set()
             hanging.join(60)
@@ -139,3 +143,53 @@ def test_replicated_database_omits_entries(tmp_path: Path, monkeypatch: pytest.M
     app.close()
     with pytest.raises(StateDiverged):
         write(opened("n2"), "CREATE TABLE t (a)", 5)
+
+
+class SlowClock(ReplicatedObject):
+    is_slow = threading.Event()
+    is_hanging = threading.Event()
+    gate = threading.Event()
+
+    def time_passed(self) -> None:
+        if self.is_slow.is_set():
+            self.is_hanging.set()
+            assert self.gate.wait(60)
+
+    @geraft.command
+    def touch(self) -> None:
+        pass
+
+
+@pytest.mark.slow
+def test_status_names_no_applied_entry_while_the_app_hangs_outside_a_command(monkeypatch: pytest.MonkeyPatch) -> None:
+    """An operator who left that entry out would lose an acknowledged write."""
+    for limit in ("APP_SLOW_SECONDS", "STUCK_SECONDS"):
+        monkeypatch.setattr(f"geraft.runtime.applying.watchdog.{limit}", 0.1)
+    app = to_raft_app(ObjectApp(SlowClock))
+    with RaftNode(app, MemoryStorage(), id="n1", bootstrap={"n1": free_addresses(1)[0]}) as node:
+        request = pack([seal_method("SlowClock", SlowClock._geraft_methods["touch"])])
+        node.apply(request, timeout_seconds=60)
+        SlowClock.is_slow.set()
+
+        def write_until_time_has_passed() -> None:
+            while not SlowClock.is_hanging.is_set():
+                node.apply(request, timeout_seconds=60)
+
+        hanging = threading.Thread(target=write_until_time_has_passed)
+        hanging.start()
+        try:
+            assert SlowClock.is_hanging.wait(60)
+            error = wait_until("the status reports the app", lambda: node.status().apply_error)
+        finally:
+            SlowClock.gate.set()
+            hanging.join(60)
+    assert "has been working" in error and VARIABLE not in error
+
+
+def test_object_gives_advice_only_for_the_command_that_it_has_begun() -> None:
+    """The next command may wait for a hanging query before it begins."""
+    app = ObjectApp(Heavy)
+    app.process_write(call(0), 5)
+    way_out = extras_of(app).way_out
+    assert f"{VARIABLE}={mark_of(5, call(0))}:" in way_out(5)
+    assert way_out(6) == ""

@@ -235,8 +235,12 @@ class Applier(WorkerThread):
 
     @property
     def way_out(self) -> str:
-        """Advice for an operator in case all nodes hang at this entry; "" if the app has none. Any thread."""
-        return self._way_out()
+        """Advice for an operator in case all nodes hang at this command; "" if the app has none. Any thread.
+
+        There is no advice outside a command: the last one may be acknowledged, and leaving it out would lose it.
+        """
+        index = self.batches.command_index
+        return self._way_out(index) if index else ""
 
     # Start and end ----------------------------------------------------------------------------------------------------
 

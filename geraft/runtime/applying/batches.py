@@ -57,6 +57,7 @@ class BatchApplier:
     cluster_state: the ClusterState after the last applied entry.
     disk_reserve: the node's reserve of disk space; None in a replay.
     some_failed: whether a reply was an error, since the applier last reset this attribute.
+    command_index: the index of the command that the app is applying or retrying; 0 between commands. Any thread.
     stuck_index: the index of the command that was being retried when the node stopped; 0 if there is none.
     """
 
@@ -86,6 +87,7 @@ class BatchApplier:
         self.cluster_state = self._decode(b"")
         self.disk_reserve: DiskReserve | None = None
         self.some_failed = False
+        self.command_index = 0
         self.stuck_index = 0
 
     def connect(self, events: ApplierEvents, cluster: ClusterView | None) -> None:
@@ -98,6 +100,7 @@ class BatchApplier:
         The app must already hold the state of the same entry. It receives the feature level for the next entries.
         """
         self.cluster_state = self._decode(encoded)
+        self.command_index = 0
         self.deadlines.time_came_last = False
         self._notify_feature_level()
 
@@ -204,6 +207,7 @@ class BatchApplier:
         """
         if self.disk_reserve is not None and self.disk_reserve.is_low:
             self.disk_reserve.note_command(command)
+        self.command_index = index
         try:
             answer: Any = self._app.process_write(command, index)
         except Refused as refused:
@@ -212,6 +216,7 @@ class BatchApplier:
             if not may_retry(error):
                 raise
             answer = self._process_again(command, index, error)
+        self.command_index = 0
         if type(answer) is tuple and len(answer) == 2 and isinstance(answer[1], MakeSnapshot):
             reply = answer[0]
             if type(reply) is bytes:
