@@ -127,13 +127,23 @@ def test_the_snapshots_of_a_wrapped_app_last_as_long_as_its_log(
     tmp_path: Path, repository: SnapshotRepository | None
 ) -> None:
     (address,) = free_addresses(1)
-    for start in (0, 30):
+    answers: list[bytes] = []
+
+    def write_until_log_is_cut(node: RaftNode) -> None:
+        """A cut needs two snapshots, and a node that is slow to store them keeps only the newest copy."""
+        last_index = node.status().commit_index
+
+        def is_cut_after_writes() -> bool:
+            answers.extend(node.apply(b"", 20) for _ in range(10))
+            return node.status().log_base_index > last_index
+
+        wait_until("the log is cut", is_cut_after_writes)
+
+    for _ in range(2):
         with wrapped_node(SqliteStorage(tmp_path / "log.db"), repository, address) as node:
             node.wait_for_leader(20)
-            assert node.read(b"", timeout_seconds=20) == b"%d" % start
-            for _ in range(30):
-                node.apply(b"", 20)
-            wait_until("the log is cut", lambda start=start: node.status().log_base_index > start)
+            assert node.read(b"", timeout_seconds=20) == b"%d" % len(answers)
+            write_until_log_is_cut(node)
 
 
 def test_a_host_takes_the_earlier_name_of_quiesce_after_seconds() -> None:

@@ -110,8 +110,9 @@ def test_status_shows_what_waits_for_the_app_and_for_a_quorum(three: Servers) ->
         for other in {0, 1, 2} - {number}:
             three.stores[other].write_gate.close()
         writing, _ = in_thread(lambda: leader.commit(b"y", timeout_seconds=20))
-        explanation = wait_until(lambda: "for a quorum" in (said := leader.status().explanation) and said, 20)
-        assert "1 entry for a quorum" in explanation and "caller with a write" in explanation
+        explanation = wait_until(lambda: "with a write" in (said := leader.status().explanation) and said, 20)
+        assert "1 caller with a write" in explanation
+        wait_until(lambda: "1 entry for a quorum" in leader.status().explanation, 20)  # the two are counted separately
         assert leader.status().writes_waiting == 1
     finally:
         gate.open()
