@@ -216,7 +216,7 @@ class Waiter:
             due.add(self)
         else:
             timer = callbacks.hub.loop.timer(max(timeout_seconds, 0))
-            timer.start(wake_all, deque((self,)), False)
+            timer.start(wake_all, deque((self,)), False, update=True)  # the loop's clock stands still while code runs
         self._greenlet = gevent.getcurrent()
         if not callbacks.waiters:
             callbacks.watcher.ref = True

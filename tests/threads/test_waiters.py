@@ -104,6 +104,19 @@ def test_wait_ends_at_its_timeout_and_not_before(seconds: float, greenlet: bool)
     assert seconds - 0.005 <= outcome[0] < seconds + 5
 
 
+def test_timeout_does_not_include_the_time_for_which_the_hub_stood_still_before() -> None:
+    def wait() -> float:
+        gevent.sleep(0.001)
+        time.sleep(0.1)  # like a computation, this does not advance the clock of the hub's loop
+        began = time.monotonic()
+        Waiter().wait(0.05)
+        return time.monotonic() - began
+
+    thread, outcome = in_thread(wait)
+    thread.join(30)
+    assert outcome[0] >= 0.045
+
+
 def test_answer_after_the_timeout_is_ignored() -> None:
     late: list[Call] = []
 
