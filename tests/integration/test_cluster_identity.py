@@ -214,6 +214,13 @@ def test_check_and_doctor_fail_for_copies_of_one_directory(machine: Machine, mon
         assert done.exit_code == 1 and "n1: it runs 2 times" in done.output, done.output
 
 
+def stored_identity(node: geraft.RaftNode) -> str:
+    """Wait until the log holds the birth. A node can be ready before its cluster has an identity."""
+    identity = wait_until("an identity", lambda: node.status().identity)
+    node.apply(WRITE, timeout_seconds=20)  # this entry follows the configuration with the birth
+    return identity
+
+
 def identity_in_new_secret(directory: Path) -> str:
     done = CliRunner().invoke(main, ["secret", "--data-dir", str(directory)], catch_exceptions=False)
     assert done.exit_code == 0 and done.stdout.count("\n") == 1, done.output
@@ -227,9 +234,8 @@ def test_rule_21_secret_for_a_directory_names_its_cluster(
     directory, old = machine.path / "n1", new_secret() if has_secret else ""
     assert identity_in_new_secret(directory) == "" and not directory.exists()
     node = machine.run("n1", secret=old)
-    wait_until("the birth", lambda: not node.status().not_ready_reason)
-    identity = node.status().identity
-    assert identity_in_new_secret(directory) == identity != ""
+    identity = stored_identity(node)
+    assert identity_in_new_secret(directory) == identity
     node.stop()
 
     def files() -> dict[Path, tuple[bytes, int]]:
@@ -256,8 +262,7 @@ def test_secret_is_for_an_unnamed_cluster_without_an_identity_and_plain_for_an_e
 def test_secret_names_the_cluster_of_a_file_store_that_a_crash_has_left(machine: Machine) -> None:
     storage = geraft.FileStorage(machine.path / "log")
     with geraft.RaftNode(key_value_app(), storage, id="n1", bootstrap={"n1": machine.address}) as node:
-        wait_until("the birth", lambda: not node.status().not_ready_reason)
-        identity = node.status().identity
+        identity = stored_identity(node)
     os.mknod(storage.socket_path, stat.S_IFSOCK)
     assert identity_in_new_secret(machine.path) == identity
 
