@@ -31,7 +31,8 @@ import pytest
 import tenacity  # noqa: F401
 
 ROOT = Path(__file__).resolve().parent.parent
-MEMORY_BYTES_MAX = 4 << 30
+ROOM_BYTES = 4 << 30
+"""How much the address space of a fork may grow. Broken code could otherwise allocate all memory."""
 
 
 class Mutation(NamedTuple):
@@ -165,9 +166,8 @@ def in_a_fork(run: Callable[..., Any], *args: Any) -> Any:
     reads, writes = os.pipe()
     child = os.fork()
     if child == 0:
-        # broken code may allocate all memory
-        resource.setrlimit(resource.RLIMIT_AS, (MEMORY_BYTES_MAX, MEMORY_BYTES_MAX))
         try:
+            _limit_growth()
             result = run(*args)
         except BaseException as error:
             result = f"{type(error).__name__}: {error}"
@@ -179,6 +179,12 @@ def in_a_fork(run: Callable[..., Any], *args: Any) -> Any:
         result = json.load(pipe)
     os.waitpid(child, 0)
     return result
+
+
+def _limit_growth() -> None:
+    if sys.platform == "linux":
+        size_bytes = int(Path("/proc/self/statm").read_text().split()[0]) * resource.getpagesize()
+        resource.setrlimit(resource.RLIMIT_AS, (size_bytes + ROOM_BYTES, size_bytes + ROOM_BYTES))
 
 
 def failed_tests(file: str, old: str, new: str, tests: list[str]) -> list[str]:
