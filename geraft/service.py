@@ -129,7 +129,7 @@ def grpc_executor(workers_max: int = RPCS_MAX) -> futures.Executor:
     """Return an executor for a gRPC server.
 
     In an unpatched process it starts threads on demand, and they do not delay the exit of the interpreter. In a patched
-    process it uses greenlets.
+    process it uses greenlets. If the process outlives the server, call the executor's `shutdown()` to end its threads.
     """
     return GreenletExecutor() if _patched() else ThreadExecutor(workers_max)
 

@@ -76,6 +76,25 @@ def test_a_server_stopped_during_its_start_frees_its_port() -> None:
         release_hub(hub)
 
 
+@pytest.mark.linux
+@pytest.mark.parametrize("has_own_port", [True, False])
+def test_a_stopped_server_ends_the_threads_of_its_handlers(has_own_port: bool) -> None:
+    method = grpc.unary_unary_rpc_method_handler(lambda request, context: b"%d" % threading.get_native_id())
+    handler = grpc.method_handlers_generic_handler("example", {"Thread": method})
+    with ExitStack() as stack:
+        hub = acquire_hub()
+        stack.callback(release_hub, hub)
+        server = RaftServer(
+            lambda: [handler], mode_for(hub), "127.0.0.1:0", CONFIG, 10, hub=hub if has_own_port else None
+        )
+        stack.callback(server.stop)
+        server.start()
+        with grpc.insecure_channel(server.address) as channel:
+            thread = Path("/proc/self/task", channel.unary_unary("/example/Thread")(b"", timeout=30).decode())
+        assert thread.exists()
+    wait_until(lambda: not thread.exists())
+
+
 class Stranger:
     """A client with a plain socket."""
 

@@ -93,8 +93,8 @@ from geraft.transport.serving.grpc_server import LazyGrpcServer
 def refuse(thread):
     raise RuntimeError("can't create new thread at interpreter shutdown")
 
-mode = SimpleNamespace(call=lambda run, timeout_seconds: run(), executor=ThreadPoolExecutor)
-server = LazyGrpcServer(lambda: [], mode, Config(), 1)
+mode = SimpleNamespace(call=lambda run, timeout_seconds: run())
+server = LazyGrpcServer(lambda: [], mode, ThreadPoolExecutor(1), Config(), 1)
 threading.Thread.start = refuse
 try:
     server.server_socket()

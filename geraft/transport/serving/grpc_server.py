@@ -154,12 +154,18 @@ class LazyGrpcServer:
     """
 
     def __init__(
-        self, handlers: Callable[[], Sequence[grpc.GenericRpcHandler]], mode: GrpcMode, config: Config, rpcs_max: int
+        self,
+        handlers: Callable[[], Sequence[grpc.GenericRpcHandler]],
+        mode: GrpcMode,
+        executor: Any,
+        config: Config,
+        rpcs_max: int,
     ) -> None:
         """Raises ConfigError if no temporary directory is available for the server's socket."""
         check_socket_directory()
         self._handlers = handlers
         self._mode = mode
+        self._executor = executor
         self._config = config
         self._rpcs_max = rpcs_max
         self._starting = SingleFlight()
@@ -183,7 +189,7 @@ class LazyGrpcServer:
         _check_descriptors()
         if interpreter_is_ending():  # gRPC would create a server without its thread, which Python could never free
             raise NodeStopped("the interpreter is shutting down, and can't start gRPC")
-        server = _grpc_server(self._handlers(), self._mode.executor(self._rpcs_max), self._config, self._rpcs_max)
+        server = _grpc_server(self._handlers(), self._executor, self._config, self._rpcs_max)
         try:
             server_socket = PrivateSocket(lambda name: server.add_insecure_port(f"unix:{name}"))
         except RuntimeError as error:

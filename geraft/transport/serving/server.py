@@ -218,6 +218,7 @@ class RaftServer:
         self._rpcs_max = rpcs_max + config.reflection_streams_max + REFUSALS_MAX
         self._handlers = handlers
         self._mode = mode
+        self._executor = mode.executor(self._rpcs_max)
         self._listen = listen
         self._config = config
         self._server: grpc.Server | None = None
@@ -238,9 +239,8 @@ class RaftServer:
         return [self._authorizer.guard(each) for each in handlers]
 
     def _start(self) -> None:
-        mode, config, rpcs_max = self._mode, self._config, self._rpcs_max
+        mode, executor, config, rpcs_max = self._mode, self._executor, self._config, self._rpcs_max
         if self._hub is None:
-            executor = mode.executor(rpcs_max)
             server, self.address = grpc_server.listen(self._listen, self._served(), executor, config, rpcs_max)
             grpc_server.start_server(server)
             self._server = server
@@ -251,7 +251,7 @@ class RaftServer:
                 if self._terminator is None and not self._insecure:
                     raise exposed_without_tls(address)
                 log.warning("%s is open without TLS: other machines can take all its data, and the cluster", address)
-            behind = self._behind = LazyGrpcServer(self._served, mode, config, rpcs_max)
+            behind = self._behind = LazyGrpcServer(self._served, mode, executor, config, rpcs_max)
         except BaseException:
             for listener in listeners:
                 listener.close()
@@ -287,6 +287,7 @@ class RaftServer:
                 behind.stop(grace_seconds, timeout_seconds)
             if server is not None:
                 grpc_server.stop_server(server, self._mode, grace_seconds, timeout_seconds)
+            self._executor.shutdown(wait=False)  # gRPC leaves that to the executor's owner
             if port is not None and self._hub is not None:
                 self._hub.call(port.end, END_SECONDS, timeout_seconds=timeout_seconds)
 
