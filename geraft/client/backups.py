@@ -123,9 +123,16 @@ def _request_backup(
             asked.SerializeToString(), timeout=timeout_seconds, metadata=(*gateway.connections.metadata, *metadata)
         )
 
+    def receive() -> pb.GetSnapshotRep | None:
+        """Return the next message; None at the end of the stream, which a node that stops may reach at any point."""
+        encoded = ask(lambda: next(answers, None))
+        return None if encoded is None else pb.GetSnapshotRep.FromString(encoded)
+
+    ended_early = f"{address} ended the backup early, probably because it stops: try again"
     try:
         answers = ask(begin)
-        first = pb.GetSnapshotRep.FromString(ask(lambda: next(answers)))
+        if (first := receive()) is None:
+            raise NodeStopped(ended_early)
     except BaseException:
         mode.call(channel.close)
         raise
@@ -139,10 +146,9 @@ def _request_backup(
         broken = SnapshotFailed(f"{address} sent other bytes than those of its snapshot: try again")
         try:
             while len(waiting) < sessions_bytes:
-                answer = ask(lambda: next(answers, None))
-                if answer is None:
-                    raise broken
-                waiting += pb.GetSnapshotRep.FromString(answer).chunk
+                if (answer := receive()) is None:
+                    raise SnapshotFailed(ended_early)
+                waiting += answer.chunk
             head.sessions = waiting[:sessions_bytes]
             if sessions_bytes and crc32(head.sessions) != snapshot.sessions_checksum:
                 raise broken
@@ -153,10 +159,11 @@ def _request_backup(
                 size_bytes += len(chunk)
                 checksum = crc32(chunk, checksum)
                 yield chunk
-                answer = ask(lambda: next(answers, None))
-                if answer is None:
+                if (answer := receive()) is None:
                     break
-                chunk = pb.GetSnapshotRep.FromString(answer).chunk
+                chunk = answer.chunk
+            if size_bytes < snapshot.size_bytes:
+                raise SnapshotFailed(ended_early)
             if (size_bytes, checksum) != (snapshot.size_bytes, snapshot.checksum):
                 raise broken
         finally:
