@@ -36,6 +36,19 @@ def wait_until_cut(cluster: Cluster, node: str, index: int) -> None:
     wait_until(f"the log of {node} to be cut up to {index}", lambda: cluster.status(node).log_base_index >= index)
 
 
+def cut_after_automatic_snapshot(client: Client, cluster: Cluster, node: str, index: int) -> None:
+    """Wait for a snapshot that the node takes by itself after the index, and have the log cut up to the index.
+
+    The log is cut only up to the older of two snapshots, and a slow disk stores only the newest of several copies. So
+    this requests a later snapshot.
+    """
+    wait_until(f"a snapshot of {node} after {index}", lambda: cluster.status(node).snapshot_index >= index + 50)
+    automatic_index = cluster.status(node).snapshot_index
+    write_surely(client, "between", b"two snapshots")
+    wait_until("a later snapshot", lambda: client.take_snapshot(cluster.address(node)) > automatic_index)
+    wait_until_cut(cluster, node, index)
+
+
 def snapshot_files(cluster: Cluster, node: str) -> list[str]:
     return sorted(os.listdir(cluster.data(node) / "snapshots"))
 
@@ -55,7 +68,7 @@ def test_new_node_catches_up_by_a_snapshot_after_log_compaction(tmp_path: Path, 
             cluster.start("n1", "n2")
             written = write(client, 1000, "early")
             for node in ("n1", "n2"):
-                wait_until_cut(cluster, node, 800)
+                cut_after_automatic_snapshot(client, cluster, node, 800)
             cluster.start("n3")
             late = write(client, 50, "late")
             cluster.wait_until_even()
@@ -79,7 +92,7 @@ def test_suspended_node_gets_a_snapshot_and_completes_a_quorum(tmp_path: Path) -
         paused, other = (node for node in cluster.members if node != leader)
         cluster.pause(paused)
         written = write(client, 400, "meanwhile")
-        wait_until_cut(cluster, leader, 200)
+        cut_after_automatic_snapshot(client, cluster, leader, 200)
         cluster.resume(paused)
         wait_until_applied(cluster, paused, 400)
         cluster.kill(other)  # from here on no write is committed without the node that was suspended
@@ -98,7 +111,7 @@ def test_snapshots_at_every_write_survive_a_restart_of_all_nodes(tmp_path: Path)
         written = write(client, 150, "copied")
         for node in cluster.members:
             wait_until_applied(cluster, node, 150)
-            wait_until_cut(cluster, node, 100)
+            cut_after_automatic_snapshot(client, cluster, node, 100)
             wait_until(f"{node} to throw old ones away", lambda node=node: len(snapshot_files(cluster, node)) <= 2)
         for node in cluster.members:
             cluster.kill(node)
@@ -116,7 +129,7 @@ def test_damaged_snapshot_is_replaced_by_the_previous_one(tmp_path: Path) -> Non
     with Cluster(tmp_path, 1, options=options) as cluster, cluster.client() as client:
         written = write(client, 450, "kept")
         wait_until("the fourth snapshot", lambda: cluster.status("n1").snapshot_index >= 400)
-        wait_until_cut(cluster, "n1", 200)
+        cut_after_automatic_snapshot(client, cluster, "n1", 200)
         wait_until("two of them to remain", lambda: len(snapshot_files(cluster, "n1")) == 2)
         cluster.kill("n1")
         older, newest = snapshot_files(cluster, "n1")
