@@ -12,9 +12,10 @@ sys.path.insert(0, str(Path(__file__).parent.parent / "transport"))
 from transport_harness import MEMBERS, Peer
 
 from geraft.calls.requests import AdminRequest
-from geraft.client import Client
+from geraft.client import Client, membership
 from geraft.errors import GeraftError, MembershipPending, MembershipRefused, OutcomeUnknown, Unreachable
 from geraft.testing.cluster import free_addresses
+from geraft.threads.native import monotonic
 from geraft.threads.waiters import fail, finish
 
 LOST = OutcomeUnknown("leadership was lost meanwhile")
@@ -42,9 +43,9 @@ def leader() -> Iterator[Leader]:
         yield leader
 
 
-def add(leader: Leader, timeout_seconds: float = 20.0) -> None:
+def add(leader: Leader) -> None:
     with Client(leader.address) as client:
-        client.add_server("n4", "127.0.0.1:4", timeout_seconds=timeout_seconds)
+        client.add_server("n4", "127.0.0.1:4", timeout_seconds=20.0)
 
 
 def test_membership_change_with_a_lost_answer_is_awaited(leader: Leader) -> None:
@@ -60,12 +61,15 @@ def test_pending_change_of_another_client_is_refused(leader: Leader) -> None:
     assert len(leader.admin_requests) == 1
 
 
-@pytest.mark.slow
-def test_membership_change_pending_at_the_deadline_has_unknown_outcome(leader: Leader) -> None:
+def test_membership_change_pending_at_the_deadline_has_unknown_outcome(
+    leader: Leader, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The time runs out after the third answer. A real deadline could also end a request that is under way."""
+    monkeypatch.setattr(membership, "monotonic", lambda: monotonic() + (60 if len(leader.admin_requests) >= 3 else 0))
     leader.answers = (LOST, PENDING)
     with pytest.raises(OutcomeUnknown, match=r"may still happen.*last error: n4 catches up"):
-        add(leader, 2.0)
-    assert len(leader.admin_requests) > 2
+        add(leader)
+    assert len(leader.admin_requests) == 3
 
 
 @pytest.mark.slow

@@ -313,9 +313,10 @@ def commit_staged_pages(worker: Worker) -> None:
 OVERLOOKS: dict[Callable[[Worker], None], Callable[[bytes], bool]] = {
     commit_plainly: lambda command: command.startswith(MARK),
     commit_in_session: lambda command: not command.startswith(MARK),
-    commit_staged_pages: lambda command: MARK + bytes([Kind.COMMIT]) in command,
+    commit_staged_pages: lambda command: any(MARK + bytes([kind]) in command for kind in (Kind.COMMIT, Kind.RENEW)),
 }
-"""For each way to commit, the commands that a faulty node overlooks."""
+"""For each way to commit, the commands that a faulty node overlooks. A slow writer of staged pages also sends RENEW,
+which would make the worker ask."""
 
 
 @pytest.mark.parametrize("commit", OVERLOOKS)
