@@ -165,17 +165,23 @@ def serve(lock_path: str, digest: str, master: GunicornMaster | None = None) -> 
         _report(None)
         while not (reason := "it got SIGTERM" if signals else users.why_unneeded()):
             time.sleep(WATCH_SECONDS)
-            lock_file = file_status(lock_path)
-            if lock_file is None or lock_file.st_ino != lock_inode:  # a clean stop would write into the new directory
-                logging.error("the node process ends, as its directory was moved or deleted")
-                os._exit(1)
+            _exit_if_moved(lock_path, lock_inode)
             _rotate_log(os.path.dirname(node._storage.path))
+        _exit_if_moved(lock_path, lock_inode)  # the move may be the reason
         log.info("the node process ends, as %s", reason)
         node.stop()
     except Exception:
         logging.exception("the node process has failed")
     atexit._run_exitfuncs()
     os._exit(0)  # a thread that the site's modules have started must not keep the process
+
+
+def _exit_if_moved(lock_path: str, lock_inode: int) -> None:
+    """End the process if its directory was moved or deleted. A clean stop would write into the new directory."""
+    lock_file = file_status(lock_path)
+    if lock_file is None or lock_file.st_ino != lock_inode:
+        logging.error("the node process ends, as its directory was moved or deleted")
+        os._exit(1)
 
 
 def _report(error: GeraftError | None) -> None:

@@ -222,12 +222,33 @@ def test_node_process_gives_way_to_a_class_with_a_new_command(start: Start) -> N
     assert old("bank.deposit(Cheque(2))") == "3"
 
 
-def test_node_process_writes_nothing_into_a_directory_that_has_replaced_its_own(start: Start) -> None:
+REPLACE_WHILE_WATCHED = """
+from geraft.node.process_users import Users
+
+def replace_and_ask(users, ask=Users.why_unneeded):
+    if os.path.exists("replace"):
+        os.rename("n1", "old")
+        os.makedirs("n1/snapshots")
+    return ask(users)
+
+Users.why_unneeded = replace_and_ask
+"""
+
+
+@pytest.mark.parametrize("is_watching", [False, True], ids=["between two checks", "during a check"])
+def test_node_process_writes_nothing_into_a_directory_that_has_replaced_its_own(
+    start: Start, is_watching: bool
+) -> None:
+    Path("bank.py").write_text(BANK + REPLACE_WHILE_WATCHED)
     worker = start()
     assert worker("bank.deposit(Cheque(1))") == "1"
     worker.stop()
-    Path("n1").rename("old")
-    Path("n1/snapshots").mkdir(parents=True)
+    if is_watching:
+        Path("replace").touch()
+        wait_until("the directory is replaced", Path("old").exists)
+    else:
+        Path("n1").rename("old")
+        Path("n1/snapshots").mkdir(parents=True)
     wait_until("the node process ends", lambda: not is_held(storage_in(Path("old").absolute()).lock_path))
     assert "its directory was moved or deleted" in Path("old", spawning.LOG_NAME).read_text()
     assert list(Path("n1").rglob("*")) == [Path("n1/snapshots")]
