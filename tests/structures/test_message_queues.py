@@ -72,7 +72,8 @@ def test_message_becomes_a_dead_letter_after_too_many_attempts(cluster: Any, sto
     (letter,) = jobs.dead_letters()
     assert (letter.value, letter.attempts, letter.why) == ({"order": 5}, 2, "LookupError('no such order')")
     assert (jobs.retry_dead(99), jobs.retry_dead(letter.number)) == (0, 1)
-    jobs.take()
+    held = jobs.take()  # without a reference, it would be released in the background
+    assert held.attempt == 1
     cluster.pass_time(31)
     jobs.take().give_back(why="again")
     assert [letter.why for letter in jobs.dead_letters()] == ["again"]

@@ -45,8 +45,9 @@ from geraft.transport.serving.health import HEALTH_SERVICE, REFLECTION_SERVICE
 MESSAGES = Messages(CLUSTER)
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def node(certificates: Certificates) -> Iterator[Peer]:
+    """Each test has its own node, because a message of an earlier test may arrive late."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(port, "OWN", True)
         with Peer("n1", tls=certificates.tls("n1")) as peer:
@@ -103,7 +104,6 @@ def test_rule_16_a_member_cannot_send_as_another_member(
 ) -> None:
     if not frames:
         monkeypatch.setattr(peer_streams_frames.FramedPeerConnection, "takes_frames", False)
-    node.delivered.clear()
     with Peer("n2", tls=certificates.tls("n3")) as forger:  # all its messages name n2 as sender
         forger.transport.set_peers({"n1": node.address})
         wait_until(lambda: forger.transport.send("n1", forger.heartbeat(1)) or refusals(forger))
@@ -128,7 +128,6 @@ def test_two_processes_with_one_member_id_are_logged(
 
 
 def test_rule_16_unary_calls_are_checked_against_the_certificate(certificates: Certificates, node: Peer) -> None:
-    node.delivered.clear()
     channel = Dialer(2**20, tls=certificates.tls("n3")).channel(node.address, "n1")
     snapshot = pb.GetSnapshotReq(header=MESSAGES.header(), last_entry=pb.EntryId(term=1, index=1))
     sent = {
