@@ -189,9 +189,12 @@ def test_databases_have_metrics(registry: CollectorRegistry, with_database: Raft
 def test_latencies_are_histograms(registry: CollectorRegistry, three: dict[str, RaftNode]) -> None:
     leader = three[three["n1"].wait_for_leader(20)]
     value = scraper(registry)
+    wait_until("the plugin measures without a scrape", lambda: leader._runtime.parts.log_writer.latency is not None)
     for number in range(10):
         leader.apply(put(f"k{number}", b"v"), timeout_seconds=20)
         leader.read(get(f"k{number}"), timeout_seconds=20)
+        # The followers alone can commit an entry. A slow leader would then store it together with the next one.
+        wait_until("the leader stores it", lambda n=number: value("geraft_log_write_seconds_count", node=leader.id) > n)
     for name in geraft_prometheus.HISTOGRAMS:
         wait_until(f"{name} has them all", lambda name=name: value(f"{name}_count", node=leader.id) >= 10)
         count = value(f"{name}_count", node=leader.id)
