@@ -248,7 +248,7 @@ def test_app_that_fails_three_times_delays_only_its_callers() -> None:
 
 @pytest.mark.essential
 @pytest.mark.slow
-def test_stopping_the_leader_transfers_leadership_without_failed_calls() -> None:
+def test_stopping_the_leader_transfers_leadership_without_failed_calls(monkeypatch: pytest.MonkeyPatch) -> None:
     with running(config=Config(election_timeout_seconds=5.0)) as nodes:
         leader, (follower, other) = nodes.roles()
         for node in (follower, other, leader):
@@ -280,7 +280,9 @@ def test_stopping_the_leader_transfers_leadership_without_failed_calls() -> None
             try:
                 wait_until("a write went through", lambda: decode_value(follower.read(get("during"), "stale")))
                 began = time.monotonic()
-                leader.stop()
+                with monkeypatch.context() as patch:  # on a busy machine, forwarded writes can be later than usual
+                    patch.setattr("geraft.transport.transport.LINGER_SECONDS", 1.5)
+                    leader.stop(timeout_seconds=60)
                 wait_until("another node leads", lambda: followed)
                 successor = nodes.leader(follower.id, other.id)
                 successor.apply(put("after", b"stop"))

@@ -19,11 +19,11 @@ from geraft.threads.native import monotonic
 def test_no_other_node_leads_before_the_announced_end_of_the_lease(end: Callable[[RaftNode], None]) -> None:
     voters = dict(zip(["n1", "n2", "n3"], free_addresses(3), strict=True))
     nodes = {id: RaftNode(Journal(), MemoryStorage(), id=id, bootstrap=voters) for id in voters}
-    led: list[tuple[RaftNode, float]] = []
+    led: list[tuple[int, RaftNode, float]] = []
 
-    def note(node: RaftNode, *, new_role: str, **_: Any) -> None:
+    def note(node: RaftNode, *, new_role: str, term: int, **_: Any) -> None:
         if new_role == "leader":
-            led.append((node, monotonic()))
+            led.append((term, node, monotonic()))
 
     with ExitStack() as running, signals.role_changed.connected_to(note):
         for node in nodes.values():
@@ -31,14 +31,14 @@ def test_no_other_node_leads_before_the_announced_end_of_the_lease(end: Callable
 
         def end_lease() -> tuple[RaftNode, float, int] | None:
             leader = max(nodes.values(), key=RaftNode.lease_seconds)
-            before = len(led)
             until = monotonic() + leader.lease_seconds()
+            term = leader.status().term  # the signal of this election may still be on its way
             if until <= monotonic():
                 return None  # it does not lead yet, or its process has stalled
             end(leader)  # a transfer may fail on a busy machine
             assert leader.lease_seconds() == 0.0
-            return leader, until, before
+            return leader, until, term
 
-        leader, until, before = wait_until(end_lease)
-        (successor, at), *_ = wait_until(lambda: led[before:])
+        leader, until, term = wait_until(end_lease)
+        (_, successor, at), *_ = wait_until(lambda: [one for one in led if one[0] > term])
         assert successor is not leader and at >= until
