@@ -117,7 +117,8 @@ def test_doctor_reports_only_unreachable_members(cluster: LocalCluster, tmp_path
     seeds = ",".join(cluster.addresses)
     done = run_here("doctor", "--json", "--data-dir", str(tmp_path / "n1"), "--seeds", seeds, "--timeout", "20")
     findings = json.loads(done.stdout)["findings"]
-    assert [one for one in findings if one["about"] not in ("clock", "disk")] == [], "these are the machine's"
+    others = [one for one in findings if one["about"] not in ("clock", "disk") and " to answer," not in one["sentence"]]
+    assert others == [], "the clock, the disk and the time of an answer depend on the machine"
 
     (nobody,) = free_addresses(1)
     done = run_here("doctor", "--seeds", nobody, "--timeout", "1")

@@ -149,7 +149,7 @@ def test_node_process_outlives_its_launcher_and_is_started_again(start: Start, v
     for total, number in (7, signal.SIGKILL), (11, signal.SIGTERM):
         wait_until("it has started", lambda pid=node: f"{pid} INFO {spawning.__name__}: the node process has" in log())
         os.kill(node, number)
-        node = wait_until("another process runs the node", lambda old=node: owner() != old and owner(), 60)
+        node = wait_until("another process runs the node", lambda old=node: (new := owner()) != old and new, 60)
         assert (second("bank.deposit(Cheque(4))"), second("bank.node.running")) == (str(total), "False")
     assert "the node process ends, as it got SIGTERM" in log()
 

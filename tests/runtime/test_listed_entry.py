@@ -58,6 +58,10 @@ class Machines:
     def write(self, id: str) -> None:
         self.nodes[id].apply(kv.put("color", b"green"), 20)
 
+    def lead(self, id: str) -> None:
+        """Make the node the leader. A transfer has one election timeout, so it may fail on a busy machine."""
+        wait_until(lambda: self.nodes[id].transfer_leadership(id, 20) or True)
+
     def wait_for_reason(self, id: str, reason: str) -> None:
         wait_until(lambda: reason in self.nodes[id].status().explanation)
         with pytest.raises(NoLeader):
@@ -157,7 +161,7 @@ def test_rule_21_last_voter_does_not_run_beside_a_second_founding_with_its_id(ma
     machines.start("n1", "n2", "n3")
     machines.write("n1")
     machines.wait_until_whole()
-    machines.nodes["n1"].transfer_leadership("n1", 20)
+    machines.lead("n1")
     for id in ("n3", "n2"):
         machines.nodes["n1"].remove_server(id, timeout_seconds=20)
     machines.stop("n1")
@@ -176,7 +180,7 @@ def test_rule_21_empty_machines_replace_every_member_in_turn(make: Callable[[str
     machines.start("n1", "n2", "n3")
     machines.wait_until_whole()
     for id, other in (("n1", "n2"), ("n2", "n1"), ("n3", "n2")):
-        machines.nodes[other].transfer_leadership(other, 20)
+        machines.lead(other)
         machines.empty(id)
         machines.start(id)
         machines.wait_until_whole()

@@ -271,3 +271,4 @@ def test_detector_whose_thread_has_died_is_started_again(monkeypatch: pytest.Mon
     monkeypatch.setattr(detector, "_check_hubs", fail)
     watched = WatchedHub(0, print)
     wait_until("a second thread is started", lambda: detector.add(watched) or len(starts) > 1)
+    detector.discard(watched)  # a late thread would otherwise print stalls into the output of later tests
