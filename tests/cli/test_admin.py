@@ -115,10 +115,15 @@ def rates_in(frame: str) -> list[int]:
 
 def test_doctor_reports_only_unreachable_members(cluster: LocalCluster, tmp_path: Path) -> None:
     seeds = ",".join(cluster.addresses)
-    done = run_here("doctor", "--json", "--data-dir", str(tmp_path / "n1"), "--seeds", seeds, "--timeout", "20")
-    findings = json.loads(done.stdout)["findings"]
-    others = [one for one in findings if one["about"] not in ("clock", "disk") and " to answer," not in one["sentence"]]
-    assert others == [], "the clock, the disk and the time of an answer depend on the machine"
+
+    def finds_nothing() -> bool:
+        """Return False if a member has answered slowly, as it may on a busy machine. Other findings fail at once."""
+        done = run_here("doctor", "--json", "--data-dir", str(tmp_path / "n1"), "--seeds", seeds, "--timeout", "20")
+        findings = [one for one in json.loads(done.stdout)["findings"] if one["about"] not in ("clock", "disk")]
+        assert [one for one in findings if " to answer," not in one["sentence"]] == []
+        return not findings
+
+    wait_until("the doctor finds nothing but the machine's clock and disk", finds_nothing, 60)
 
     (nobody,) = free_addresses(1)
     done = run_here("doctor", "--seeds", nobody, "--timeout", "1")
