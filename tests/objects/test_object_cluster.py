@@ -69,12 +69,16 @@ def test_concurrent_first_calls_ask_the_members_once(tmp_path: Path, monkeypatch
 
     def note(node: geraft.OpenedNode, request: bytes, timeout_seconds: float = 1.0) -> object:
         asked.append(request)
-        time.sleep(0.1)
+        time.sleep(0.1)  # lets the other calls begin
         return ask(node, request, timeout_seconds)
 
     monkeypatch.setattr(geraft.OpenedNode, "read_everywhere", note)
+    # The other calls wait for the first only for twice this time, and for a tenth of their own timeout. The first call
+    # also waits for the election, which can take longer than the defaults allow.
+    monkeypatch.setattr("geraft.objects.link.MEMBER_ANSWER_SECONDS", 30.0)
     members = {"n1": free_addresses(1)[0]}
-    with geraft.open(tmp_path, Bank, id="n1", members=members) as bank, ThreadPoolExecutor(16) as pool:
+    with geraft.open(tmp_path, Bank, id="n1", members=members) as opened, ThreadPoolExecutor(16) as pool:
+        bank = opened.with_options(timeout_seconds=600.0)
         assert sorted(pool.map(lambda _: bank.deposit("ann", 1), range(16))) == list(range(1, 17))
     assert len(asked) == 1
 
