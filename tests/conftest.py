@@ -80,11 +80,28 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
     return report
 
 
-def pytest_collection_finish() -> None:
-    """Exclude all objects that exist now from garbage collections, as they stay for the whole run."""
+def freeze_surviving_objects() -> None:
+    """Exclude the objects that are in use now from later garbage collections, as nearly all stay for the whole run.
+
+    A full collection pauses every thread of the process, and so every node of a test. If it examined all that earlier
+    files have imported and cached, the pause would exceed an election timeout on a busy machine.
+    """
     gc.collect()
     gc.freeze()
+
+
+def pytest_collection_finish() -> None:
+    freeze_surviving_objects()
     gc.enable()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> Generator[None, object, object]:
+    """Freeze what each file leaves behind. A fixture of this file would not cover the tests of plugins."""
+    result = yield
+    if nextitem is not None and nextitem.path != item.path:
+        freeze_surviving_objects()
+    return result
 
 
 class LastResort:
