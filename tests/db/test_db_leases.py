@@ -58,6 +58,12 @@ ANY_THREAD: dict[str, Any] = {"isolation_level": None, "check_same_thread": Fals
 APPEND = "UPDATE t SET v = v || ?"
 
 
+@pytest.fixture(autouse=True)
+def writes_are_no_loop(monkeypatch: pytest.MonkeyPatch) -> None:
+    """On a slow machine, the writes that prepare a test would count as a loop, whose transactions take spare leases."""
+    monkeypatch.setattr(kept_lease, "LOOP_SECONDS", math.inf)
+
+
 @pytest.fixture
 def pool() -> Iterator[ThreadPoolExecutor]:
     with ThreadPoolExecutor(8) as threads:
