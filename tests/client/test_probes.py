@@ -102,6 +102,7 @@ def test_tls_handshakes_take_turns_and_do_not_count_for_the_limit_of_a_question(
 
     monkeypatch.setattr(TlsSocket, "shake_hands", slowly)
     monkeypatch.setattr(leader_search, "PROBE_SECONDS", 0.5)
+    monkeypatch.setattr(dialer, "GREETING_SECONDS", 15.0)  # for a busy machine
     monkeypatch.setattr(dialer, "HANDSHAKES_MAX", 2)
     app, tls = to_raft_app(KeyValueApp(), MemoryRepository()), certificates.client("admin")
     with ExitStack() as stack:

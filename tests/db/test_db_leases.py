@@ -593,8 +593,9 @@ def test_holder_and_the_order_of_writers_survive_a_change_of_the_leader(
         for text, store in zip("bcde", (other, one, one, other), strict=True):
             waiting.append(pool.submit(append, store, text, overlap=overlap))
             wait_until("the writer waits", lambda: status(leader, "default").waiting_writers == len(waiting))
-            with pytest.raises(TimeoutError):  # a gap, as the next leader learns the order from the waiting times
-                waiting[-1].result(0.2)
+            # The next leader learns the order from the waiting times, so the gap must exceed the delay of a request.
+            with pytest.raises(TimeoutError):
+                waiting[-1].result(1.0)
         leader.node.stop()
         with pytest.raises(Locked):
             append(other, "late", timeout=1.5)
