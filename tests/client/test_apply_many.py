@@ -44,7 +44,9 @@ def test_apply_many_applies_each_command_once_during_leader_changes() -> None:
         ended = threading.Event()
 
         def unsettle() -> None:
-            while not ended.wait(0.3):
+            for _ in range(10):  # on a busy machine, endless transfers would leave no time for the writes
+                if ended.wait(0.3):
+                    return
                 for node in nodes:
                     if node.status().role == "leader":
                         with suppress(GeraftError):

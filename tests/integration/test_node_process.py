@@ -158,9 +158,11 @@ def test_node_process_keeps_no_socket_of_its_launcher_and_ends_after_its_last_us
     with socket.create_server(("127.0.0.1", 0)) as server:
         worker, address = start(descriptors=(server.fileno(),)), server.getsockname()
     assert worker("bank.deposit(Cheque(1))") == "1"
+    node, last_user = owner(), start()
     worker.stop()
     socket.create_server(address).close()
-    assert owner()
+    assert owner() == node != 0
+    last_user.stop()
     spawning.wait_until_unused_process_ends(storage_in(Path("n1").absolute()))
     assert not owner()
     assert "the node process ends, as no process uses it" in log()

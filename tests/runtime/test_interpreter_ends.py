@@ -6,6 +6,7 @@ import json
 import os
 import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -181,6 +182,7 @@ def test_first_grpc_call_at_interpreter_exit_does_not_keep_the_process_alive() -
 
 LEADER = """
 import json, sys
+from dataclasses import replace
 from geraft import MemoryStorage, RaftNode, signals
 from geraft.testing.cluster import wait_until
 from runtime_parts import QUICK, Journal
@@ -188,7 +190,8 @@ from runtime_parts import QUICK, Journal
 def tell(node, *, error, **_):
     print(f"handed over{error}", flush=True)
 
-node = RaftNode(Journal(), MemoryStorage(), id="n1", bootstrap=json.loads(sys.argv[1]), config=QUICK).start()
+config = replace(QUICK, election_timeout_seconds=5.0)  # which is the time limit of the transfer
+node = RaftNode(Journal(), MemoryStorage(), id="n1", bootstrap=json.loads(sys.argv[1]), config=config).start()
 signals.transfer_ended.connect(tell)
 wait_until("it leads", lambda: node.wait_for_leader() == "n1" and node.apply(b"x"), 60.0)
 wait_until("the others follow", lambda: all(peer.match_index for peer in node.status().peers), 60.0)
@@ -199,8 +202,9 @@ wait_until("the others follow", lambda: all(peer.match_index for peer in node.st
 @pytest.mark.parametrize("patch", ["", PATCH], ids=["unpatched", "patched"])
 def test_leader_whose_process_exits_without_stop_transfers_leadership(patch: str) -> None:
     members = dict(zip(("n1", "n2", "n3"), free_addresses(3), strict=True))
+    config = replace(QUICK, acceptable_pause_seconds=10.0)  # no election must precede the transfer
     n2, n3 = (
-        RaftNode(Journal(), MemoryStorage(), id=id, bootstrap=members, config=QUICK).start() for id in ("n2", "n3")
+        RaftNode(Journal(), MemoryStorage(), id=id, bootstrap=members, config=config).start() for id in ("n2", "n3")
     )
     with n2, n3:
         process = subprocess.Popen(

@@ -17,7 +17,7 @@ from test_message_pieces import NarrowWay
 from geraft import Client, MemoryStorage, RaftNode, to_raft_app
 from geraft.errors import Unreachable
 from geraft.kv import KeyValueApp, put
-from geraft.testing.cluster import free_addresses
+from geraft.testing.cluster import free_addresses, wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -53,7 +53,7 @@ def backup_from_a_silent_node(client: Client, way: NarrowWay) -> int:
 def transfers() -> Iterator[dict[Any, Future[Any]]]:
     """All transfers at the same time, each with a node and a link of its own."""
     with ExitStack() as stack, ThreadPoolExecutor(4) as pool:
-        begun = {}
+        links = {}
         for transfer in (backup, feed, upload, backup_from_a_silent_node):
             (address,) = free_addresses(1)
             way = stack.enter_context(closing(NarrowWay(address, RATE)))
@@ -63,8 +63,11 @@ def transfers() -> Iterator[dict[Any, Future[Any]]]:
             stack.enter_context(node)
             for number in range(12):
                 node.apply(put(str(number), os.urandom(MIB * 3 // 4)), 20)
-            begun[transfer] = pool.submit(transfer, stack.enter_context(Client(way.address)), way)
-        yield begun
+            links[transfer] = stack.enter_context(Client(way.address)), way
+        # A transfer has only a second to find the leader and to connect, so the work above must not run beside it.
+        for client, _ in links.values():
+            wait_until("the client knows the leader", lambda client=client: client.cluster_info().leader_id)
+        yield {transfer: pool.submit(transfer, *link) for transfer, link in links.items()}
 
 
 def test_backup_arrives(transfers: dict[Any, Future[Any]]) -> None:
