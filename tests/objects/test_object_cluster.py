@@ -259,6 +259,8 @@ def test_rolling_upgrade_to_a_newer_class_under_load(cluster: Cluster, monkeypat
 def get_a_newer_class(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("geraft.objects.versions.AGAIN_SECONDS", 0.1)
     monkeypatch.setattr("geraft.objects.link.AGAIN_SECONDS", 0.1)
+    # A member that answers later counts as one that has the newer class.
+    monkeypatch.setattr("geraft.objects.link.MEMBER_ANSWER_SECONDS", 5.0)
     cluster.banks["n1"].deposit("ann", 1)
     old = "n3"
     for id in IDS[:2]:

@@ -77,7 +77,7 @@ def test_foreign_and_old_state_are_rejected(founder: RaftNode) -> None:
         with pytest.raises(JoinRefused, match="different clusters"):
             node("n3", join=[founder.address, other.address]).start(30)
         with node("n5", storage := MemoryStorage(), join=[other.address], learner=True):
-            pass
+            wait_until(lambda: storage.state.ballot.term)
     with pytest.raises(JoinRefused, match="holds the state of cluster"):
         node("n5", storage, join=[founder.address]).start(30)
     old = MemoryStorage()
@@ -85,6 +85,7 @@ def test_foreign_and_old_state_are_rejected(founder: RaftNode) -> None:
         wait_until(lambda: voters(founder) == {"n1", "n4"})
         founder.remove_server("n4")
         wait_until(lambda: n4.status().membership == "removed")
+        wait_until(lambda: "n4" not in old.state.configurations[-1][1].members)  # the status precedes the write
     with pytest.raises(JoinRefused, match="old state of cluster"):
         node("n4", old, join=[founder.address]).start(30)
     assert voters(founder) == {"n1"}

@@ -393,6 +393,7 @@ def test_requested_snapshot_may_be_empty_even_if_the_log_had_caused_one_before(d
     desk.snapshot_manager.log_grew(1000)
     gate.set()
     desk.settle()
+    desk.settle()  # the second copy is queued once the first one is stored
     for made in desk.made:
         desk.record(made.index)
     assert waiter.result(20, TimeoutError) == 3
