@@ -27,7 +27,6 @@ import geraft.opening
 from geraft.core import lease_holders, read_leases
 from geraft.db import Connection
 from geraft.db.adapter.cursor import BATCH_ROWS
-from geraft.errors import OutcomeUnknown
 from geraft.pages.commands import MARK, Kind
 from geraft.pages.store import PageStore
 from geraft.recovery import recover
@@ -246,26 +245,21 @@ def test_threads_see_each_commit_that_was_answered_before_their_query(worker: Wo
 
 
 @pytest.mark.parametrize("stopped", ["n3", "n1"], ids=["holder", "leader"])
-def test_clean_stop_makes_no_write_wait_for_the_lease(nodes: LinkedNodes, stopped: str) -> None:
-    """If the last reply takes longer than a heartbeat interval, it crosses a new grant, for which the leader must wait.
-
-    That happens on a busy machine, so there are three attempts. A node that does not return its lease fails in each.
-    """
-
-    def write_waits() -> bool:
-        nodes.lead("n1")
-        with ExitStack() as stack:
-            workers = {id: Worker(stack, nodes, id, writer_id="n2") for id in nodes.members}
-            nodes.stop(stopped)
-            stack.callback(nodes.start, stopped)
-            assert LeaseFileReader(str(workers[stopped].lease_path)).read() is None
-            try:
-                nodes["n2"].with_options(timeout_seconds=PATIENCE_SECONDS).cache("pages").set("key", stopped)
-            except OutcomeUnknown:
-                return True
-            return False
-
-    assert not all(write_waits() for _ in range(3))
+def test_clean_stop_makes_no_write_wait_for_the_lease(
+    stack: ExitStack, nodes: LinkedNodes, monkeypatch: pytest.MonkeyPatch, stopped: str
+) -> None:
+    nodes.lead("n1")
+    workers = {id: Worker(stack, nodes, id, writer_id="n2") for id in nodes.members}
+    # A late last reply could cross a new grant, for which the leader must wait. So the present leases are the last.
+    monkeypatch.setattr(read_leases, "grant", lambda *_: None)
+    leader = nodes["n1"].node.raft_node._runtime.parts.raft.leadership
+    last_round = leader.round
+    wait_until("all grants are answered", lambda: all(one.acked_round > last_round for one in leader.progress.values()))
+    assert LeaseFileReader(str(workers[stopped].lease_path)).read() is not None
+    nodes.stop(stopped)
+    stack.callback(nodes.start, stopped)
+    assert LeaseFileReader(str(workers[stopped].lease_path)).read() is None
+    nodes["n2"].with_options(timeout_seconds=PATIENCE_SECONDS).cache("pages").set("key", stopped)
 
 
 def reads_stale_while_cut_off(worker: Worker, nodes: LinkedNodes, leader: str, patience_seconds: float) -> bool:
