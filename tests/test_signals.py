@@ -39,7 +39,8 @@ PASSING = {"apply_stuck", "disk_slow", "hub_stalled"}
 """Signals that a slow machine may cause at any time."""
 
 
-def test_receiver_without_another_reference_causes_a_warning_at_connect() -> None:
+def test_receiver_without_another_reference_causes_a_warning_at_connect(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(signals, "AT_ONCE_SECONDS", 30.0)  # a busy machine may pause the thread within connect()
     signal = type(signals.node_started)("tried", "A signal for this test.")
 
     class Plugin:

@@ -15,6 +15,7 @@ import pytest
 from test_message_pieces import NarrowWay
 
 from geraft import Client, MemoryStorage, RaftNode, to_raft_app
+from geraft.client.channel import UPLOAD_BYTES
 from geraft.errors import Unreachable
 from geraft.kv import KeyValueApp, put
 from geraft.testing.cluster import free_addresses, wait_until
@@ -23,6 +24,7 @@ pytestmark = pytest.mark.slow
 
 MIB = 1024 * 1024
 RATE = 125_000
+REJECTED = grpc.StatusCode.INVALID_ARGUMENT
 
 
 def backup(client: Client, way: NarrowWay) -> int:
@@ -37,10 +39,20 @@ def feed(client: Client, way: NarrowWay) -> int:
         return len(next(items).command)  # type: ignore[union-attr]
 
 
-def upload(client: Client, way: NarrowWay) -> grpc.StatusCode:
-    """The node reads the whole request before it rejects it."""
-    call = client.channel().unary_unary("/geraft.Raft/RequestApply").future(b"\xff" * MIB, timeout=120)
-    return call.code()
+def send_invalid_request(client: Client, size_bytes: int) -> Any:
+    """Return the call. The node reads the whole request before it rejects it."""
+    send = client.channel().unary_unary("/geraft.Raft/RequestApply")
+    return send.future(b"\xff" * size_bytes, timeout=120, wait_for_ready=True)
+
+
+def connect(client: Client) -> None:
+    """Open the connections for small and for large requests. An attempt has a second, which a busy machine may miss."""
+    for size in (1, UPLOAD_BYTES + 1):
+        wait_until("the node answers", lambda size=size: send_invalid_request(client, size).code() is REJECTED)
+
+
+def upload(client: Client, way: NarrowWay) -> Any:
+    return send_invalid_request(client, MIB)
 
 
 def backup_from_a_silent_node(client: Client, way: NarrowWay) -> int:
@@ -64,9 +76,8 @@ def transfers() -> Iterator[dict[Any, Future[Any]]]:
             for number in range(12):
                 node.apply(put(str(number), os.urandom(MIB * 3 // 4)), 20)
             links[transfer] = stack.enter_context(Client(way.address)), way
-        # A transfer has only a second to find the leader and to connect, so the work above must not run beside it.
         for client, _ in links.values():
-            wait_until("the client knows the leader", lambda client=client: client.cluster_info().leader_id)
+            connect(client)
         yield {transfer: pool.submit(transfer, *link) for transfer, link in links.items()}
 
 
@@ -79,7 +90,8 @@ def test_page_of_a_feed_arrives(transfers: dict[Any, Future[Any]]) -> None:
 
 
 def test_large_request_of_a_channel_arrives(transfers: dict[Any, Future[Any]]) -> None:
-    assert transfers[upload].result() is grpc.StatusCode.INVALID_ARGUMENT
+    call = transfers[upload].result()
+    assert call.code() is REJECTED, call.details()
 
 
 def test_backup_from_a_silent_node_fails_long_before_its_timeout(transfers: dict[Any, Future[Any]]) -> None:
