@@ -15,7 +15,7 @@ from transport_harness import Peer
 
 from geraft.calls.requests import CallKind, SessionWrite
 from geraft.client.session import WriteSession
-from geraft.errors import GeraftError, NoLeader, NothingHappened, NotLeader, OutcomeUnknown, Unreachable
+from geraft.errors import GeraftError, NoLeader, NothingHappened, NotLeader, Unreachable
 from geraft.pb import geraft_pb2 as pb
 from geraft.testing.cluster import free_addresses
 from geraft.threads.native import monotonic
@@ -93,14 +93,19 @@ def free_address() -> str:
     return free_addresses(1)[0]
 
 
-def assert_fails(call: Callable[[], object], kind: type[GeraftError], *parts: str) -> None:
+def assert_fails(
+    call: Callable[[], object],
+    kind: type[GeraftError],
+    *parts: str,
+    late: tuple[type[GeraftError], ...] = (NoLeader, Unreachable),
+) -> None:
     """Check that the call raises an error of this kind with these texts when its time is up.
 
-    If a server was late with its last answer, the error may be of another kind, or have fewer texts: then the call is
+    If a server was late with its last answer, the error may be one of `late`, or have fewer texts: then the call is
     repeated.
     """
     for _ in range(10):
-        with pytest.raises((kind, NoLeader, OutcomeUnknown, Unreachable)) as caught:
+        with pytest.raises((kind, *late)) as caught:
             call()
         if isinstance(caught.value, kind) and all(part in str(caught.value) for part in parts):
             return

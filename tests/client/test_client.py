@@ -240,7 +240,8 @@ def test_write_that_was_not_sent_is_retried(cluster: StubCluster) -> None:
         assert client.apply(b"w") == b"echo w"
         thread.join()
         leader.call_error = ProposalDropped("too much waits")
-        assert_fails(lambda: client.apply(b"w", timeout_seconds=1.0), ProposalDropped, "too much waits")
+        late = (OutcomeUnknown, NoLeader, Unreachable)
+        assert_fails(lambda: client.apply(b"w", timeout_seconds=1.0), ProposalDropped, "too much waits", late=late)
 
 
 @pytest.mark.slow

@@ -13,7 +13,7 @@ from stub_clusters import StubCluster, assert_fails, free_address
 from transport_harness import CLUSTER, Peer, wait_until
 
 from geraft.client import Client, cluster_view, gateway, leader_search, poller
-from geraft.errors import ConfigError, GeraftError, NodeFull, NothingHappened, Unreachable
+from geraft.errors import ConfigError, GeraftError, NodeFull, NoLeader, NothingHappened, OutcomeUnknown, Unreachable
 from geraft.testing.cluster import free_addresses
 from geraft.transport.clients.call_server_frames import FramedCallService
 from geraft.transport.protocol.frames import FrameConnection
@@ -298,4 +298,4 @@ def test_calls_to_a_full_leader_go_through_another_member(
         for peer in cluster.peers.values():
             peer.transport.server_limits.clients.slots_max = 0
         with Client(cluster.seeds, 0.5) as late:
-            assert_fails(lambda: late.apply(b"2"), NodeFull)
+            assert_fails(lambda: late.apply(b"2"), NodeFull, late=(OutcomeUnknown, NoLeader, Unreachable))
