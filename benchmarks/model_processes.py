@@ -1,4 +1,7 @@
-"""The processes of models.py and large_database.py: Django with models. They are run like those of web_processes.py."""
+"""The processes of models.py, grown_site.py, large_database.py and uploads.py: Django with models.
+
+They are run like those of web_processes.py.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +9,8 @@ from web_processes import WAIT_SECONDS, main, median_ms, serve, timed, use_proxi
 
 # isort: split
 
+import gc
+import hashlib
 import random
 import time
 from collections.abc import Callable
@@ -15,6 +20,7 @@ from typing import Any
 
 import django
 from django.conf import settings
+from django.core.files.base import ContentFile
 from django.core.signals import request_finished, request_started
 from django.db import OperationalError, connection, models, transaction
 
@@ -25,6 +31,11 @@ OPENING_CENTS = 10_000
 BRANCHES = 10
 PROBE_SECONDS = 0.02
 """Pause between two writes that measure how long writes wait."""
+VISIT_SECONDS = 0.05
+"""Pause between two commits beside the queries of a grown site."""
+WARM_UP_SECONDS = 0.05
+ROWS_PER_PAGE = 4
+ROWS_PER_UPDATE = 100
 
 
 def set_up_django(
@@ -157,11 +168,128 @@ class Bank:
         return len(transfers), sum(balances.get(key) != cents for key, cents in expected.items())
 
 
+class GrownSite:
+    """The reader and the writer of grown_site.py, which creates the tables of these models."""
+
+    def __init__(self) -> None:
+        customer = make_model("Customer", name=models.TextField())
+        self.Order = make_model(
+            "Order",
+            customer=models.ForeignKey(customer, models.CASCADE),
+            placed=models.IntegerField(db_index=True),
+            cents=models.IntegerField(),
+            note=models.TextField(),
+        )
+        self.Visit = make_model("Visit")
+        self._orders = 0
+        self._stop = Event()
+        self._thread = ThreadPoolExecutor(1)  # one thread for all turns, so that the writer keeps its connection
+        self._visits: Future[None] = Future()
+        gc.freeze()  # or some queries would include a collection over all objects of Django
+
+    def set_orders(self, count: int) -> None:
+        self._orders = count
+
+    def one_row(self) -> list[Any]:
+        order = self.Order.objects.get(pk=4711)
+        return [order.pk, order.note]
+
+    def page(self) -> list[Any]:
+        orders = self.Order.objects.select_related("customer").order_by("-placed")[:100]
+        return [(order.pk, order.cents, order.customer.name) for order in orders]
+
+    def count(self) -> int:
+        return int(self.Order.objects.count())
+
+    def search(self) -> int:
+        return int(self.Order.objects.filter(note__icontains="FACADE").count())
+
+    def total(self) -> int:
+        return int(self.Order.objects.filter(placed__lt=self._orders // 10).aggregate(sum=models.Sum("cents"))["sum"])
+
+    def many_rows(self) -> list[Any]:
+        return list(self.Order.objects.order_by("pk").values_list()[:5000])
+
+    def warm_up(self) -> None:
+        """Read for a moment, since a node gives its read lease up while the other sides have their turns."""
+        median_ms(timed(self.one_row), WARM_UP_SECONDS)
+
+    def time_query(self, name: str, is_computing: bool) -> tuple[float, float, str]:
+        """Return the wall time and this thread's CPU time of a query in milliseconds, and a digest of its result.
+
+        is_computing: whether another thread computes meanwhile.
+        """
+        self._stop.clear()
+        if is_computing:
+            self._thread.submit(self._compute, has_begun := Event())
+            has_begun.wait()
+        try:
+            wall_before = time.perf_counter()
+            cpu_before = time.thread_time()
+            result = getattr(self, name)()
+            cpu_ms = (time.thread_time() - cpu_before) * 1000
+            wall_ms = (time.perf_counter() - wall_before) * 1000
+        finally:
+            self._stop.set()
+        return wall_ms, cpu_ms, hashlib.sha256(repr(result).encode()).hexdigest()
+
+    def _compute(self, has_begun: Event) -> None:
+        has_begun.set()
+        while not self._stop.is_set():
+            pass
+
+    def start_visits(self) -> None:
+        """Commit one row, and go on committing rows in another thread."""
+        self._thread.submit(self.Visit.objects.create).result()
+        self._stop.clear()
+        self._visits = self._thread.submit(self._visit)
+
+    def _visit(self) -> None:
+        while not self._stop.wait(VISIT_SECONDS):
+            self.Visit.objects.create()
+
+    def stop_visits(self) -> None:
+        """Block until the last commit has ended. Raises the error of a commit that has failed."""
+        self._stop.set()
+        self._visits.result()
+
+
+class Uploader:
+    """The work of uploads.py."""
+
+    def __init__(self) -> None:
+        from geraft_django.storage import GeraftStorage
+
+        self._storage = GeraftStorage()
+        self._sizes: list[int] = []
+
+    def _content(self, number: int) -> bytes:
+        return random.Random(number).randbytes(self._sizes[number])
+
+    def upload(self, count: int, size_bytes: int) -> None:
+        for _ in range(count):
+            number = len(self._sizes)
+            self._sizes.append(size_bytes)
+            self._storage.save(str(number), ContentFile(self._content(number)))
+
+    def audit(self) -> list[int]:
+        """Return the numbers of the files whose content is wrong."""
+        wrong = []
+        for number in range(len(self._sizes)):
+            with self._storage.open(str(number)) as file:
+                if file.read() != self._content(number):
+                    wrong.append(number)
+        return wrong
+
+
 class Shop:
     """The work of large_database.py, which creates the tables of these models."""
 
     def __init__(self) -> None:
-        self.Order = make_model("Order", customer=models.IntegerField(db_index=True), note=models.TextField())
+        self.Order = make_model(
+            "Order", customer=models.IntegerField(db_index=True), edits=models.IntegerField(), note=models.TextField()
+        )
+        self.Archive = make_model("Archive", edits=models.IntegerField())
         self.Visit = make_model("Visit")
         self._stop = Event()
         self._probes: dict[str, Future[float]] = {}
@@ -172,6 +300,25 @@ class Shop:
         field.set_attributes_from_name("priority")
         with connection.schema_editor() as editor:
             editor.add_field(self.Order, field)
+
+    def visit(self) -> None:
+        self.Visit.objects.create()
+
+    def update_randomly(self, least_seconds: float, least_rows: int) -> int:
+        """Change random rows until both limits are reached, and return the number of changes.
+
+        The rows of a transaction are on different pages, and all pages of both tables have the same chance.
+        """
+        tables = [self.Order, self.Archive]
+        last_keys = [table.objects.aggregate(last=models.Max("pk"))["last"] or 0 for table in tables]
+        keys = {table: range(1, last + 1, ROWS_PER_PAGE) for table, last in zip(tables, last_keys, strict=True)}
+        deadline = time.monotonic() + least_seconds
+        count = 0
+        while count < least_rows or time.monotonic() < deadline:
+            (table,) = random.choices(tables, last_keys)
+            chosen = random.sample(keys[table], ROWS_PER_UPDATE)
+            count += table.objects.filter(pk__in=chosen).update(edits=models.F("edits") + 1)
+        return count
 
     def query(self, sql: str) -> list[Any]:
         return list(connection.cursor().execute(sql).fetchone())
@@ -231,4 +378,5 @@ def run_node(*machine: Any) -> None:
 
 
 if __name__ == "__main__":
-    main({"node": run_node, "bank": serve_methods(Bank), "shop": serve_methods(Shop)})
+    works = {"bank": Bank, "grown site": GrownSite, "shop": Shop, "uploader": Uploader}
+    main({"node": run_node} | {kind: serve_methods(work) for kind, work in works.items()})

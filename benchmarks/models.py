@@ -1,4 +1,4 @@
-"""Django's ORM on geraft, on PostgreSQL with a synchronous standby, and on plain SQLite: `make bench-models`.
+"""Django's ORM on geraft, on PostgreSQL with a synchronous standby, and on SQLite: a part of `make bench-models`.
 
     python benchmarks/models.py [--delay-ms 0 1 5] [--only geraft overlap] [--no-reads] [--baseline TREE]
 
@@ -88,17 +88,30 @@ Workers = dict[str, list[Process]]
 """The processes of one column, by layout."""
 
 
+def source_tree(argument: str) -> Path:
+    """Convert an argument of the command line that names the source of another version of geraft."""
+    tree = Path(argument).resolve()
+    if not (tree / "plugins" / "geraft-django" / "geraft_django").is_dir():
+        raise argparse.ArgumentTypeError(f"must be a source tree of geraft with its plugins, and {argument} is not")
+    return tree
+
+
+def environment_for(tree: Path | None) -> dict[str, str]:
+    """Return the environment of a process that imports the geraft of this source tree, or else the installed one."""
+    environment = os.environ | {"PYTHONDONTWRITEBYTECODE": ""}  # or each process would compile all modules again
+    if tree:
+        environment["PYTHONPATH"] = f"{tree}{os.pathsep}{tree / 'plugins' / 'geraft-django'}"
+    return environment
+
+
 def launch(processes: Processes, kind: str, *arguments: object, tree: Path | None = None) -> Process:
     """Start a process of model_processes.py, whose first answer means that it is ready.
 
     tree: the source tree whose geraft the process imports, instead of the installed one.
     """
     command = [sys.executable, str(Path(__file__).with_name("model_processes.py")), "thread", kind]
-    environment = os.environ | {"PYTHONDONTWRITEBYTECODE": ""}  # or each process would compile all modules again
-    if tree:
-        environment["PYTHONPATH"] = f"{tree}{os.pathsep}{tree / 'plugins' / 'geraft-django'}"
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-    return Process(processes.run([*command, json.dumps(arguments)], env=environment, **pipes))
+    return Process(processes.run([*command, json.dumps(arguments)], env=environment_for(tree), **pipes))
 
 
 def start_process(processes: Processes, kind: str, *arguments: object, tree: Path | None = None) -> Process:
@@ -122,6 +135,7 @@ class Cluster:
     def __init__(
         self, processes: Processes, folder: Path, relay: Relay, tree: Path | None = None, backup_url: str = ""
     ) -> None:
+        self._processes, self._tree = processes, tree
         self._backup = {"BACKUP_URL": backup_url} if backup_url else {}
         self.folder, self.members = folder, dict(zip(IDS, free_addresses(3), strict=True))
         self._proxies = {id: relay.route_to(address) for id, address in self.members.items()}
@@ -130,7 +144,7 @@ class Cluster:
             for id in IDS
         }
         self.leader, _ = self.nodes[IDS[0]].ask()
-        self.follower, self._other_follower = (id for id in IDS if id != self.leader)
+        self.follower, self.other_follower = (id for id in IDS if id != self.leader)
         self._election = self.nodes[self.leader].ask()
 
     def site(self, id: str, role: str) -> dict[str, Any]:
@@ -144,8 +158,17 @@ class Cluster:
 
     def machines(self, database: dict[str, Any], **site: str) -> list[Machine]:
         """Return the settings for workers on the machines of a follower, the leader, and the other follower."""
-        ids = self.follower, self.leader, self._other_follower
+        ids = self.follower, self.leader, self.other_follower
         return [Machine(GERAFT_DATABASE | database, self.site(id, "attach") | site, self._routes(id)) for id in ids]
+
+    def pids(self) -> list[int]:
+        return [node.pid for node in self.nodes.values()]
+
+    def start_import(self, file: Path) -> subprocess.Popen[str]:
+        """Start `geraft db import` of an SQLite file on the machine of a follower."""
+        python = [sys.executable, "-P"]  # or a geraft in the working directory would hide that of the tree
+        command = [*python, "-m", "geraft", "db", "import", str(file), "--data-dir", str(self.folder / self.follower)]
+        return self._processes.run(command, env=environment_for(self._tree), stdout=subprocess.DEVNULL)
 
     def count_elections(self) -> int:
         """Return the number of terms that have begun since the start."""
@@ -394,15 +417,13 @@ def main() -> None:
     arguments.add_argument("--delay-ms", type=float, nargs="+", default=[0, 1, 5], help="between machines, one way")
     arguments.add_argument("--only", nargs="+", choices=COLUMNS, default=COLUMNS, help="the columns to measure")
     arguments.add_argument("--no-reads", action="store_true", help="measure only transfers")
-    arguments.add_argument("--baseline", type=Path, metavar="TREE", help="the source of another version of geraft")
+    arguments.add_argument("--baseline", type=source_tree, metavar="TREE", help="the source of another version")
     arguments.add_argument("--backup-url", metavar="URL", help="adds the column backup: a cluster with this BACKUP_URL")
     given = parse_and_supervise(arguments)
     if given.rounds < 1 or not 1 <= given.processes <= 64 or not 0 < given.seconds <= 600:
         arguments.error("--rounds must be at least 1, --processes 1 to 64, and --seconds above 0 and at most 600")
     if not all(0 <= delay_ms <= 100 for delay_ms in given.delay_ms):
         arguments.error("--delay-ms must be 0 to 100")
-    if given.baseline and not (given.baseline / "plugins" / "geraft-django" / "geraft_django").is_dir():
-        arguments.error(f"--baseline must be a source tree of geraft with its plugins, and {given.baseline} is not")
     if MISSING:
         raise SystemExit(f"Django, geraft-django or APSW is missing: {MISSING}")
     if not (names := choose_columns(given)):

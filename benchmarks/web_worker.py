@@ -106,6 +106,17 @@ class Process:
         self.send(*question)
         return self.answer()
 
+    def stop(self) -> None:
+        """Let the process exit normally, and block until it has ended."""
+        assert self._process.stdin is not None
+        self._process.stdin.close()
+        self._process.wait()
+
+    def kill(self) -> None:
+        """Send SIGKILL, and block until the process has ended."""
+        self._process.kill()
+        self._process.wait()
+
 
 class Processes(contextlib.ExitStack):
     """Starts processes, and kills them at the end of the block, the last one first."""

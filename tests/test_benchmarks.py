@@ -18,7 +18,7 @@ from geraft.testing.cluster import wait_until
 
 ROOT = Path(__file__).resolve().parent.parent
 BENCHMARKS = ROOT / "benchmarks"
-HELPERS = ("model_processes.py", "nodes.py", "relay.py", "run_limits.py", "web_processes.py")
+HELPERS = ("model_processes.py", "nodes.py", "relay.py", "run_limits.py", "usage.py", "web_processes.py")
 """Files that are only imported or started by a benchmark."""
 PROGRAMS = [
     *(path for path in sorted(BENCHMARKS.glob("*.py")) if path.name not in HELPERS),
@@ -161,7 +161,20 @@ def test_too_little_space_is_refused_before_anything_is_written(tmp_path: Path) 
     arguments = "--megabytes", "1000000000", "--table-megabytes", "0"
     with started(tmp_path, BENCHMARKS / "large_database.py", *arguments) as run:
         assert run.outcome() == (1, False, [])
-    assert f"needs 25,000,000,500 MB of disk space, but {run.directory} has" in run.output
+    assert f"needs 25,000,003,000 MB of disk space, but {run.directory} has" in run.output
+
+
+@pytest.mark.linux
+@pytest.mark.slow
+def test_disk_usage_counts_hard_links_once_and_includes_deleted_open_files(tmp_path: Path) -> None:
+    for name in ("linked", "deleted"):
+        (tmp_path / name).write_bytes(os.urandom(100_000))
+    (tmp_path / "link").hardlink_to(tmp_path / "linked")
+    expected = sum((tmp_path / name).stat().st_blocks * 512 for name in ("linked", "deleted"))
+    sizes = f"usage.sizes_below(pathlib.Path({str(tmp_path)!r}), [{os.getpid()}])"
+    with (tmp_path / "deleted").open():
+        (tmp_path / "deleted").unlink()
+        assert output_of(f"import pathlib, usage; print(sum({sizes}.values()))") == f"{expected}\n"
 
 
 @pytest.mark.slow
