@@ -22,7 +22,7 @@ SIDE_BY_SIDE := -n 5 --dist loadfile --no-loadscope-reorder --max-worker-restart
 
 .DEFAULT_GOAL := help
 .PHONY: help demo page test tests test-fast test-guards test-rest test-all test-long test-pythons test-lowest \
-	test-django6 environments prove fuzz lint types fix proto bench bench-peers bench-models docs release clean
+	test-django6 environments prove fuzz lint types fix proto bench bench-peers bench-models bench-grown docs release clean
 
 help: ## Show this list
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "make %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -109,8 +109,12 @@ bench: $(VENV)/runtime ## Writes and reads per second, compared with the same co
 bench-peers: $(VENV)/peers ## geraft compared with etcd, ZooKeeper, PySyncObj and Redis, called from Python: about six minutes
 	$(BIN)/python benchmarks/peers.py $(ARGS)
 
-bench-models: $(VENV)/peers ## Django's ORM on geraft, compared with PostgreSQL and plain SQLite: about eight minutes
+bench-models: $(VENV)/peers ## Django's ORM on geraft, compared with PostgreSQL and plain SQLite, and without ARGS bench-grown too: about 11 minutes
 	$(BIN)/python benchmarks/models.py $(ARGS)
+	$(if $(ARGS),,$(BIN)/python benchmarks/grown_site.py)
+
+bench-grown: $(VENV)/peers ## Queries over many pages on the same three databases, with 60 MB and 600 MB: about three minutes
+	$(BIN)/python benchmarks/grown_site.py $(ARGS)
 
 docs: $(VENV)/docs ## The pages of docs/ and the reference as HTML, in build/docs
 	$(BIN)/sphinx-build -q -W --keep-going -j auto -c docs -d build/doctrees . build/docs
