@@ -9,6 +9,7 @@ command would then depend on that library.
 from __future__ import annotations
 
 import struct
+from operator import ne
 from typing import NamedTuple
 
 PAGE_BYTES = 4096
@@ -17,9 +18,12 @@ GROUP_BYTES = 512
 """Size of the pieces in which two pages are compared first. Only pieces that differ are then compared block by
 block."""
 EMPTY_PAGE = bytes(PAGE_BYTES)
+EMPTY_BLOCK = bytes(BLOCK_BYTES)
 WHOLE = 2**64 - 1
 """The mask with all bits set, which means that the delta replaces the whole committed page."""
 HEAD = struct.Struct(">IQ")
+BLOCK_ENDS = struct.Struct("=" + f"{BLOCK_BYTES - 4}xi" * (PAGE_BYTES // BLOCK_BYTES))
+"""The last four bytes of each block of a page."""
 
 
 class Delta(NamedTuple):
@@ -34,6 +38,8 @@ class Delta(NamedTuple):
 
     def apply_to(self, page: bytes) -> bytes:
         """Return the changed page."""
+        if self.mask == WHOLE:
+            return self.blocks
         changed, mask = bytearray(page), self.mask
         for start in range(0, len(self.blocks), BLOCK_BYTES):
             lowest = mask & -mask
@@ -50,6 +56,10 @@ def encode_whole(number: int, page: bytes) -> bytes:
 
 def encode_difference(number: int, old: bytes, new: bytes) -> bytes:
     """Encode the blocks in which the page differs from the committed one; b"" if there are none."""
+    # A page that SQLite reuses from its free list differs in each block. Two bytes rule that out for most others.
+    may_be_reused = old[-1] != new[-1] and old[GROUP_BYTES] != new[GROUP_BYTES]
+    if may_be_reused and all(map(ne, BLOCK_ENDS.unpack(old), BLOCK_ENDS.unpack(new))):
+        return encode_whole(number, new)
     mask, blocks = 0, []
     for group in range(0, PAGE_BYTES, GROUP_BYTES):
         if not old.startswith(new[group : group + GROUP_BYTES], group):
@@ -63,7 +73,9 @@ def encode_difference(number: int, old: bytes, new: bytes) -> bytes:
 
 def encode_new(number: int, page: bytes) -> bytes:
     """Encode a page beyond the end of the committed file. It is encoded even if it has only zeros."""
-    return encode_difference(number, EMPTY_PAGE, page) or HEAD.pack(number, 1) + EMPTY_PAGE[:BLOCK_BYTES]
+    if EMPTY_BLOCK not in page:
+        return encode_whole(number, page)
+    return encode_difference(number, EMPTY_PAGE, page) or HEAD.pack(number, 1) + EMPTY_BLOCK
 
 
 def decode_deltas(encoded: bytes, at: int = 0) -> list[Delta]:
