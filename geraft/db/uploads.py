@@ -32,6 +32,7 @@ ABANDONED_SECONDS = 3600.0
 """Time without a new chunk after which an unfinished upload may be removed."""
 _FILES = "CREATE TABLE IF NOT EXISTS files (id TEXT PRIMARY KEY, name TEXT UNIQUE, size INTEGER, time REAL)"
 _CHUNKS = "CREATE TABLE IF NOT EXISTS chunks (id TEXT, start INTEGER, data BLOB, PRIMARY KEY (id, start))"
+_BEGIN_WRITING = "BEGIN IMMEDIATE", _FILES, _CHUNKS
 _UNLINK = "UPDATE files SET name = NULL, time = 0 WHERE name = ?"
 _DISPLAYED_TYPES = re.compile(r"(image|audio|video)/.+|application/pdf|text/(plain|css|vtt)")
 Rename = abc.Callable[[str], str] | None
@@ -143,22 +144,23 @@ class Uploads:
 
         An error of the cluster is ignored, so that it does not hide the caller's outcome. A later call does the rest.
         """
-        loose = f"SELECT id FROM files WHERE name IS NULL AND (time < {time.time() - ABANDONED_SECONDS} OR id = ?1)"
+        loose = "SELECT id FROM files WHERE name IS NULL AND (time < ?1 OR id = ?2)"
+        parameters = time.time() - ABANDONED_SECONDS, finished_id
         with suppress(db.ClusterError):
-            while self._select(loose, finished_id):
+            while self._select(loose, *parameters):
                 with self._transaction() as connection:
                     some = f"SELECT rowid FROM chunks WHERE id IN ({loose}) LIMIT 16"
-                    if not connection.execute(f"DELETE FROM chunks WHERE rowid IN ({some})", (finished_id,)).rowcount:
-                        connection.execute(f"DELETE FROM files WHERE id IN ({loose})", (finished_id,))
+                    if not connection.execute(f"DELETE FROM chunks WHERE rowid IN ({some})", parameters).rowcount:
+                        connection.execute(f"DELETE FROM files WHERE id IN ({loose})", parameters)
 
     def _select(self, query: str, *parameters: object) -> list[Any]:
         """Return the rows of a query. There are none before the first write has created the tables."""
-        with self._transaction("BEGIN") as connection:
+        with self._transaction(["BEGIN"]) as connection:
             has_tables = connection.execute("SELECT 1 FROM sqlite_master").fetchall()
             return connection.execute(query, parameters).fetchall() if has_tables else []
 
     @contextmanager
-    def _transaction(self, opening: str = f"BEGIN IMMEDIATE; {_FILES}; {_CHUNKS}") -> abc.Iterator[Any]:
+    def _transaction(self, opening: abc.Sequence[str] = _BEGIN_WRITING) -> abc.Iterator[Any]:
         """Run the block as one transaction, by default a writing one. Uses an idle connection if there is one.
 
         After an exception the transaction is rolled back, and its connection is not used again.
@@ -168,7 +170,8 @@ class Uploads:
         except IndexError:  # gunicorn kills a worker after 30 seconds, and the visitor should get a 503 before that
             connection = self._connect(timeout=20.0, isolation_level=None, check_same_thread=False)
         with connection:
-            connection.executescript(opening)
+            for statement in opening:  # a script would be split and parsed again each time
+                connection.execute(statement)
             yield connection
         self._idle.append(connection)
 
