@@ -104,6 +104,9 @@ def import_(
     FILE is not changed, and may be in use. It is copied to the temporary directory and checked for damage first. Other
     writers of the database wait until the import has ended, and readers see its earlier content until then.
 
+    The disk space is checked first. Beyond its reserve, a node needs at least twice the size of FILE. This machine
+    needs that size once more in the node's directory, and once in the temporary directory.
+
     Run the import on one machine only. Writes to FILE after it was copied are not imported.
 
     The command warns of decimal values that queries would not find, because the SQLite that wrote FILE has rounded them

@@ -20,6 +20,7 @@ overlay     the commits that come with a lease, laid over the page store
 spill       the pages and the journal of a transaction, in memory or on disk
 errors      the errors that sqlite3 does not have
 files       import_file and export_file: a whole database from and to a plain SQLite file
+import_space  the check that an import fits on the disks
 migrations  migration_lock: one process at a time migrates a database
 decimals    finds and rewrites the decimals of an imported file that an older SQLite has rounded differently
 uploads     files in a database of their own, for the Django and Flask plugins

@@ -18,6 +18,7 @@ import apsw
 
 from geraft.db.connection import Connection
 from geraft.db.decimals import check_decimals
+from geraft.db.import_space import check_space
 from geraft.errors import Refused
 from geraft.files import new_file, sync
 from geraft.pages.commands import DROPPED
@@ -69,11 +70,12 @@ def import_file(
 
     Before anything is written, raises OSError if the file is missing, sqlite3.DatabaseError if the file is damaged or
     not a database or if rewritten decimals would violate a unique constraint, and Refused if the target database has
-    tables. Also raises the errors of a commit.
+    tables. Before the file is copied, raises geraft.db.Full if this machine or a majority of the voters has too little
+    disk space. Also raises the errors of a commit.
 
     If the schema uses functions or collations that your program defines, the check for damage is weaker, and your
     program must itself convert a page size other than 4096. A conversion needs space for a second copy in the temporary
-    directory.
+    directory, and the space of the nodes is checked only after it.
 
     Memory use does not grow with the file. The pages are buffered in the node's directory until the commit. Every node
     then stores them in its log, its snapshots and its page store.
@@ -85,7 +87,14 @@ def import_file(
     with closing(Connection(store, name, timeout=timeout)) as connection:
         if not replace:
             _check_empty(connection._run(partial(_has_tables, connection), "SELECT"), name)  # spares the copy
+        check_room = partial(check_space, connection._link, connection._file.spill_directory, _size_of(connection))
+        page_count, page_bytes = _measure_file(path, timeout)
+        file_bytes = page_count * page_bytes
+        needs_conversion = page_bytes != PAGE_BYTES  # which may make the file much smaller
+        check_room(copy_bytes=file_bytes, new_bytes=0 if needs_conversion else file_bytes)
         with _checked_copy(path, timeout, report) as source:
+            if needs_conversion:
+                check_room(copy_bytes=0, new_bytes=source.pragma("page_count") * PAGE_BYTES)
             with _translating_errors(f"nothing was imported, because the decimals of {path} can't be corrected"):
                 check_decimals(source, rewrite=rewrite_decimals)
 
@@ -167,6 +176,12 @@ def _ignore(stage: str, done_bytes: int, total_bytes: int) -> None:
     pass
 
 
+def _size_of(connection: Connection) -> int:
+    """Return the size of the database in bytes. Unlike PRAGMA page_count, this works if its schema is damaged."""
+    connection.execute("PRAGMA schema_version").fetchall()
+    return connection._file.page_count * PAGE_BYTES
+
+
 def _has_tables(connection: Connection) -> bool:
     return bool(connection._db.execute("SELECT 1 FROM sqlite_schema WHERE name NOT GLOB 'sqlite_*' LIMIT 1").fetchall())
 
@@ -225,25 +240,24 @@ def _translating_errors(context: str) -> Iterator[None]:
 # The source of an import ----------------------------------------------------------------------------------------------
 
 
-@contextmanager
-def _checked_copy(path: str | os.PathLike[str], timeout: float, report: OnProgress) -> Iterator[apsw.Connection]:
-    """Yield a temporary copy of an SQLite file, checked for damage and with pages of PAGE_BYTES."""
+def _measure_file(path: str | os.PathLike[str], timeout: float) -> tuple[int, int]:
+    """Return the page count and the page size of an SQLite file, including its free pages and those in its WAL."""
     found = os.stat(path)
     if not stat.S_ISREG(found.st_mode) or not found.st_size:
         raise sqlite3.DatabaseError(f"{path} is not an SQLite database: it is empty, or not a regular file")
     if not os.access(path, os.R_OK):
         raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), os.fspath(path))
+    with _reading(path, timeout) as source:
+        return source.execute("PRAGMA page_count").fetchone()[0], source.execute("PRAGMA page_size").fetchone()[0]
+
+
+@contextmanager
+def _checked_copy(path: str | os.PathLike[str], timeout: float, report: OnProgress) -> Iterator[apsw.Connection]:
+    """Yield a temporary copy of an SQLite file, checked for damage and with pages of PAGE_BYTES."""
     with ExitStack() as stack:
         directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="geraft-import-"))
         copied, converted = os.path.join(directory, "copied"), os.path.join(directory, "converted")
-        try:
-            _copy_file(Path(path).resolve(), copied, timeout, report)
-        except sqlite3.Error as error:
-            reason = {
-                "SQLITE_FULL": f"{directory} has no space for a copy: set TMPDIR to another directory",
-                "SQLITE_READONLY_ROLLBACK": "it has the journal of a crashed program: open it once with SQLite",
-            }.get(getattr(error, "sqlite_errorname", ""), error)
-            raise sqlite3.DatabaseError(f"{path} can't be imported: {reason}") from error
+        _copy_file(path, copied, timeout, report)
         with _translating_errors(f"{path} is damaged"):
             copy = stack.enter_context(closing(_open_scratch(copied)))
             _report_statements(copy, partial(report, "checking", 0, 0))
@@ -269,32 +283,45 @@ def _report_statements(file: apsw.Connection, report: Callable[[], None]) -> Non
     file.set_progress_handler(go_on, STEP_INSTRUCTIONS)
 
 
-def _copy_file(path: Path, target: str, timeout: float, report: OnProgress) -> None:
-    """Copy the committed content of a database, including the commits in its WAL.
-
-    Uses the sqlite3 module and not APSW, because the calling program may have the file open through sqlite3. If a
-    second SQLite library closed the file, the process would lose its locks on the file.
-    """
-    mode, before = _choose_mode(path), path.stat()
-    with (
-        closing(sqlite3.connect(f"{_uri_of(path)}?{mode}", timeout, isolation_level=None, uri=True)) as source,
-        closing(sqlite3.connect(target)) as copy,
-    ):
-        source.execute("BEGIN")  # without it, each commit of another program would restart the copy
-        source.execute("PRAGMA schema_version").fetchall()
+def _copy_file(path: str | os.PathLike[str], target: str, timeout: float, report: OnProgress) -> None:
+    """Copy the committed content of a database, including the commits in its WAL."""
+    with _reading(path, timeout) as source, closing(sqlite3.connect(target)) as copy:
         page_bytes = source.execute("PRAGMA page_size").fetchone()[0]
-        if before.st_size % page_bytes:  # SQLite would read zeros for the rest of the last page
-            raise sqlite3.DatabaseError("it is damaged: the file ends within a page, so it may be truncated")
         copy.executescript("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF")
         source.backup(
             copy,
             pages=STEP_PAGES,
             progress=lambda _, left, total: report("reading", (total - left) * page_bytes, total * page_bytes),
         )
-    if mode == WITHOUT_LOCKS and path.stat().st_mtime_ns != before.st_mtime_ns:
-        raise sqlite3.OperationalError(
-            "another program has changed it during the import: run the import as the user who owns the file"
-        )
+
+
+@contextmanager
+def _reading(path: str | os.PathLike[str], timeout: float) -> Iterator[sqlite3.Connection]:
+    """Yield a connection that reads one version of the file. Errors of SQLite get a message that names the file.
+
+    Uses the sqlite3 module and not APSW, because the calling program may have the file open through sqlite3. If a
+    second SQLite library closed the file, the process would lose its locks on the file.
+    """
+    file = Path(path).resolve()
+    mode, before = _choose_mode(file), file.stat()
+    try:
+        with closing(sqlite3.connect(f"{_uri_of(file)}?{mode}", timeout, isolation_level=None, uri=True)) as source:
+            source.execute("BEGIN")  # without it, each commit of another program would restart a copy
+            source.execute("PRAGMA schema_version").fetchall()
+            page_bytes = source.execute("PRAGMA page_size").fetchone()[0]
+            if before.st_size % page_bytes:  # SQLite would read zeros for the rest of the last page
+                raise sqlite3.DatabaseError("it is damaged: the file ends within a page, so it may be truncated")
+            yield source
+        if mode == WITHOUT_LOCKS and file.stat().st_mtime_ns != before.st_mtime_ns:
+            raise sqlite3.OperationalError(
+                "another program has changed it during the import: run the import as the user who owns the file"
+            )
+    except sqlite3.Error as error:
+        reason = {
+            "SQLITE_FULL": f"{tempfile.gettempdir()} has no space for a copy: set TMPDIR to another directory",
+            "SQLITE_READONLY_ROLLBACK": "it has the journal of a crashed program: open it once with SQLite",
+        }.get(getattr(error, "sqlite_errorname", ""), error)
+        raise sqlite3.DatabaseError(f"{path} can't be imported: {reason}") from error
 
 
 def _choose_mode(path: Path) -> str:
