@@ -174,8 +174,8 @@ apply_stuck = _signal(
 )
 state_diverged = _signal(
     "state_diverged",
-    "The state of the app differs from that of the majority, so the node refuses reads. index: int, last applied entry;"
-    " error: str, what happened and what to do.",
+    "The state of the app differs from that of the majority or is damaged, so the node refuses reads. index: int, last"
+    " applied entry; error: str, what happened and what to do.",
 )
 log_compacted = _signal(
     "log_compacted",

@@ -330,12 +330,14 @@ def _check_class(app: ObjectApp, storage: RaftStorage, state: StoredState) -> No
     """
     from geraft.core.entries import EntryKind
     from geraft.objects import method_calls
-    from geraft.pages.snapshots import decode_snapshot
+    from geraft.pages.snapshots.references import split_reference
+    from geraft.pages.snapshots.stream import decode_snapshot
     from geraft.replicated.encoding import decode_session_write
     from geraft.simple import FileRepository
 
     if state.snapshots:
-        app.restore(decode_snapshot(FileRepository(storage.snapshots_path).open(state.snapshots[-1].index)).structures)
+        _, start = split_reference(FileRepository(storage.snapshots_path).open(state.snapshots[-1].index))
+        app.restore(decode_snapshot(start).take_structures())
         return
     other = ""
     for batch in read_batches(storage, state.first_index, state.last_entry.index):

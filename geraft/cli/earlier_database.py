@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import secrets
 import tempfile
-from contextlib import ExitStack, closing
+from contextlib import ExitStack
 
 from geraft.admin.command import Failed
 from geraft.app import MakeSnapshot
@@ -21,8 +21,7 @@ from geraft.objects.app import ObjectApp
 from geraft.pages.app import DatabasesApp
 from geraft.pages.commands import MARK
 from geraft.pages.deltas import PAGE_BYTES
-from geraft.pages.reader import PageReader
-from geraft.pages.snapshots import decode_snapshot
+from geraft.pages.snapshots.stream import decode_snapshot
 from geraft.structures import Structures
 
 
@@ -32,7 +31,7 @@ class _OnlyDatabases(DatabasesApp):
         self.install_snapshot(None)
         with progress_bar("loading the state", moment.begin.size_bytes if moment.begin else 0) as show:
             snapshot = decode_snapshot(counted(moment.chunks(), show))
-            self._files.install(snapshot, 0, None)
+            self._files.install(snapshot, {}, 0, None)
         self._databases = snapshot.databases
 
     def process_write(self, request: bytes, entry_index: int) -> tuple[bytes, MakeSnapshot]:
@@ -44,13 +43,8 @@ class _OnlyDatabases(DatabasesApp):
         head = self._state_of(name).head
         if not head.version or head.is_dropped:
             return 0
-        self._files.resume()
-        with (
-            closing(PageReader(self._files.stores[name].path)) as reader,
-            progress_bar("writing", head.page_count) as show,
-        ):
-            reader.begin()
-            for pages in reader.all_pages():
+        with progress_bar("writing", head.page_count) as show:
+            for pages in self._versions()[name].all_pages():
                 for number, page in pages:
                     write_all(descriptor, [page], (number - 1) * PAGE_BYTES)
                 show(number)

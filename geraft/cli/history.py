@@ -205,13 +205,13 @@ def _copy_running_log(path: Path, target: Path) -> None:
 
 
 def _in_store(place: Path, log: RaftStorage, state: StoredState, snapshots_path: str, at: datetime | None) -> Moment:
-    from geraft.simple import FileRepository
+    from geraft.pages.snapshots.references import open_stored_snapshot
 
     cluster_id = state.identity.cluster_id if state.identity is not None else ""
     moments = [] if state.base.index else [Moment(cluster_id, None, partial(iter, ()), None, EntryId(0, 0), EPOCH)]
     for one in state.snapshots:
         if one.index >= state.base.index:
-            chunks = partial(FileRepository(snapshots_path).open, one.index)
+            chunks = partial(open_stored_snapshot, snapshots_path, one.index)
             written_at = _time_of(time_in_session_table(one.sessions).wall_us)
             moments.append(Moment(cluster_id, one, chunks, None, one.last_entry, written_at))
     if not (usable := [one for one in moments if at is None or one.at <= at]):

@@ -99,7 +99,8 @@ def replay(
     """
     from geraft.app import DiskRaftApp, RaftApp
     from geraft.objects.factory import open_empty
-    from geraft.simple import FileRepository, SimpleRaftApp, to_raft_app
+    from geraft.pages.snapshots.references import open_stored_snapshot
+    from geraft.simple import SimpleRaftApp, to_raft_app
 
     made = make_app(factory)
     if not isinstance(made, RaftApp | SimpleRaftApp):
@@ -136,7 +137,7 @@ def replay(
             app = made
         stack.callback(open_empty(app))
         if start and isinstance(made, SimpleRaftApp | DiskRaftApp):
-            app.save_snapshot(FileRepository(kept).open(start), start)
+            app.save_snapshot(open_stored_snapshot(str(kept), start), start)
         with explain_state_errors(place):
             app.install_snapshot(start or None)
         judge = apply_log(app, storage, snapshot, to).hash_checker

@@ -275,7 +275,7 @@ def _fill(
     from geraft.core.entries import EntryId
     from geraft.core.membership import initial_configuration, restored_cluster_id
     from geraft.objects.factory import open_empty
-    from geraft.pages.snapshots import MAGIC as DATABASES_MAGIC
+    from geraft.pages.snapshots.stream import MAGIC as DATABASES_MAGIC
     from geraft.replicated.app_extras import extras_of
     from geraft.replicated.cluster_state import restored_cluster_state
     from geraft.replicated.encoding import time_in_session_table

@@ -91,6 +91,7 @@ FEATURE_LEVELS = (
         (
             "a configuration may switch read leases on, after which a new leader waits for the read leases of earlier"
             " leaders",
+            "with three or more voters, a node's snapshots refer to the files of its databases",
         ),
         5,
         5,
@@ -105,6 +106,8 @@ BIRTH_LEVEL = 4
 """The feature level from which a configuration has a birth (core/membership.py)."""
 READ_LEASE_LEVEL = 5
 """The feature level from which a configuration may switch read leases on."""
+REFERENCES_LEVEL = 5
+"""The feature level from which a snapshot may refer to the files of databases. Earlier releases can't read it."""
 WIRE_VERSION = FEATURE_LEVELS[-1].wire_version
 LOG_VERSION = FEATURE_LEVELS[-1].log_version
 

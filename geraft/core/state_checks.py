@@ -134,7 +134,10 @@ def tick(raft: RaftState, leader: Leadership) -> None:
 
 
 def _offer_newer_snapshot(raft: RaftState, leader: Leadership, id: str, wanted_from: int) -> None:
-    """Offer a snapshot that is newer than the follower's app state. If there is none, ask our app to create one."""
+    """Offer a snapshot that is newer than the follower's app state. If there is none, ask our app to create one.
+
+    If the follower has applied our whole log, a no-op entry comes first.
+    """
     snapshot, progress = raft.snapshot, leader.progress.get(id)
     if progress is None or raft.app.diverged:
         return
@@ -144,3 +147,7 @@ def _offer_newer_snapshot(raft: RaftState, leader: Leadership, id: str, wanted_f
     elif raft.last_applied >= wanted_from and raft.now >= leader.next_snapshot_at_seconds:
         leader.next_snapshot_at_seconds = raft.now + raft.settings.election_timeout_seconds
         raft.emit(CreateSnapshot())
+    elif raft.log.last_entry.index < wanted_from and leader.transfer is None:
+        raft.append_own(EntryKind.NOOP, (b"",))
+        for follower in leader.progress:
+            replication.send_entries(raft, leader, follower)

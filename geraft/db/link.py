@@ -65,7 +65,7 @@ from geraft.pages.commands import (
     turn_topic,
 )
 from geraft.pages.deltas import PAGE_BYTES, encode_whole
-from geraft.pages.file import databases_path
+from geraft.pages.files.names import databases_path, has_earlier_format
 from geraft.pages.state import Head
 from geraft.pb import geraft_pb2 as pb
 from geraft.structures.store import Structures
@@ -246,7 +246,7 @@ class DatabaseLink:
         attempts = 0
         while not file.begin(version, commits):
             if monotonic() > began_at + CALL_SECONDS:
-                raise Unavailable(f"the node of this machine has not reached version {version} of the database in time")
+                raise self._too_late(version)
             if attempts:
                 Waiter().wait(min(POLL_SECONDS * attempts**2, CATCH_UP_SECONDS / 4))
             if monotonic() > began_at + OUTDATED_SECONDS:  # the cluster may have been restored, and have lower versions
@@ -257,6 +257,14 @@ class DatabaseLink:
             attempts += 1
             with translating_errors(), contextlib.suppress(ReadTimeout):
                 self._query(seconds=CATCH_UP_SECONDS, consistency="stale", min_index=entry_index)
+
+    def _too_late(self, version: int) -> Unavailable:
+        if has_earlier_format(self.directory, self.name):
+            return Unavailable(
+                "the node of this machine runs a release before 0.5.0, whose files this release can't read: restart the"
+                " process that runs the node"
+            )
+        return Unavailable(f"the node of this machine has not reached version {version} of the database in time")
 
     # Writing
 
@@ -294,7 +302,7 @@ class DatabaseLink:
         """Wait in the queue until the lease is granted.
 
         read_version: the version that the transaction has read. The wait also ends once that version is outdated,
-        because the transaction can't write then, and holds up the checkpoints of the page store.
+        because the transaction can't write then.
         """
         if self._feature_level < QUEUE_LEVEL:
             return Grant(self._acquire_in_log(lease, timeout_seconds, read_version).version)
@@ -425,7 +433,7 @@ class DatabaseLink:
         is_small = count <= self._pages_per_command
         deltas = b"".join(file.differences()) if is_small else b""
         if not is_still_read:
-            file.release_version()  # else the page store's WAL would grow by all staged pages
+            file.release_version()  # its files may be deleted meanwhile
 
         def send(staged_count: int, deltas: bytes) -> Reply:
             body = COMMIT_HEAD.pack(base.version, base.token, file.page_count, staged_count) + deltas

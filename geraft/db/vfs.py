@@ -28,10 +28,10 @@ import apsw
 
 from geraft.db.overlay import Overlay
 from geraft.db.spill import SpilledBytes, WrittenPages
-from geraft.errors import StorageFailed
 from geraft.pages.deltas import EMPTY_PAGE, PAGE_BYTES, encode_difference, encode_new
-from geraft.pages.file import find_stores
-from geraft.pages.reader import PageReader
+from geraft.pages.files.names import store_prefix
+from geraft.pages.files.newest import newest_version
+from geraft.pages.files.version import Version
 from geraft.pages.state import Head
 from geraft.threads.forked_greenlets import call_in_this_process
 from geraft.threads.waiters import Waiter
@@ -103,8 +103,12 @@ class DatabaseFile(_VirtualFile):
         self._owner = weakref.ref(owner)
         self.path = PATH_PREFIX + secrets.token_hex(16)
         self.spill_directory = os.path.dirname(directory)
-        self._directory, self._name = directory, name
-        self._reader: PageReader | None = None
+        self._prefix = store_prefix(directory, name)
+        self._lineage = b""
+        self._stored: Version | None = None
+        """The version of the page store that is being read."""
+        self._stored_bytes = 0
+        """The size of the database if `_stored` is exactly the version that is being read; otherwise 0."""
         self.head: Head | None = None
         """The version that is being read; None between transactions."""
         self.page_count = 0
@@ -139,41 +143,29 @@ class DatabaseFile(_VirtualFile):
 
         commits: COMMIT commands, of which those that follow the version of the page store are laid over it.
         """
-        reader = self._reader
-        head = reader.begin() if reader is not None and reader.is_open else None
-        if head is None:
-            head = self._begin_in_newest_file()
-        self.overlay = None
-        if head is not None and head.version and commits and (overlay := Overlay(head, commits)).head != head:
-            self.overlay, head = overlay, overlay.head
-        if head is None or head.version < least_version:
-            self.release_version()
+        self.release_version()
+        newest = newest_version(self._prefix)
+        if newest is None:
             return False
+        if newest.lineage != self._lineage:
+            self.needs_reset |= bool(self._lineage)
+            self._lineage = newest.lineage
+        head = newest.version.head
+        self.overlay = None
+        if head.version and commits and (overlay := Overlay(head, commits)).head != head:
+            self.overlay, head = overlay, overlay.head
+        if head.version < least_version:
+            return False
+        self._stored = newest.version
+        self._stored_bytes = head.page_count * PAGE_BYTES if self.overlay is None else 0
         self.head, self.page_count = head, head.page_count
         return True
 
-    def _begin_in_newest_file(self) -> Head | None:
-        earlier = self._reader
-        if earlier is not None:
-            self._reader, self.needs_reset = None, True
-            earlier.close()
-        found = [one.path for one in find_stores(self._directory) if one.name == self._name]
-        if not found:
-            return Head()
-        try:
-            self._reader = PageReader(found[-1])
-        except StorageFailed:
-            if os.path.exists(found[-1]):
-                raise
-            return None  # the node has just replaced it
-        return self._reader.begin()
-
     def release_version(self) -> None:
-        """Stop reading the present version, so that the node may overwrite it. The transaction's written pages are
-        kept."""
-        self.head = None
-        if self._reader is not None:
-            self._reader.end()
+        """Stop reading the present version, so that the space of its deleted files becomes free. The transaction's
+        written pages are kept."""
+        self._stored_bytes = 0
+        self.head = self._stored = None
 
     def end(self) -> None:
         """End the transaction."""
@@ -215,16 +207,17 @@ class DatabaseFile(_VirtualFile):
 
     def _committed_page(self, number: int) -> bytes:
         """Return a page of the version that is being read."""
-        if self.head is None:
+        stored = self._stored
+        if self.head is None or stored is None:
             raise apsw.IOError("the transaction has ended")
-        if self._reader is None or number > self.head.page_count:
+        if number > self.head.page_count:
             return EMPTY_PAGE
         token, pages = self._cache
         if token != self.head.token:
             _, pages = self._cache = self.head.token, {}
         page = pages.get(number)
         if page is None:
-            page = self._reader.page(number) if self.overlay is None else self.overlay.page(number, self._reader.page)
+            page = stored.page(number) if self.overlay is None else self.overlay.page(number, stored.page)
             if len(pages) < CACHED_PAGES_MAX:
                 pages[number] = page
         return page
@@ -270,6 +263,8 @@ class DatabaseFile(_VirtualFile):
             self.release_version()
 
     def xRead(self, amount: int, offset: int) -> bytes:
+        if 0 < offset < self._stored_bytes and amount == PAGE_BYTES and self.written is None:
+            return self._stored.page_at(offset)  # type: ignore[union-attr]  # _stored_bytes is 0 without it
         if self.head is None:
             if self.is_discarded or (amount, offset) == HEADER:  # SQLite reads the header again under a lock
                 return b""
@@ -321,9 +316,8 @@ class DatabaseFile(_VirtualFile):
         return True
 
     def xClose(self) -> None:
-        self.written = self.head = None
-        if self._reader is not None:
-            self._reader.close()
+        self.written = None
+        self.release_version()
 
 
 class JournalFile(_VirtualFile):

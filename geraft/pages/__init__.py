@@ -6,11 +6,9 @@ deltas       the bytes of changed pages
 state        DatabaseState: the replicated state of one database, without its pages
 leases/      the queues of writers, which are in the memory of the nodes
 directory    PageStores: the files of all databases of a node, at its start and when it installs a snapshot
-store        PageStore: the file with the pages of one database, which only the applier writes
-checkpoints  copies the WAL into that file; a long WAL is copied in the background
-reader       PageReader: reads one version from that file, in any process of the machine
-file         names, format and connections of these files, and their handling in forked children
-snapshots    the format of a snapshot with databases
+files/       the page store of one database: append-only files, which all processes of the machine read
+upkeep       FileUpkeep: verifies cold pages, and decides when a snapshot frees space
+snapshots/   full snapshots, and those that refer to the files
 space_use    which commands add data, for a leader whose cluster has little disk space
 """
 

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from functools import partial
 from hashlib import blake2b
+from itertools import chain
 from typing import TYPE_CHECKING, Any
 
 from geraft.app import LogTime, MakeSnapshot
-from geraft.errors import ReadFailed, Refused, SnapshotFailed
+from geraft.common.versions import REFERENCES_LEVEL
+from geraft.errors import ReadFailed, Refused, SnapshotFailed, StorageCorrupt
 from geraft.names import printable
 from geraft.pages.commands import (
     DATABASES_LEVEL,
@@ -30,11 +32,16 @@ from geraft.pages.commands import (
 )
 from geraft.pages.deltas import PAGE_BYTES, Delta, decode_deltas
 from geraft.pages.directory import PageStores, ReadEntry
-from geraft.pages.file import databases_path
-from geraft.pages.reader import PageReader
-from geraft.pages.snapshots import decode_snapshot, encode_snapshot, encode_state
+from geraft.pages.files.names import databases_path
+from geraft.pages.files.version import Version
+from geraft.pages.snapshots.checksums import Measure, MeasuredChunks, PageMeasures
+from geraft.pages.snapshots.kept import KeptSnapshots
+from geraft.pages.snapshots.references import as_full_snapshot, split_reference
+from geraft.pages.snapshots.stream import MAGIC, decode_snapshot, encode_pages, encode_start, encode_state, peek
 from geraft.pages.space_use import SpaceUse
 from geraft.pages.state import DatabaseState, Head, Writer
+from geraft.pages.upkeep import FileUpkeep
+from geraft.replicated.app_databases import FileNeeds
 from geraft.replicated.app_extras import AppExtras, extras_of
 from geraft.runtime.reports.status import DatabaseStatus
 from geraft.simple import SnapshotRepository, TimedAppAdapter
@@ -45,16 +52,18 @@ if TYPE_CHECKING:
     from geraft.runtime.loop.lease_handler import LeaseHandler
 
 DATABASES_MAX = 100
-"""Maximum number of databases in a cluster. Each database keeps three files open on every node."""
+"""Maximum number of databases in a cluster. A small database keeps three files open on every node."""
 DROPPED_MAX = 100
 """Number of dropped databases that do not count towards that limit, from QUEUE_LEVEL on."""
 MARK_END_MAX = 64
 """The mark of a database's command ends within so many bytes of a log entry, also after the numbers of a session."""
 SHRUNK_BYTES = 4 * 2**20
-"""A commit that makes a database smaller by this size and by a quarter is followed by a snapshot."""
+"""A commit that cuts off or replaces this size and a quarter of a database is followed by a snapshot."""
 FREEING_SECONDS = (1, 2, 4, 8, 16, 32, 64, 128)
 """Times after such a commit at which an idle cluster gets an entry. Only with further entries do the nodes replace
-their spare snapshot, cut their log, and empty the WAL of the page store."""
+their spare snapshot and cut their log."""
+REFERRING_VOTERS_MIN = 3
+"""A cluster with fewer voters keeps full snapshots, as they are its second copy of the pages."""
 
 
 class DatabasesApp(TimedAppAdapter):
@@ -81,9 +90,10 @@ class DatabasesApp(TimedAppAdapter):
         self._hash_structures = self.state_hash
         self.state_hash = self._hash_state  # type: ignore[method-assign]  # the base class has set the app's state_hash
         self._prepare_structures = extras_of(app).prepare_snapshot
-        self._files = PageStores()
+        self._use_directory("")
         self._read_entry: ReadEntry | None = None
         self._writes_behind: Callable[[], bool] = bool
+        self._count_voters: Callable[[], int] = int
         self._space_use = SpaceUse(self._state_of)
         self._has_shrunk = False
         self._freeing_times: list[float] = []
@@ -98,7 +108,12 @@ class DatabasesApp(TimedAppAdapter):
 
     def keep_beside(self, path: str) -> None:
         super().keep_beside(path)
-        self._files = PageStores(path and databases_path(path))
+        self._use_directory(path and databases_path(path))
+
+    def _use_directory(self, path: str) -> None:
+        self._snapshots = KeptSnapshots(lambda: self.repository, lambda: self._files.path)
+        self._files: PageStores = PageStores(path, self._snapshots.needed_paths)
+        self._upkeep = FileUpkeep(self._files, self._snapshots)
 
     @property
     def databases_directory(self) -> str:
@@ -107,14 +122,28 @@ class DatabasesApp(TimedAppAdapter):
 
     def _geraft_open_files(self, read_entry: ReadEntry) -> None:
         self._read_entry = read_entry
-        self._files.open()  # an error in install_snapshot would count as damage of the snapshot
+        self._files.check_access()  # an error in install_snapshot would count as damage of the snapshot
+        self._snapshots.load(self._files.find_files())
 
     def _geraft_close_files(self) -> None:
         self._files.close()
 
-    def _geraft_write_behind(self, is_allowed: Callable[[], bool]) -> Callable[[], None]:
+    def _geraft_write_behind(self, is_allowed: Callable[[], bool]) -> Callable[[], bool]:
         self._writes_behind = is_allowed
         return self._files.write_behind
+
+    def _geraft_allow_references(self, of_node: object, count_voters: Callable[[], int]) -> None:
+        if of_node is self:
+            self._count_voters = count_voters
+
+    def _geraft_look_after_files(self, *, is_disk_low: bool) -> FileNeeds:
+        self._files.check_for_damage()
+        self._upkeep.tidy()
+        wants_snapshot = self._upkeep.wants_snapshot(may_refer=self._may_refer(), is_disk_low=is_disk_low)
+        return FileNeeds(wants_snapshot, self._upkeep.next_verification())
+
+    def _geraft_has_databases(self) -> bool:
+        return bool(self._databases)
 
     def _is_ahead(self, name: str) -> bool:
         """Return whether the page store is ahead of the replicated state, as it is while a restarted node replays its
@@ -199,14 +228,11 @@ class DatabasesApp(TimedAppAdapter):
         return replace(
             super()._geraft_extras(),
             space_need=self._space_use.need_of,
-            owed_bytes=self._owed_bytes,
+            measure_snapshot=lambda index: self._snapshots.measure(index),
+            shared_bytes=lambda index: self._snapshots.shared_bytes(index),
             prepare_snapshot=self._prepare_snapshot,
             databases=self,
         )
-
-    def _owed_bytes(self) -> int:
-        """Return the disk space that applied commits are yet to take. Any thread."""
-        return sum(store.owed_bytes() for store in self._files.stores.copy().values())
 
     def _geraft_databases(self) -> list[DatabaseStatus]:
         """Return the status of each database, by name. Any thread."""
@@ -315,11 +341,12 @@ class DatabasesApp(TimedAppAdapter):
             if store.head.version < head.version:
                 store.commit(head, deltas, staged_count, self._writes_behind())
             elif store.head != head and not store.head.follows(head):
-                raise store.mark_damaged("it has commits that the log does not have")
+                raise self._files.lose(name, "it has commits that the log does not have")
             database.staged_count = database.staged_last = 0
-            cut_count = database.head.page_count - head.page_count
+            freed_count = database.head.page_count + staged_count - head.page_count
             database.head = head
-            self._has_shrunk |= cut_count * PAGE_BYTES >= SHRUNK_BYTES and 3 * cut_count >= head.page_count
+            self._has_shrunk |= freed_count * PAGE_BYTES >= SHRUNK_BYTES and 3 * freed_count >= head.page_count
+            self._files.delete_if_unused()
         self._remove_writers(name, [head.token])
         return is_accepted
 
@@ -333,9 +360,9 @@ class DatabasesApp(TimedAppAdapter):
         """
         if not self._databases:
             return self._hash_structures(entry_index, anew)
-        if self._is_any_ahead():
+        if self._is_any_ahead() or self._files.lost:
             return None
-        self._files.resume()
+        self._files.write_postponed()
         state = encode_state(self._databases)
         # Before its first commit, a database has a file on some nodes only.
         names = sorted(name for name, database in self._databases.items() if database.head.version)
@@ -343,60 +370,85 @@ class DatabasesApp(TimedAppAdapter):
         structures = self._hash_structures(entry_index, anew)
         if structures is None:
             return None
-        readers = self._begin_reading() if anew else {}
+        versions = self._versions() if anew else {}
 
         def complete() -> bytes:
-            try:
-                of_structures = structures() if callable(structures) else structures
-                of_pages = [readers[name].sum_checksums() for name in names] if anew else sums
-            finally:
-                _close_all(readers.values())
+            of_structures = structures() if callable(structures) else structures
+            of_pages = [versions[name].sum_checksums() for name in names] if anew else sums
             return blake2b(of_structures + state + struct.pack(f">{len(of_pages)}Q", *of_pages)).digest()
 
         return complete if anew or callable(structures) else complete()
 
     # Snapshots
 
-    def _begin_reading(self) -> dict[str, PageReader]:
-        """Return a reader of the present version of each page store, by name."""
-        self._files.resume()
-        for store in self._files.stores.values():
-            store.empty_wal()  # the new readers would prevent it
-        readers = {name: PageReader(store.path) for name, store in sorted(self._files.stores.items())}
-        for reader in readers.values():
-            reader.begin()
-        return readers
+    def _versions(self) -> dict[str, Version]:
+        """Return the present version of each page store, by name."""
+        self._files.write_postponed()
+        return {name: store.version() for name, store in self._files.stores.items()}
 
     def _prepare_snapshot(self) -> bool:
         return not self._is_any_ahead() and self._prepare_structures()
 
+    def _may_refer(self) -> bool:
+        """Return whether a snapshot may refer to the data files. A repository that the user has chosen may be meant to
+        outlive them."""
+        is_supported = self.app.context.feature_level >= REFERENCES_LEVEL
+        return is_supported and bool(self._beside) and self._count_voters() >= REFERRING_VOTERS_MIN
+
     def copy_snapshot(self, snapshot_index: int) -> Callable[[], None]:
-        if not self._databases:
-            return super().copy_snapshot(snapshot_index)
-        if self._is_any_ahead():
+        if self._is_any_ahead() and self._databases:
             raise SnapshotFailed("the node is still replaying the commits of its databases after its start")
-        state, readers = encode_state(self._databases), self._begin_reading()
+        if not self._databases:
+            make_chunks = self.begin_chunks(snapshot_index)
+            return lambda: self._snapshots.save_full(snapshot_index, make_chunks())
+        self._files.check_none_is_lost()
+        state = encode_state(self._databases)
+        versions = self._versions()
         make_structures = self.begin_chunks(snapshot_index)
+        if self._may_refer():
+            self._files.check_for_damage()
+            pending = self._snapshots.begin_reference(versions)
+            return lambda: self._snapshots.save_reference(
+                snapshot_index, pending, self._snapshots.measure_pages(pending), encode_start(state, make_structures())
+            )
+        return lambda: self._snapshots.save_full(
+            snapshot_index, chain(encode_start(state, make_structures()), encode_pages(versions))
+        )
 
-        def store() -> None:
-            try:
-                self.repository.save(snapshot_index, encode_snapshot(state, make_structures(), readers))
-            finally:
-                _close_all(readers.values())
+    def save_snapshot(self, chunks: Iterable[bytes], snapshot_index: int) -> None:
+        """Store a full snapshot. If possible, its pages go straight into new data files, which spares a copy."""
+        start, chunks = peek(chunks, len(MAGIC))
+        if not (start.startswith(MAGIC) and self._may_refer()):
+            self._snapshots.save_full(snapshot_index, chunks)
+            return
+        received = MeasuredChunks(chunks)
+        snapshot = decode_snapshot(received)
+        pending = self._snapshots.begin_reference(self._files.build(snapshot, {}))
+        pages = PageMeasures().measure(pending.versions)
+        state = encode_state(snapshot.databases)
+        if Measure.of(encode_start(state, snapshot.pieces)).join(pages) != received.measure:
+            raise StorageCorrupt(f"snapshot {snapshot_index} is not in the form that a node writes")
+        self._snapshots.save_reference(snapshot_index, pending, pages, encode_start(state, snapshot.pieces))
 
-        return store
+    def open_snapshot(self, snapshot_index: int) -> Iterator[bytes]:
+        return as_full_snapshot(super().open_snapshot(snapshot_index), lambda: self._files.path)
+
+    def delete_snapshot(self, snapshot_index: int) -> None:
+        super().delete_snapshot(snapshot_index)
+        self._snapshots.forget(snapshot_index)
 
     def install_snapshot(self, snapshot_index: int | None) -> None:
-        snapshot = decode_snapshot(() if snapshot_index is None else self.open_snapshot(snapshot_index))
+        reference, chunks = split_reference(() if snapshot_index is None else super().open_snapshot(snapshot_index))
+        snapshot = decode_snapshot(chunks)
         if snapshot_index is None:
             super().install_snapshot(None)
         else:  # first, as the structures reject the snapshot of another class before a file is changed
-            self.app.restore(snapshot.structures)
-        self._files.install(snapshot, snapshot_index or 0, self._read_entry)
+            self.app.restore(snapshot.take_structures())
+        self._snapshots.load(self._files.find_files())
+        if snapshot_index is not None:
+            self._snapshots.note(snapshot_index, reference)
+        self._files.install(
+            snapshot, {} if reference is None else reference.roots, snapshot_index or 0, self._read_entry
+        )
         self._read_entry = None
         self._databases = snapshot.databases
-
-
-def _close_all(readers: Iterable[PageReader]) -> None:
-    for reader in readers:
-        reader.close()

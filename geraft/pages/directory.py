@@ -1,26 +1,34 @@
 """PageStores: the files of all databases of a node, at its start and when it installs a snapshot.
 
-A restarted node restores the structures from a snapshot, and applies the later log entries again. It keeps a page store
-if the store's version comes from that snapshot or from one of those entries. So a page store may be ahead of the
-replicated state for a while. The node then skips the commits that the page store already has.
+A restarted node restores the structures from a snapshot, and applies the later log entries again. It keeps the newest
+root of a database if that root comes from the snapshot or from one of those entries, and if its blocks are whole. So a
+page store may be ahead of the replicated state for a while. The node then skips the commits that the page store already
+has.
+
+A data file is deleted when neither a page store nor a snapshot needs it.
 """
 
 from __future__ import annotations
 
 import contextlib
-import glob
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Mapping
+from itertools import groupby
 
 from geraft.common.logs import Logger
 from geraft.common.scratch_directory import ScratchDirectory
-from geraft.errors import StorageCorrupt, StorageFailed
-from geraft.files import wait_for_disk
+from geraft.files import open_file, wait_for_disk
 from geraft.pages.commands import COMMIT_HEAD, Kind, encode_request
-from geraft.pages.file import find_stores, remove_store, store_path
-from geraft.pages.snapshots import DecodedSnapshot
-from geraft.pages.state import Head
-from geraft.pages.store import NewPageStore, PageStore
+from geraft.pages.files.building import build_version
+from geraft.pages.files.names import MARKER_SUFFIX, FileKind, FoundFile, find_files, root_path, store_prefix
+from geraft.pages.files.open_files import OpenFiles, damage_error, storage_errors
+from geraft.pages.files.recovery import open_if_whole, open_synced
+from geraft.pages.files.roots import EMPTY_ROOT, Root, RootFile, RootRecord, new_lineage, read_root_file
+from geraft.pages.files.store import PageStore
+from geraft.pages.files.version import Version
+from geraft.pages.snapshots.stream import DecodedSnapshot
+from geraft.pages.state import DatabaseState, Head
+from geraft.replicated.app_databases import PagesDamaged
 from geraft.threads.native import native_lock
 
 log = Logger(__name__)
@@ -33,14 +41,17 @@ class PageStores:
     """The page stores of one node. Only the applier's thread may use it. All methods raise StorageError.
 
     path: the directory; "" for a temporary one.
+    of_snapshots: a function that returns the data files that snapshots need.
+    lost: the error of each database that has no page store, because the files of its snapshot are damaged.
     """
 
-    def __init__(self, path: str = "") -> None:
+    def __init__(self, path: str, of_snapshots: Callable[[], set[str]]) -> None:
         self._path = path
+        self._of_snapshots = of_snapshots
         self._temporary: ScratchDirectory | None = None
         self._making = native_lock()
-        self._last_number = 0
         self.stores: dict[str, PageStore] = {}
+        self.lost: dict[str, PagesDamaged] = {}
 
     @property
     def path(self) -> str:
@@ -51,120 +62,178 @@ class PageStores:
                 self._path = os.path.join(self._temporary.name, "databases")
         return self._path
 
+    def find_files(self) -> list[FoundFile]:
+        with storage_errors(self._path):
+            return wait_for_disk(find_files, self._path) if self._path else []
+
     def get(self, name: str) -> PageStore:
         """Return the store of a database, and create an empty one if it has none."""
+        if name in self.lost:
+            raise self.lost[name].with_traceback(None)
         if name not in self.stores:
-            with self._errors(), contextlib.ExitStack() as stack:
-                self.stores[name] = self._begin(name, Head(), stack).finish()
+            empty = Version(OpenFiles(store_prefix(self.path, name), ()), EMPTY_ROOT, {})
+            self.stores[name] = PageStore(empty, new_lineage())
         return self.stores[name]
 
-    def resume(self) -> None:
-        """Write all postponed commits, so that each file has the version of the replicated state."""
+    def write_postponed(self) -> None:
+        """Write all postponed commits, so that each store has the version of the replicated state."""
         for store in self.stores.values():
-            store.resume()
+            store.write_postponed()
 
-    def write_behind(self) -> None:
+    def write_behind(self) -> bool:
+        """Write all postponed commits, or else go on with cleaning. Return whether cleaning has further steps."""
         for store in self.stores.values():
-            store.write_behind()
+            if not store.write_postponed() and store.is_cleaning:
+                store.clean()
+        self.delete_if_unused()
+        return any(store.is_cleaning for store in self.stores.values())
+
+    def lose(self, name: str, reason: str) -> PagesDamaged:
+        """Stop using a store whose root is wrong, also after a restart. Return the error to raise."""
+        prefix = store_prefix(self.path, name)
+        _show_nothing(prefix)
+        del self.stores[name]
+        self.lost[name] = damage_error(root_path(prefix), reason)
+        return self.lost[name]
 
     def remove(self, name: str) -> None:
         """Delete the store of a database whose first transaction did not commit."""
-        if name in self.stores:
-            with contextlib.suppress(OSError):  # the next start deletes what is left
-                self.stores.pop(name).remove()
+        self.lost.pop(name, None)
+        if self.stores.pop(name, None) is not None:
+            self.delete_unused()
 
-    def install(self, snapshot: DecodedSnapshot, index: int, read_entry: ReadEntry | None) -> None:
-        """Install the pages of a snapshot for each database.
+    def delete_if_unused(self) -> None:
+        """Delete the files that a store has stopped using, unless a snapshot needs them."""
+        if any(store.has_unused_files for store in self.stores.values()):
+            self.delete_unused()
 
-        index: the log index of the snapshot's last entry.
-        read_entry: a function that reads the log, passed only when the node starts.
+    def delete_unused(self) -> None:
+        """Delete the data files that nothing needs, with their markers, and the files of earlier formats."""
+        needed = self._of_snapshots()
+        for store in self.stores.values():
+            store.has_unused_files = False
+            needed |= store.paths
+        if self._path:
+            wait_for_disk(_delete_others, self._path, needed)
 
-        With read_entry, an existing page store is kept if it has the snapshot's version, or if its last commit is in
-        the log after the snapshot. Otherwise the node builds a new file with the next file number.
+    def check_none_is_lost(self) -> None:
+        for error in self.lost.values():
+            raise error.with_traceback(None)
 
-        Without read_entry, as for a snapshot from the leader, all files are rebuilt, because a damaged file may be the
-        reason why the node needs the snapshot.
-        """
-        self.open()
-        with self._errors(), contextlib.ExitStack() as stack:
-            kept = {
-                name: store
-                for name, store in self.stores.items()
-                if read_entry is not None and _is_of_history(name, store.head, snapshot, index, read_entry)
-            }
-            for store in kept.values():
-                store.drop_staged()
-            built, restaged = {}, {}
-            for name, database in snapshot.databases.items():
-                if name not in kept:
-                    if database.head.version or database.staged_count:
-                        built[name] = self._begin(name, database.head, stack)
-                elif kept[name].head == database.head and database.staged_count:
-                    restaged[name] = kept[name]
-            for name, is_staged, deltas in snapshot.pages if built or restaged else ():
-                if name in built:
-                    built[name].add("staged" if is_staged else "pages", [(one.number, one.blocks) for one in deltas])
-                elif name in restaged and is_staged:
-                    restaged[name].stage(deltas)
-            replaced = [store for name, store in self.stores.items() if name not in kept]
-            self.stores = kept | {name: new.finish() for name, new in built.items()}
-            for store in replaced:
-                store.remove()
+    def check_for_damage(self) -> None:
+        """Raise PagesDamaged if a database is lost, or if one of its files is missing or marked as damaged."""
+        self.check_none_is_lost()
+        present = {found.path for found in self.find_files()}
+        for store in self.stores.values():
+            for path in store.paths:
+                if path not in present:
+                    raise damage_error(path, "the file is missing")
+                if path + MARKER_SUFFIX in present:
+                    raise damage_error(path, "a process has marked it")
 
     def close(self) -> None:
-        for store in self.stores.values():
-            store.end()
+        """Close the files. Postponed commits are dropped, as the log has them."""
         self.stores = {}
         if self._temporary is not None:
             self._temporary.cleanup()
 
-    def open(self) -> None:
-        """Open the newest file of each database, and delete older and damaged files. Does nothing if files are open.
+    # Snapshots
 
-        A file that can't be opened for another reason, such as a missing permission, is kept, and raises StorageFailed.
+    def check_access(self) -> None:
+        """Raise StorageFailed if a file can't be opened, for example because of its permissions."""
+        for _, kind, path in self.find_files():
+            if kind in (FileKind.DATA, FileKind.ROOT):
+                with storage_errors(path):
+                    os.close(open_file(path, os.O_RDWR if kind is FileKind.ROOT else os.O_RDONLY))
+
+    def build(self, snapshot: DecodedSnapshot, skipped: Mapping[str, object]) -> dict[str, Version]:
+        """Write the pages of a full snapshot to new files, and return the version of each database by name.
+
+        skipped: the names of the databases that are not needed.
         """
-        if not self.stores and self._path:
-            with self._errors(), contextlib.ExitStack() as on_error:
-                on_error.callback(self.close)
-                self._open_all()
-                on_error.pop_all()
+        built = {}
+        for name, batches in groupby(snapshot.pages, lambda batch: batch.name):
+            if name not in skipped:
+                pages = ((is_staged, [(one.number, one.blocks) for one in deltas]) for _, is_staged, deltas in batches)
+                head = snapshot.databases.get(name, DatabaseState()).head
+                built[name] = build_version(store_prefix(self.path, name), head, pages)
+        return built
 
-    def _open_all(self) -> None:
-        for name, number, path in find_stores(self.path):
-            self._last_number = max(self._last_number, number)
-            if name in self.stores:
-                self.stores.pop(name).remove()
+    def install(
+        self, snapshot: DecodedSnapshot, roots: Mapping[str, Root], index: int, read_entry: ReadEntry | None
+    ) -> None:
+        """Give each database the version of a snapshot, or at the start a later version from the same log.
+
+        roots: the roots of the snapshot by name, if it is a reference.
+        index: the log index of the snapshot's last entry.
+        read_entry: a function that reads the log, passed only when the node starts. A snapshot from the leader replaces
+        all stores, because a damaged file may be the reason why the node needs it.
+        """
+        stores: dict[str, PageStore] = {}
+        if read_entry is not None:
+            for name in {found.name for found in self.find_files() if found.kind is FileKind.ROOT}:
+                record = self._record_of_history(name, snapshot, index, read_entry)
+                synced = roots.get(name, EMPTY_ROOT).sizes
+                if record and (version := open_if_whole(store_prefix(self.path, name), record.root, synced)):
+                    stores[name] = PageStore(version, record.lineage)
+            self._replace_stores(dict(stores))  # frees the space of all others, before any is built
+        with_pages = {name for name, state in snapshot.databases.items() if state.head.version or state.staged_count}
+        missing = with_pages - stores.keys()
+        built = self.build(snapshot, stores) if missing - roots.keys() else {}
+        lost = {}
+        for name in missing:
             try:
-                self.stores[name] = PageStore(path)
-                self.stores[name].drop_staged()
-            except StorageCorrupt as error:
-                log.warning("the database %s is rebuilt from snapshot and log: %s", name, error)
-                if name in self.stores:
-                    self.stores.pop(name).end()
-                wait_for_disk(remove_store, path)
-        in_use = {store.path + suffix for store in self.stores.values() for suffix in ("-wal", "-shm")}
-        for path in glob.glob(os.path.join(glob.escape(self.path), "*.pages-*")):
-            if path not in in_use:  # left by a crash, or by a reader of a deleted file
-                wait_for_disk(os.unlink, path)
+                version = self._open_root(name, roots[name]) if name in roots else built[name]
+                stores[name] = PageStore(version, new_lineage())
+            except PagesDamaged as error:
+                log.error("the database %s can't be read: %s", name, error)
+                lost[name] = error.with_traceback(None)
+        self._replace_stores(stores)
+        self.lost = lost
 
-    def _begin(self, name: str, head: Head, stack: contextlib.ExitStack) -> NewPageStore:
-        self._last_number += 1
-        new = NewPageStore(store_path(self.path, name, self._last_number), head)
-        stack.callback(new.discard)
-        return new
+    def _open_root(self, name: str, root: Root) -> Version:
+        """Open the root of a snapshot. A damaged page leaves its file marked, and the other pages readable."""
+        prefix = store_prefix(self.path, name)
+        return open_if_whole(prefix, root, root.sizes) or open_synced(prefix, root)
 
-    @contextlib.contextmanager
-    def _errors(self) -> Iterator[None]:
-        try:
-            yield
-        except OSError as error:
-            raise StorageFailed(f"{self.path} can't be used: {error}", path=self.path) from error
+    def _record_of_history(
+        self, name: str, snapshot: DecodedSnapshot, index: int, read_entry: ReadEntry
+    ) -> RootRecord | None:
+        """Return the content of a database's root file, if it is intact and the snapshot and the log lead to it."""
+        with storage_errors(self.path):
+            record = RootRecord.decode(read_root_file(store_prefix(self.path, name)) or b"")
+        is_usable = record is not None and _is_of_history(name, record.root.head, snapshot, index, read_entry)
+        return record if is_usable else None
+
+    def _replace_stores(self, stores: dict[str, PageStore]) -> None:
+        """Show these stores to the readers, and then delete all other files."""
+        for store in stores.values():
+            store.publish()
+        for name in {found.name for found in self.find_files()} - stores.keys():
+            _show_nothing(store_prefix(self.path, name))
+        self.stores = stores
+        self.delete_unused()
+
+
+def _show_nothing(prefix: str) -> None:
+    """Give a database an empty root. Its readers then wait until the node has made the database again."""
+    with storage_errors(root_path(prefix)):
+        wait_for_disk(RootFile(prefix).write, RootRecord(new_lineage(), EMPTY_ROOT))
+
+
+def _delete_others(directory: str, needed: set[str]) -> None:
+    with contextlib.suppress(OSError):  # the next call tries again
+        for _, kind, path in find_files(directory):
+            if kind is not FileKind.ROOT and path.removesuffix(MARKER_SUFFIX) not in needed:
+                with contextlib.suppress(OSError):
+                    os.unlink(path)
 
 
 def _is_of_history(name: str, head: Head, snapshot: DecodedSnapshot, index: int, read_entry: ReadEntry) -> bool:
-    """Return whether the database version `head` is the snapshot's version, or was made by a log entry after the
-    snapshot."""
+    """Return whether the database version `head` was made by a log entry after the snapshot, or is the snapshot's
+    version. In the second case the snapshot must have no staged pages, which a root file lacks."""
     if head.entry_index > index:
         body = read_entry(head.entry_index).partition(encode_request(Kind.COMMIT, name, head.token))[2]
         return len(body) >= COMMIT_HEAD.size and COMMIT_HEAD.unpack_from(body)[0] + 1 == head.version
-    return name in snapshot.databases and head == snapshot.databases[name].head
+    state = snapshot.databases.get(name)
+    return state is not None and head == state.head and not state.staged_count

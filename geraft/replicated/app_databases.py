@@ -3,7 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
+
+from geraft.errors import StorageCorrupt
+
+
+class PagesDamaged(StorageCorrupt):
+    """The files of a database are damaged. A node replaces its state with that of another voter, if there is one."""
+
+
+class FileNeeds(NamedTuple):
+    """The work that the files of an app need from its node.
+
+    verify: a function that reads some pages and marks damage, for a background thread; None if none is due.
+    """
+
+    wants_snapshot: bool
+    verify: Callable[[], None] | None
 
 
 class AppDatabases(Protocol):
@@ -21,11 +37,24 @@ class AppDatabases(Protocol):
         read_entry: a function that returns the command of the log entry at an index; b"" if the log has no such entry.
         """
 
-    def _geraft_write_behind(self, is_allowed: Callable[[], bool]) -> Callable[[], None]:
-        """Let the app postpone writes to its files. Return the function that makes them, which may be repeated.
+    def _geraft_write_behind(self, is_allowed: Callable[[], bool]) -> Callable[[], bool]:
+        """Let the app postpone writes to its files. Return the function that makes them, which may be repeated. That
+        function returns whether it has further work, such as freeing space.
 
         is_allowed: a function that returns False on a single node, where stale reads see each answered write.
         """
+
+    def _geraft_allow_references(self, of_node: object, count_voters: Callable[[], int]) -> None:
+        """Let snapshots refer to the app's files while the cluster is large enough.
+
+        of_node: the app that the node runs. A wrapper gets full snapshots, because it may change their bytes.
+        """
+
+    def _geraft_has_databases(self) -> bool:
+        """Return whether the replicated state has a database. Any thread."""
+
+    def _geraft_look_after_files(self, *, is_disk_low: bool) -> FileNeeds:
+        """Look for damage, and free space. Called once a second. Raises PagesDamaged and StorageFailed."""
 
     def _geraft_may_change_databases(self, command: bytes) -> bool:
         """Return False if the command of a log entry, of any kind, certainly changes no database. Any thread."""

@@ -31,8 +31,12 @@ class AppExtras:
     space_need: Callable[[bytes], SpaceNeed] = lambda command: CHANGES
     """Return the free disk space that a command needs. Runs on the node's hub, so it only parses the command."""
 
-    owed_bytes: Callable[[], int] = lambda: 0
-    """Return the disk space that applied commands are yet to take. Any thread."""
+    measure_snapshot: Callable[[int], tuple[int, int] | None] = lambda index: None
+    """Return the size and the CRC-32 of what open_snapshot() yields for an index; None if that has to be read for it.
+    Any thread."""
+
+    shared_bytes: Callable[[int], int] = lambda index: 0
+    """Return the part of a snapshot's size that it shares with the state, and so has not written. Any thread."""
 
     prepare_snapshot: Callable[[], bool] = lambda: True
     """Return whether a snapshot can begin without delaying commands. If not, do a step towards that; the node then

@@ -8,6 +8,7 @@ services        the interface through which the transport reaches a node
 log_io          writes and syncs the log; reads it for slow peers
 disk_reserve    measures free disk space; refuses writes that would use the reserve
 space_reclaimer replaces the snapshots on a low disk, so that deleted data frees its space
+file_care       repairs the files of databases, verifies cold pages, and starts snapshots that free their space
 key_authorizer  enforces the access rules for keys on writes, reads and feeds
 startup/        start, stop and settings; founding and joining a cluster
 loop/           the node loop: calls, effects, ticks, feature levels

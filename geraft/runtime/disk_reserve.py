@@ -43,7 +43,6 @@ class DiskReserve:
     def __init__(self, extras: AppExtras, path: str, wanted_bytes: int, label: str) -> None:
         self._directory = path and os.path.dirname(os.path.abspath(path))
         self._need_of = extras.space_need
-        self._owed_bytes = extras.owed_bytes
         self._label = label
         self.wanted_bytes = wanted_bytes
         self.space = DiskSpace()
@@ -75,8 +74,7 @@ class DiskReserve:
         self._written_bytes, was_low = 0, self.is_low
         with suppress(OSError):  # the store reports a missing directory
             if self._directory:
-                free_bytes, reserve_bytes = disk_space(self._directory, self.wanted_bytes)
-                self.space = DiskSpace(max(free_bytes - self._owed_bytes(), 0), reserve_bytes)
+                self.space = disk_space(self._directory, self.wanted_bytes)
         self.is_low = self.space.is_low
         if self.is_low and not was_low:
             log.error("%s: the disk is nearly full: %s", self._label, self.space)

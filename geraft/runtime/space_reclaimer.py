@@ -57,4 +57,6 @@ class SpaceReclaimer:
         """Return whether the databases are smaller than the newest snapshot, and the disk has room for a copy."""
         newest = self._snapshot_manager.newest
         page_bytes = sum(database.size_bytes for database in self._extras.database_statuses())
-        return newest is not None and page_bytes < newest.size_bytes and self._disk.space.has_room(page_bytes)
+        if newest is None or page_bytes >= newest.size_bytes:
+            return False
+        return self._disk.space.has_room(max(page_bytes - self._extras.shared_bytes(newest.index), 0))

@@ -10,6 +10,7 @@ from enum import Enum, auto
 from typing import Any, NamedTuple
 
 from geraft.app import DiskRaftApp, MakeSnapshot, RaftApp
+from geraft.common.logs import Logger
 from geraft.core.entries import EntryBatch, EntryTime
 from geraft.core.snapshots import Snapshot
 from geraft.errors import OutcomeUnknown
@@ -23,7 +24,7 @@ from geraft.runtime.applying.installer import Installer
 from geraft.runtime.applying.outcomes import OutcomeRecorder
 from geraft.runtime.applying.pauses import Pauses, Stopped
 from geraft.runtime.applying.progress import Progress
-from geraft.runtime.applying.retries import Retrier
+from geraft.runtime.applying.retries import NeedsRepair, Retrier
 from geraft.runtime.applying.state_hash_checker import Diverged, StateHashChecker, StateHashReady
 from geraft.runtime.applying.write_behind import WriteBehind
 from geraft.runtime.loop.callers import Proposal, answer_calls
@@ -36,6 +37,8 @@ from geraft.threads.queues import CooperativeQueue
 from geraft.threads.waiters import fail
 from geraft.threads.worker import WorkerThread
 from geraft.watches.topics import NotifiedBatch, current_batch
+
+log = Logger(__name__)
 
 
 class ApplyWork(NamedTuple):
@@ -112,6 +115,7 @@ class Applier(WorkerThread):
     ) -> None:
         super().__init__("geraft applier", on_crash, pool)
         self._app = app
+        self._label = label
         self._events = ApplierEvents()
         self._snapshots = SnapshotMaker()
         self._phase = ApplierPhase.READY
@@ -157,7 +161,7 @@ class Applier(WorkerThread):
         )
         extras = extras_of(app)
         self._way_out = extras.way_out
-        self._write_behind = WriteBehind(extras, self.retrier, lambda: self.queue.empty())
+        self._write_behind = WriteBehind(extras, self.retrier, lambda: self.queue.empty(), lambda: self.queue.put(bool))
         self.outcomes = OutcomeRecorder(extras.user_class, self.retrier)
         extras.use_leader_first(costly)
 
@@ -175,6 +179,7 @@ class Applier(WorkerThread):
         self._installer.connect(events, snapshots)
         if cluster is not None:
             self._write_behind.allow(cluster.has_peers)
+            self.retrier.may_repair = cluster.has_other_voters
 
     # Progress and state -----------------------------------------------------------------------------------------------
 
@@ -344,6 +349,8 @@ class Applier(WorkerThread):
             self._write_behind.write_if_due(self._progress.applied_index)
         except Stopped:
             self._is_dropping = True
+        except NeedsRepair as damage:
+            self.repair(str(damage))
 
     def work(self, item: Any) -> bool:
         if self._is_dropping:
@@ -385,6 +392,10 @@ class Applier(WorkerThread):
             return
         except Diverged as diverged:
             self._quarantine(diverged.index)
+            self.drop(work)
+            return
+        except NeedsRepair as damage:
+            self.repair(str(damage))
             self.drop(work)
             return
         except BaseException:
@@ -487,6 +498,21 @@ class Applier(WorkerThread):
         needs_quarantine = self.hash_checker.take_ready(self.cluster_state, ready)
         if needs_quarantine:
             self._quarantine(self._progress.applied_index)
+
+    def repair(self, damage: str) -> None:
+        """Enter quarantine, and ask for the state of another member. On the applier's thread.
+
+        damage: the description of the damaged files.
+        """
+        if self._phase is ApplierPhase.AWAITS_SNAPSHOT or self._is_dropping:
+            return
+        index = max(self.done_index, self._progress.applied_index)
+        self._phase = ApplierPhase.AWAITS_SNAPSHOT
+        self._progress.reset_to(index)
+        self.state_error = f"the node answers no reads until it has fetched a snapshot: {damage}"
+        self.apply_error = self.state_error
+        log.error("%s: %s", self._label, self.state_error)
+        self._events.state_damaged(index, self.state_error)
 
     def _quarantine(self, index: int) -> None:
         """Stop applying entries and answering from a state that differs from the majority's."""

@@ -7,7 +7,14 @@ from collections.abc import Callable
 from geraft import signals
 from geraft.core.effects import Role
 from geraft.core.entries import EntryTime, StateHash
-from geraft.core.events import AppStateDiverged, DeadlineUpdated, SnapshotFetched, SnapshotFetchFailed, StateHashed
+from geraft.core.events import (
+    AppStateDiverged,
+    DeadlineUpdated,
+    ReplaceDivergedState,
+    SnapshotFetched,
+    SnapshotFetchFailed,
+    StateHashed,
+)
 from geraft.core.raft import Raft
 from geraft.core.snapshots import Snapshot
 from geraft.runtime.applying.applier import Applier
@@ -94,6 +101,11 @@ class NodeApplierEvents(ApplierEvents):
         self._catalogue.distrust(sound_index, index)
         self._dispatcher.send(signals.state_diverged, index=index, error=error)
 
+    def state_damaged(self, index: int, error: str) -> None:
+        self._events.put(AppStateDiverged(index=index))
+        self._events.put(ReplaceDivergedState())
+        self._dispatcher.send(signals.state_diverged, index=index, error=error)
+
     def fetched(self, fetch: SnapshotFetch, snapshot: Snapshot | None) -> None:
         if snapshot is not None:
             self._events.put(SnapshotFetched(leader=fetch.leader, snapshot=snapshot))
@@ -118,4 +130,6 @@ def cluster_view(raft: Raft, events: LoopEvents, transport: PeerTransport) -> Cl
         propose=events.put,
         ask_leader=ask_leader,
         has_peers=lambda: bool(raft.peer_ids),
+        count_voters=lambda: len(raft.configuration.voter_ids),
+        has_other_voters=lambda: any(id != raft.id for id in raft.configuration.voter_ids),
     )

@@ -44,6 +44,9 @@ class ApplierEvents:
     def state_diverged(self, index: int, sound_index: int, error: str) -> None:
         """The state after index differs from the majority's. sound_index: the index of the last check that matched."""
 
+    def state_damaged(self, index: int, error: str) -> None:
+        """The files of the state after index are damaged, so the state of another member has to replace it."""
+
     def fetched(self, fetch: SnapshotFetch, snapshot: Snapshot | None) -> None:
         """The fetch has ended. snapshot: the snapshot that the app has stored; None if the fetch failed."""
 

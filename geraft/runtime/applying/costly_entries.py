@@ -41,6 +41,8 @@ class ClusterView(NamedTuple):
     ask_leader: asks the leader for its progress, and takes a callback. If the leader answers, the callback receives the
     index of the leader's last applied entry and the index of its last log entry.
     has_peers: returns whether the cluster has other members.
+    count_voters: returns the number of voters.
+    has_other_voters: returns whether the cluster has a voter besides this node.
     """
 
     committed_index: Callable[[], int]
@@ -48,6 +50,8 @@ class ClusterView(NamedTuple):
     propose: Callable[[EntryVerdict], None]
     ask_leader: Callable[[Callable[[int, int], None]], None]
     has_peers: Callable[[], bool] = bool
+    count_voters: Callable[[], int] = int
+    has_other_voters: Callable[[], bool] = bool
 
 
 class CostlyEntries(LeaderFirst):

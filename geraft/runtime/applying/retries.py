@@ -11,6 +11,7 @@ import tenacity
 from geraft.app import MakeSnapshot
 from geraft.common.logs import Logger
 from geraft.errors import ClassEdited, Refused
+from geraft.replicated.app_databases import PagesDamaged
 from geraft.runtime.applying.callbacks import ApplierEvents
 from geraft.runtime.applying.pauses import Stopped
 from geraft.threads.signal_handlers import raised_by_signal_handler
@@ -25,12 +26,16 @@ REFUSAL_CHARACTERS_MAX = 2000
 the network."""
 
 
+class NeedsRepair(Exception):
+    """Ends the retries of a call that has found damaged files, because a snapshot is to replace them."""
+
+
 def may_retry(error: BaseException) -> bool:
     """Whether the exception means that the app has changed nothing and may be called again.
 
     After an exception from a signal handler, the app may have changed its state, so a retry might apply an entry twice.
     """
-    is_final = isinstance(error, Stopped | ClassEdited)
+    is_final = isinstance(error, Stopped | ClassEdited | NeedsRepair)
     return isinstance(error, APP_ERRORS) and not is_final and not raised_by_signal_handler(error)
 
 
@@ -50,6 +55,8 @@ class Retrier:
     raise_if_stopping: a function that raises Stopped if the node stops.
     show_error: a callback that receives the description of each failure, and "" when the call has succeeded.
     label: the node's name in log messages.
+    may_repair: a function that returns whether another member can replace damaged files. If so, `call` and `retry`
+    raise NeedsRepair for PagesDamaged.
     """
 
     def __init__(
@@ -68,6 +75,7 @@ class Retrier:
         self._raise_if_stopping = raise_if_stopping
         self._show_error = show_error
         self._label = label
+        self.may_repair: Callable[[], bool] = bool
         self._events = ApplierEvents()
 
     def connect(self, events: ApplierEvents) -> None:
@@ -128,6 +136,8 @@ class Retrier:
         return float(wait(state))
 
     def _note_failure(self, called: str, index: int, attempt: int, error: BaseException) -> None:
+        if isinstance(error, PagesDamaged) and self.may_repair():
+            raise NeedsRepair(str(error)) from error
         failure = f"{called} of entry {index} raised {error!r} (attempt {attempt})"
         self._show_error(failure)
         message = "%s: %s; the node keeps running and tries again"

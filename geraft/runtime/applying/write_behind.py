@@ -17,13 +17,17 @@ class WriteBehind:
 
     extras: the app's extras. For an app without databases, this class does nothing.
     is_idle: a function that returns whether the applier's queue is empty.
+    wake: a function that adds an empty item to that queue, after which `write_if_due` is called again.
     """
 
-    def __init__(self, extras: AppExtras, retrier: Retrier, is_idle: Callable[[], bool]) -> None:
+    def __init__(
+        self, extras: AppExtras, retrier: Retrier, is_idle: Callable[[], bool], wake: Callable[[], None]
+    ) -> None:
         self._databases = extras.databases
         self._retrier = retrier
         self._is_idle = is_idle
-        self._write: Callable[[], None] | None = None
+        self._wake = wake
+        self._write: Callable[[], bool] | None = None
         self._unwritten_count = 0
 
     def allow(self, has_peers: Callable[[], bool]) -> None:
@@ -38,7 +42,7 @@ class WriteBehind:
     def write_if_due(self, applied_index: int) -> None:
         """Let the app make its postponed writes, unless further entries may soon be written together with them.
 
-        Raises Stopped, after which no write is attempted again.
+        Raises NeedsRepair, and Stopped, after which no write is attempted again.
         """
         if self._write is None:
             return
@@ -47,10 +51,15 @@ class WriteBehind:
             return
         self._unwritten_count = 0
         try:
-            self._retrier.call("writing the files", self._write, applied_index)
+            self._retrier.call("writing the files", self._write_and_go_on, applied_index)
         except Stopped:
             self._write = None
             raise
+
+    def _write_and_go_on(self) -> None:
+        has_more_work = self._write is not None and self._write()
+        if has_more_work and self._is_idle():
+            self._wake()
 
     def close(self) -> None:
         if self._databases is not None:

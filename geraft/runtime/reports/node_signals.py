@@ -221,8 +221,8 @@ class ConditionMonitor:
 
         The caller is expected to ask again, so the leader keeps its lease alive from then on.
         """
-        self.free_space: Callable[[], None] = lambda: None
-        """A callback that is called with each measurement of the disk."""
+        self.disk_chores: list[Callable[[], None]] = []
+        """Callbacks that are called with each measurement of the disk."""
         self._health = ProcessHealth()
         self._behind: set[str] = set()  # followers that lag
         self._refused_until: dict[str, float] = {}  # the end of each holder's last reported refusal
@@ -250,7 +250,8 @@ class ConditionMonitor:
             self._check_disk(since)
         if self._disk.is_due(self._driver.clock()):
             self._log_writer.queue.put(self._disk.measure)
-            self.free_space()
+            for chore in self.disk_chores:
+                chore()
         self._check_process()
         self._dispatcher.replace_blocked_thread()
 

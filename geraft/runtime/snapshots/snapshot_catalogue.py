@@ -15,6 +15,7 @@ from geraft.common.logs import Logger
 from geraft.core.entries import EntryId
 from geraft.core.snapshots import Snapshot
 from geraft.errors import NodeStopped, StorageCorrupt, StorageError, StorageForeign
+from geraft.replicated.app_extras import extras_of
 from geraft.storage.base import StoredState
 from geraft.threads.native import native_lock, start_native_thread
 from geraft.threads.queues import CooperativeLock
@@ -259,7 +260,7 @@ class SnapshotCatalogue:
         self.collect()
 
     def _check(self, snapshot: Snapshot) -> None:
-        _compare(snapshot, *measure(self._app.open_snapshot(snapshot.index)))
+        _compare(snapshot, *measure_snapshot(self._app, snapshot.index))
 
     def _mark_damaged(self, snapshot: Snapshot, error: Exception) -> None:
         """Mark a snapshot as damaged, so that the one before it is used.
@@ -342,6 +343,11 @@ def _compare(snapshot: Snapshot, size_bytes: int, checksum: int) -> None:
             f"snapshot {snapshot.index} has {size_bytes} bytes with checksum {checksum:08x}, but its record says"
             f" {snapshot.size_bytes} with {snapshot.checksum:08x}"
         )
+
+
+def measure_snapshot(app: RaftApp, index: int) -> tuple[int, int]:
+    """Size in bytes and CRC-32 of a snapshot, as a follower receives it."""
+    return extras_of(app).measure_snapshot(index) or measure(app.open_snapshot(index))
 
 
 def measure(chunks: Iterator[bytes]) -> tuple[int, int]:

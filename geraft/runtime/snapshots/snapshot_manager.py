@@ -27,7 +27,7 @@ from geraft.runtime.log_io import ForgetSnapshot, LogWriter, read_log
 from geraft.runtime.loop.loop_events import LoopEvents
 from geraft.runtime.reads.feed_retention import FeedLogRetention
 from geraft.runtime.reports.signal_dispatcher import SignalDispatcher
-from geraft.runtime.snapshots.snapshot_catalogue import SnapshotCatalogue, measure
+from geraft.runtime.snapshots.snapshot_catalogue import SnapshotCatalogue, measure_snapshot
 from geraft.storage.base import RaftStorage
 from geraft.threads.native import monotonic, native_lock
 from geraft.threads.pool import ThreadPool
@@ -172,6 +172,7 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
         super().__init__("geraft snapshots", on_crash, pool)
         self._app = app
         self._prepare_snapshot = extras_of(app).prepare_snapshot
+        self._shared_bytes = extras_of(app).shared_bytes
         self._storage = storage
         self._applier = applier
         self._log_writer = log_writer
@@ -231,12 +232,13 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
         self._set_due()
 
     def _set_due(self) -> None:
-        """Schedule the next snapshot for when the log has grown by the size of the state, or later after failures.
+        """Schedule the next snapshot for when the log has grown by the size of the newest, or later after failures.
 
         With this rule, the node writes no more bytes for snapshots than for the log.
         """
         newest = self.newest
-        size_bytes = max(self._log_bytes_min, newest.size_bytes if newest is not None else 0)
+        written_bytes = newest.size_bytes - self._shared_bytes(newest.index) if newest is not None else 0
+        size_bytes = max(self._log_bytes_min, written_bytes)
         self._due_bytes = size_bytes * 2.0**self._failures if self._log_bytes_min else math.inf
 
     def log_grew(self, size_bytes: int) -> None:
@@ -515,7 +517,7 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
         lose its state.
         """
         try:
-            size_bytes, checksum = measure(self._app.open_snapshot(index))
+            size_bytes, checksum = measure_snapshot(self._app, index)
             if by_growth and size_bytes == 0:
                 raise NotImplementedError("its snapshot is empty")
         except Exception as error:

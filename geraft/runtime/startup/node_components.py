@@ -28,6 +28,7 @@ from geraft.runtime.applying.applier import Applier
 from geraft.runtime.applying.applier_events import NodeApplierEvents, cluster_view
 from geraft.runtime.applying.watchdog import StallHistory, Watchdog
 from geraft.runtime.disk_reserve import DiskReserve
+from geraft.runtime.file_care import FileCare
 from geraft.runtime.key_authorizer import KeyAuthorizer
 from geraft.runtime.log_io import LogReader, LogWriter
 from geraft.runtime.loop.admin_requests import AdminRequestHandler
@@ -291,7 +292,7 @@ class NodeComponents:
             label=label,
         )
         reclaimer = SpaceReclaimer(self.disk, snapshot_manager, self.extras, calls.propose_nothing, self.clock)
-        self.monitor.free_space = reclaimer.free_space
+        self.monitor.disk_chores.append(reclaimer.free_space)
         calls.follower_reads.enabled = settings.followers_read
         admin_requests = AdminRequestHandler(
             driver,
@@ -327,7 +328,11 @@ class NodeComponents:
             calls.topic_waits,
             applying,
         )
-        applier.connect(self.applier_events, snapshot_manager, cluster_view(self.raft, events, transport))
+        cluster = cluster_view(self.raft, events, transport)
+        applier.connect(self.applier_events, snapshot_manager, cluster)
+        if (databases := self.extras.databases) is not None:
+            self.monitor.disk_chores.append(FileCare(databases, applier, snapshot_manager, self.disk, label).look_soon)
+            databases._geraft_allow_references(self.app, cluster.count_voters)
         log_writer.connect(transport)
 
         self.compactor = PeriodicFold(settings.compaction_interval_seconds, snapshot_manager.fold, self.clock())

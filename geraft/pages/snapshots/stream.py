@@ -1,4 +1,4 @@
-"""The format of a snapshot with databases. Without databases, a snapshot is that of the structures alone.
+"""The full format of a snapshot with databases. Without databases, a snapshot is that of the structures alone.
 
 MAGIC is followed by records, each with its kind, the length of its content, and the content:
 
@@ -23,7 +23,7 @@ import msgpack
 
 from geraft.errors import StorageCorrupt
 from geraft.pages.deltas import Delta, decode_deltas, encode_whole
-from geraft.pages.reader import PageReader, Pages
+from geraft.pages.files.version import Pages, Version
 from geraft.pages.state import DatabaseState
 
 MAGIC = b"\xc1geraft databases 1\n"
@@ -39,7 +39,7 @@ class Record(IntEnum):
 
 
 class SnapshotPages(NamedTuple):
-    """A batch of pages from a snapshot, with the name of the database that they belong to."""
+    """A batch of pages from a snapshot, with the name of their database. The first batch of a database is empty."""
 
     name: str
     is_staged: bool
@@ -47,11 +47,21 @@ class SnapshotPages(NamedTuple):
 
 
 class DecodedSnapshot(NamedTuple):
-    """A snapshot that is being read. pages: an iterator over the remaining records, which hold the pages."""
+    """A snapshot that is being read.
+
+    pieces: the snapshot of the structures, in the pieces of its records.
+    pages: an iterator over the remaining records, which hold the pages.
+    """
 
     databases: dict[str, DatabaseState]
-    structures: bytes
+    pieces: list[bytes]
     pages: Iterator[SnapshotPages]
+
+    def take_structures(self) -> bytes:
+        """Return the snapshot of the structures, and free the memory of its pieces."""
+        structures = b"".join(self.pieces)
+        self.pieces.clear()
+        return structures
 
 
 def encode_state(databases: Mapping[str, DatabaseState]) -> bytes:
@@ -59,23 +69,38 @@ def encode_state(databases: Mapping[str, DatabaseState]) -> bytes:
     return encoded
 
 
-def encode_snapshot(state: bytes, structures: Iterable[bytes], readers: Mapping[str, PageReader]) -> Iterator[bytes]:
-    """Yield the bytes of a snapshot.
+def encode_start(state: bytes, structures: Iterable[bytes]) -> Iterator[bytes]:
+    """Yield the bytes of a snapshot up to its pages.
 
     state: the state of the databases, as returned by encode_state().
     structures: the snapshot of the structures, in pieces.
-    readers: a PageReader for each database, by name. Each must read the version that `state` has for its database.
     """
     yield MAGIC + _record(Record.STATE, state)
     for piece in structures:
         yield _record(Record.STRUCTURES, piece)
-    databases = _decode_state(state)
-    for name, reader in sorted(readers.items()):
-        yield _record(Record.DATABASE, name.encode())
-        for pages in reader.staged_pages(databases[name].staged_count):
-            yield _record(Record.STAGED, _encode_pages(pages))
-        for pages in reader.all_pages():
-            yield _record(Record.PAGES, _encode_pages(pages))
+
+
+def encode_pages(versions: Mapping[str, Version]) -> Iterator[bytes]:
+    """Yield the rest of a snapshot. versions: the version that its state has for each database, by name."""
+    for name, version in sorted(versions.items()):
+        yield encode_name(name)
+        for pages in version.staged_pages():
+            yield _record(Record.STAGED, _encode_batch(pages))
+        for pages in version.all_pages():
+            yield _record(Record.PAGES, _encode_batch(pages))
+
+
+def encode_name(name: str) -> bytes:
+    return _record(Record.DATABASE, name.encode())
+
+
+def peek(chunks: Iterable[bytes], size_bytes: int) -> tuple[bytes, Iterator[bytes]]:
+    """Return at least so many of the first bytes if there are as many, and all chunks. These begin with those bytes."""
+    remaining = iter(chunks)
+    start = b""
+    while len(start) < size_bytes and (chunk := next(remaining, None)) is not None:
+        start += chunk
+    return start, chain([start], remaining)
 
 
 def decode_snapshot(chunks: Iterable[bytes]) -> DecodedSnapshot:
@@ -83,12 +108,10 @@ def decode_snapshot(chunks: Iterable[bytes]) -> DecodedSnapshot:
 
     Raises StorageCorrupt. Iterating over the pages of the result may raise it too.
     """
-    chunks, start = iter(chunks), b""
-    while len(start) < len(MAGIC) and (chunk := next(chunks, None)) is not None:
-        start += chunk
+    start, chunks = peek(chunks, len(MAGIC))
     if not start.startswith(MAGIC):
-        return DecodedSnapshot({}, b"".join([start, *chunks]), iter(()))
-    records = _records(chain([start[len(MAGIC) :]], chunks))
+        return DecodedSnapshot({}, list(chunks), iter(()))
+    records = _records(chain([next(chunks)[len(MAGIC) :]], chunks))
     kind, state = next(records, (None, b""))
     if kind != Record.STATE:
         raise StorageCorrupt("the snapshot lacks the state of its databases")
@@ -98,14 +121,14 @@ def decode_snapshot(chunks: Iterable[bytes]) -> DecodedSnapshot:
             records = chain([record], records)
             break
         pieces.append(record[1])
-    return DecodedSnapshot(_decode_state(state), b"".join(pieces), _decode_pages(records))
+    return DecodedSnapshot(_decode_state(state), pieces, _decode_pages(records))
 
 
 def _record(kind: Record, content: bytes) -> bytes:
     return RECORD.pack(kind, len(content)) + content
 
 
-def _encode_pages(pages: Pages) -> bytes:
+def _encode_batch(pages: Pages) -> bytes:
     return b"".join(encode_whole(*page) for page in pages)
 
 
@@ -135,6 +158,7 @@ def _decode_pages(records: Iterable[tuple[int, bytes]]) -> Iterator[SnapshotPage
     for kind, content in records:
         if kind == Record.DATABASE:
             name = content.decode(errors="replace")
+            yield SnapshotPages(name, False, [])
             continue
         try:
             if kind not in (Record.STAGED, Record.PAGES):

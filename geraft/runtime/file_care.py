@@ -1,0 +1,70 @@
+"""FileCare: lets an app with databases look after its files once a second, and does what they need."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from geraft.common.logs import Logger
+from geraft.errors import StorageError
+from geraft.replicated.app_databases import AppDatabases, PagesDamaged
+from geraft.runtime.applying.applier import Applier
+from geraft.runtime.disk_reserve import DiskReserve
+from geraft.runtime.snapshots.snapshot_manager import SnapshotManager
+
+log = Logger(__name__)
+
+
+class FileCare:
+    """Starts the repair of damaged files, the verification of cold pages, and the snapshots that free space.
+
+    label: the node's name in log messages.
+    """
+
+    def __init__(
+        self, databases: AppDatabases, applier: Applier, manager: SnapshotManager, disk: DiskReserve, label: str
+    ) -> None:
+        self._databases = databases
+        self._applier = applier
+        self._manager = manager
+        self._disk = disk
+        self._label = label
+        self._is_look_queued = False
+        self._is_verifying = False
+        self._error = ""
+
+    def look_soon(self) -> None:
+        """Queue a look, unless one is queued. For the node loop."""
+        if not self._is_look_queued and self._databases._geraft_has_databases():
+            self._is_look_queued = True
+            self._applier.queue.put(self._look)
+
+    def _look(self) -> None:
+        self._is_look_queued = False
+        applier = self._applier
+        manager = self._manager
+        if not applier.last_whole_index:
+            return  # the state is about to be replaced
+        try:
+            needs = self._databases._geraft_look_after_files(is_disk_low=self._disk.is_low)
+        except StorageError as error:
+            self._handle(error)
+            return
+        self._error = ""
+        if needs.verify is not None and not self._is_verifying:
+            self._is_verifying = True
+            manager.run_in_background(partial(self._verify, needs.verify))
+        is_possible = manager.is_automatic and applier.applied_index > manager.catalogue.newest_index
+        if needs.wants_snapshot and is_possible and not manager.failures:
+            manager.make()
+
+    def _verify(self, verify: Callable[[], None]) -> None:
+        verify()
+        self._is_verifying = False
+
+    def _handle(self, error: StorageError) -> None:
+        if isinstance(error, PagesDamaged) and self._applier.retrier.may_repair():
+            self._applier.repair(str(error))
+        elif self._error != str(error):
+            self._error = str(error)
+            log.error("%s: %s", self._label, error)
