@@ -2,19 +2,25 @@
 
 from __future__ import annotations
 
-import sqlite3
+import os
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 
 from geraft.app import LogTime
+from geraft.common.versions import REFERENCES_LEVEL
+from geraft.errors import StorageCorrupt
 from geraft.objects.app import ObjectApp
 from geraft.pages.commands import COMMIT_HEAD, DATABASES_LEVEL, NO_TOKEN, Kind, Reply, encode_request
 from geraft.pages.deltas import PAGE_BYTES, encode_whole
-from geraft.pages.file import find_stores, sealed
-from geraft.pages.reader import PageReader
+from geraft.pages.files.names import MARKER_SUFFIX, data_path, store_prefix
+from geraft.pages.files.open_files import ENTRY
+from geraft.pages.files.recovery import open_synced
+from geraft.pages.files.roots import EMPTY_ROOT, RootRecord, read_root_file
+from geraft.pages.files.version import Version
+from geraft.replicated.app_databases import FileNeeds
 from geraft.simple import to_raft_app
 from geraft.structures import Structures
 
@@ -29,29 +35,71 @@ def page(letter: str) -> bytes:
     return letter.encode() * PAGE_BYTES
 
 
-def store_path(directory: Path) -> str:
-    """Return the newest page store of a node's directory, which has one database."""
-    return find_stores(str(directory / "databases"))[-1].path
+def encode_pages(pages: Mapping[int, bytes]) -> bytes:
+    return b"".join(encode_whole(*one) for one in sorted(pages.items()))
 
 
-def change_store(directory: Path, script: str) -> None:
-    """Change a page store behind the back of its node, as a failing disk does."""
-    with closing(sqlite3.connect(store_path(directory))) as connection:
-        connection.create_function("seal_of", 5, lambda *header: sealed(*header)[-1])
-        connection.executescript(script)
+def prefix_of(directory: Path, name: str = NAME) -> str:
+    """Return the prefix of a database's files in a node's directory."""
+    return store_prefix(str(directory / "databases"), name)
 
 
-def read_pages(directory: Path) -> dict[int, bytes]:
-    with closing(PageReader(store_path(directory))) as reader:
-        reader.begin()
-        return {number: content for pages in reader.all_pages() for number, content in pages}
+def data_files(directory: Path) -> set[Path]:
+    """Return the data files of all databases in a node's directory."""
+    return set(directory.glob("databases/*.data"))
+
+
+def markers(directory: Path) -> set[Path]:
+    """Return the markers of damage in a node's directory."""
+    return set(directory.glob(f"databases/*{MARKER_SUFFIX}"))
+
+
+def read_version(directory: Path, name: str = NAME) -> Version:
+    """Return the version in the root file as a new process reads it: without cached nodes or files that are open."""
+    prefix = prefix_of(directory, name)
+    stored = read_root_file(prefix)
+    record = RootRecord(b"", EMPTY_ROOT) if stored is None else RootRecord.decode(stored)
+    if record is None:
+        raise StorageCorrupt(f"the root file of {prefix} is damaged")
+    return open_synced(prefix, record.root)
+
+
+def read_pages(directory: Path, name: str = NAME) -> dict[int, bytes]:
+    """Return the newest pages by number. The node must be idle. Raises StorageError."""
+    return {number: content for pages in read_version(directory, name).all_pages() for number, content in pages}
+
+
+def place_of(directory: Path, entry: bytes, name: str = NAME) -> tuple[Path, int]:
+    """Return the file and the offset of the block that an entry of the map addresses."""
+    file, slot, _ = ENTRY.unpack(entry)
+    return Path(data_path(prefix_of(directory, name), file)), slot * PAGE_BYTES
+
+
+def flip_bit(path: Path, offset: int, bit: int = 0) -> None:
+    """Change a file in place behind the back of its node, as a failing disk does."""
+    with path.open("r+b", buffering=0) as file:
+        os.pwrite(file.fileno(), bytes([os.pread(file.fileno(), 1, offset)[0] ^ 1 << bit]), offset)
+
+
+def damage_page(directory: Path, number: int = 1, name: str = NAME) -> Path:
+    """Flip a bit in the last byte of a page of the newest version. Return its file."""
+    path, offset = place_of(directory, read_version(directory, name).pages.entry(number), name)
+    flip_bit(path, offset + PAGE_BYTES - 1)
+    return path
 
 
 class SingleApp:
-    """log: the commands, from index 1 on."""
+    """refers: whether snapshots refer to the data files, as in a cluster of three voters at REFERENCES_LEVEL.
 
-    def __init__(self, directory: Path) -> None:
+    log: the commands, from index 1 on.
+    level: the feature level of the next start.
+    voter_count: the number of voters that the app sees.
+    """
+
+    def __init__(self, directory: Path, *, refers: bool = False) -> None:
         self.directory = directory
+        self.level = REFERENCES_LEVEL if refers else DATABASES_LEVEL
+        self.voter_count = 3 if refers else 1
         self.log: list[bytes] = []
         self.app: Any = None
         self.restart()
@@ -61,9 +109,10 @@ class SingleApp:
         self.close()
         self.app = to_raft_app(ObjectApp(Structures))
         self.app.keep_beside(str(self.directory / "snapshots"))
+        self.app._geraft_allow_references(self.app, lambda: self.voter_count)
         self.app._geraft_open_files(lambda index: b"".join(self.log[index - 1 : index]))
         self.app.install_snapshot(snapshot_index or None)
-        self.app.feature_level_raised(DATABASES_LEVEL)
+        self.app.feature_level_raised(self.level)
         for index in range(snapshot_index, len(self.log) if replays else 0):
             self.app.process_write(self.log[index], index + 1)
 
@@ -71,8 +120,8 @@ class SingleApp:
         if self.app is not None:
             self.app._geraft_close_files()
 
-    def write(self, kind: Kind, writer: str, body: bytes = b"") -> Reply:
-        self.log.append(encode_request(kind, NAME, token(writer), body))
+    def write(self, kind: Kind, writer: str, body: bytes = b"", name: str = NAME) -> Reply:
+        self.log.append(encode_request(kind, name, token(writer), body))
         return Reply.decode(self.app.process_write(self.log[-1], len(self.log))[0])
 
     def commit(self, writer: str, version: int, base: str = "\0", deltas: bytes | None = None, staged: int = 0) -> bool:
@@ -84,6 +133,18 @@ class SingleApp:
         for number, writer in enumerate(writers):
             self.write(Kind.ACQUIRE, writer)
             assert self.commit(writer, version + number, (base + writers)[number])
+
+    def commit_pages(self, pages: Mapping[int, bytes], page_count: int = 0, name: str = NAME) -> None:
+        """Commit whole pages on the newest version. page_count: by default, the database grows as the pages need."""
+        head = self.app._state_of(name).head
+        if not head.version:
+            self.write(Kind.ACQUIRE, "w", name=name)
+        start = COMMIT_HEAD.pack(head.version, head.token, page_count or max([head.page_count, *pages]), 0)
+        assert self.write(Kind.COMMIT, "w", start + encode_pages(pages), name).is_accepted
+
+    def look_after_files(self, *, is_disk_low: bool = False) -> FileNeeds:
+        """Do what a node does once a second."""
+        return self.app._geraft_look_after_files(is_disk_low=is_disk_low)
 
     def pass_time(self, elapsed_seconds: float) -> None:
         self.app.time_passed(LogTime(elapsed_seconds, elapsed_seconds), len(self.log))
@@ -102,7 +163,7 @@ class SingleApp:
 
 
 @contextmanager
-def single_app() -> Iterator[SingleApp]:
+def single_app(*, refers: bool = False) -> Iterator[SingleApp]:
     """In place of a fixture, which the tests of mutations can't use."""
-    with tempfile.TemporaryDirectory() as directory, closing(SingleApp(Path(directory))) as node:
+    with tempfile.TemporaryDirectory() as directory, closing(SingleApp(Path(directory), refers=refers)) as node:
         yield node
