@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 from geraft.app import LogTime, MakeSnapshot
 from geraft.common.versions import REFERENCES_LEVEL
 from geraft.errors import ReadFailed, Refused, SnapshotFailed, StorageCorrupt
+from geraft.files import wait_for_disk
 from geraft.names import printable
 from geraft.pages.commands import (
     DATABASES_LEVEL,
@@ -137,13 +138,15 @@ class DatabasesApp(TimedAppAdapter):
             self._count_voters = count_voters
 
     def _geraft_look_after_files(self, *, is_disk_low: bool) -> FileNeeds:
-        self._files.check_for_damage()
-        self._upkeep.tidy()
+        wait_for_disk(self._upkeep.tidy)
         wants_snapshot = self._upkeep.wants_snapshot(may_refer=self._may_refer(), is_disk_low=is_disk_low)
         return FileNeeds(wants_snapshot, self._upkeep.next_verification())
 
-    def _geraft_has_databases(self) -> bool:
-        return bool(self._databases)
+    def _geraft_has_files(self) -> bool:
+        return bool(self._databases) or self._files.has_data_files
+
+    def _geraft_abandon_files(self) -> None:
+        self._files.may_delete = False
 
     def _is_ahead(self, name: str) -> bool:
         """Return whether the page store is ahead of the replicated state, as it is while a restarted node replays its

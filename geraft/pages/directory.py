@@ -43,6 +43,8 @@ class PageStores:
     path: the directory; "" for a temporary one.
     of_snapshots: a function that returns the data files that snapshots need.
     lost: the error of each database that has no page store, because the files of its snapshot are damaged.
+    has_data_files: whether a store or a snapshot needed a file at the last deletion. Any thread may read it.
+    may_delete: whether files may be deleted. Any thread may reset it.
     """
 
     def __init__(self, path: str, of_snapshots: Callable[[], set[str]]) -> None:
@@ -52,6 +54,8 @@ class PageStores:
         self._making = native_lock()
         self.stores: dict[str, PageStore] = {}
         self.lost: dict[str, PagesDamaged] = {}
+        self.has_data_files = False
+        self.may_delete = True
 
     @property
     def path(self) -> str:
@@ -113,7 +117,8 @@ class PageStores:
         for store in self.stores.values():
             store.has_unused_files = False
             needed |= store.paths
-        if self._path:
+        self.has_data_files = bool(needed)
+        if self._path and self.may_delete:
             wait_for_disk(_delete_others, self._path, needed)
 
     def check_none_is_lost(self) -> None:
@@ -151,12 +156,17 @@ class PageStores:
 
         skipped: the names of the databases that are not needed.
         """
+        self.delete_unused()  # such as the files of a fetched snapshot that was discarded
         built = {}
-        for name, batches in groupby(snapshot.pages, lambda batch: batch.name):
-            if name not in skipped:
-                pages = ((is_staged, [(one.number, one.blocks) for one in deltas]) for _, is_staged, deltas in batches)
-                head = snapshot.databases.get(name, DatabaseState()).head
-                built[name] = build_version(store_prefix(self.path, name), head, pages)
+        try:
+            for name, batches in groupby(snapshot.pages, lambda batch: batch.name):
+                if name not in skipped:
+                    pages = ((staged, [(one.number, one.blocks) for one in deltas]) for _, staged, deltas in batches)
+                    head = snapshot.databases.get(name, DatabaseState()).head
+                    built[name] = build_version(store_prefix(self.path, name), head, pages)
+        except Exception:
+            self.delete_unused()
+            raise
         return built
 
     def install(
@@ -186,8 +196,12 @@ class PageStores:
                 version = self._open_root(name, roots[name]) if name in roots else built[name]
                 stores[name] = PageStore(version, new_lineage())
             except PagesDamaged as error:
-                log.error("the database %s can't be read: %s", name, error)
-                lost[name] = error.with_traceback(None)
+                lost[name] = PagesDamaged(
+                    f"the database {name!r} can't be read, because {error.path} is missing or damaged, and the snapshot"
+                    " needs it. The node fetches the data from another voter. If none has it, restore a backup",
+                    path=error.path,
+                )
+                log.error("%s", lost[name])
         self._replace_stores(stores)
         self.lost = lost
 

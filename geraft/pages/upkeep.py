@@ -34,8 +34,9 @@ class FileUpkeep:
 
     def tidy(self) -> None:
         """Delete the files that only deleted snapshots needed, repair root files, and go on with cleaning that has
-        lacked space. Raises StorageError."""
+        lacked space. Raises StorageError, and PagesDamaged if a file is missing or marked."""
         self._files.delete_unused()
+        self._files.check_for_damage()
         for store in self._files.stores.values():
             store.repair_root_file()
             store.clean()

@@ -50,8 +50,11 @@ class AppDatabases(Protocol):
         of_node: the app that the node runs. A wrapper gets full snapshots, because it may change their bytes.
         """
 
-    def _geraft_has_databases(self) -> bool:
-        """Return whether the replicated state has a database. Any thread."""
+    def _geraft_has_files(self) -> bool:
+        """Return whether there are files to look after. Any thread."""
+
+    def _geraft_abandon_files(self) -> None:
+        """Delete no further file, as another process may take over the node before the applier ends. Any thread."""
 
     def _geraft_look_after_files(self, *, is_disk_low: bool) -> FileNeeds:
         """Look for damage, and free space. Called once a second. Raises PagesDamaged and StorageFailed."""

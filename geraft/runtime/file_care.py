@@ -35,7 +35,7 @@ class FileCare:
 
     def look_soon(self) -> None:
         """Queue a look, unless one is queued. For the node loop."""
-        if not self._is_look_queued and self._databases._geraft_has_databases():
+        if not self._is_look_queued and self._databases._geraft_has_files():
             self._is_look_queued = True
             self._applier.queue.put(self._look)
 

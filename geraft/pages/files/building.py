@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import errno
+import os
 from collections.abc import Iterable
 
-from geraft.files import wait_for_disk
+from geraft.files import disk_space, wait_for_disk
+from geraft.pages.deltas import PAGE_BYTES
 from geraft.pages.files.appender import Appender
 from geraft.pages.files.open_files import OpenFiles, storage_errors
 from geraft.pages.files.page_map import EMPTY_MAP, FANOUT, CountedMap
 from geraft.pages.files.version import PAGES_AT_ONCE, Pages, Version, in_batches
 from geraft.pages.state import Head
 
-UNSYNCED_WRITES_MAX = 8
+UNSYNCED_WRITES_MAX = 4
 """Number of writes of 1 MiB after which the file is synced. One large sync later would delay the syncs of the log."""
+UNSYNCED_BYTES_MAX = UNSYNCED_WRITES_MAX * FANOUT * PAGE_BYTES
 
 
 def build_version(prefix: str, head: Head, batches: Iterable[tuple[bool, Pages]]) -> Version:
@@ -29,6 +33,8 @@ def build_version(prefix: str, head: Head, batches: Iterable[tuple[bool, Pages]]
             maps[kind] = appender.append(maps[kind], pages=of_kind)
         if is_sync_due:
             appender.sync()
+            if not disk_space(os.path.dirname(prefix)).has_room(UNSYNCED_BYTES_MAX, frees_more=True):
+                raise OSError(errno.ENOSPC, "the rest of the disk is kept for the log")
         appender.end_file_if_complete(max(head.page_count, sum(appender.sizes.values())))
 
     for count, some in enumerate(in_batches(batches, FANOUT // PAGES_AT_ONCE), 1):

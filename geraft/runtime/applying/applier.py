@@ -280,6 +280,7 @@ class Applier(WorkerThread):
     def drop_queue(self) -> None:
         """Fail all waiting calls, because this node applies no further entries. Any thread."""
         self._is_dropping = True
+        self._write_behind.abandon()
         with contextlib.suppress(IndexError):  # the deque is empty
             while True:
                 self.drop(self._postponed.popleft())

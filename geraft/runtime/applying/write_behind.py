@@ -61,6 +61,11 @@ class WriteBehind:
         if has_more_work and self._is_idle():
             self._wake()
 
+    def abandon(self) -> None:
+        """Prevent the deletion of files from now on. Any thread."""
+        if self._databases is not None:
+            self._databases._geraft_abandon_files()
+
     def close(self) -> None:
         if self._databases is not None:
             self._databases._geraft_close_files()
