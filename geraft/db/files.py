@@ -78,7 +78,7 @@ def import_file(
     directory, and the space of the nodes is checked only after it.
 
     Memory use does not grow with the file. The pages are buffered in the node's directory until the commit. Every node
-    then stores them in its log, its snapshots and its page store.
+    then stores them in its log and its page store, and in a small cluster also in its snapshots.
 
     The database keeps the text encoding of the file. If `replace` changes the encoding, open connections raise
     OperationalError until they are reopened.

@@ -24,4 +24,4 @@ CHANGES = SpaceNeed(1 / 2)
 """For a command that changes data in place, or whose effect is unknown. It still makes the log grow."""
 REMOVES = SpaceNeed(1 / 4)
 """For a command that deletes data, and for geraft's own commands. The rest of the reserve is for elections,
-membership changes, and the WALs of the log and the page stores, which are yet to be copied."""
+membership changes, and the WAL of the log, which is yet to be copied."""

@@ -207,7 +207,8 @@ class StatusReporter:
         databases = parts.extras.database_statuses()
         space = parts.disk.space
         state_bytes = max(sum(one.size_bytes for one in databases), newest.size_bytes if newest is not None else 0)
-        if disk_warning := explain_disk(space, state_bytes):
+        refers_to_files = newest is not None and parts.extras.shared_bytes(newest.index) > 0
+        if disk_warning := explain_disk(space, state_bytes, refers_to_files=refers_to_files):
             explanation += f"; {disk_warning}"
         if parts.user_class is not None and (variables_warning := parts.user_class.describe_variables()):
             explanation += f"; {variables_warning}"
@@ -345,9 +346,13 @@ def membership_of(raft: Raft) -> str:
     return "learner" if raft.id in raft.configuration.members else "none"
 
 
-def explain_disk(space: DiskSpace, state_bytes: int) -> str:
-    """Return a warning if the disk lacks room for three reserves, the next snapshot and the log until then; else ""."""
-    if not space.reserve_bytes or space.free_bytes >= 3 * space.reserve_bytes + 2 * state_bytes:
+def explain_disk(space: DiskSpace, state_bytes: int, *, refers_to_files: bool = False) -> str:
+    """Return a warning if the disk lacks room for three reserves, the next snapshot and the log until then; else "".
+
+    refers_to_files: whether snapshots refer to the files of databases. The room is then needed for cleaning.
+    """
+    needed_bytes = state_bytes // 2 if refers_to_files else 2 * state_bytes
+    if not space.reserve_bytes or space.free_bytes >= 3 * space.reserve_bytes + needed_bytes:
         return ""
     return f"the disk {'has no room for new data' if space.is_low else 'is filling up'}: {space}"
 
