@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from contextlib import closing
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from hashlib import sha256
 from typing import Any
@@ -14,8 +14,10 @@ from differential.structure_calls import StructureCalls
 from geraft.objects.calls import read_answer
 from geraft.pages.commands import COMMIT_HEAD, DATABASES_LEVEL, MARK, NO_TOKEN, Kind, QueuePlace, Reply, encode_request
 from geraft.pages.deltas import EMPTY_PAGE, PAGE_BYTES, encode_difference, encode_whole
-from geraft.pages.file import find_stores
-from geraft.pages.reader import PageReader
+from geraft.pages.files.names import store_prefix
+from geraft.pages.files.open_files import OpenFiles
+from geraft.pages.files.roots import RootRecord, read_root_file
+from geraft.pages.files.version import Version as StoredVersion
 
 NAMES = ("default", "default", "default", "Default", "rare")
 """The first commit of `rare` comes late, so its files are made and deleted several times."""
@@ -62,17 +64,11 @@ class DatabaseCalls:
     @staticmethod
     def read_state(app: Any) -> dict[str, Any]:
         state = {**StructureCalls.read_state(app), "status": app._geraft_databases()}
-        paths = {found.name: found.path for found in find_stores(app.databases_directory)}
         for name in NAMES:
-            database = app._databases.get(name)
+            database, store = app._databases.get(name), app._files.stores.get(name)
             state[f"state of {name}"] = database and database.to_record()
-            state[f"pages of {name}"] = state[f"staged pages of {name}"] = {}
-            if name in paths:
-                with closing(PageReader(paths[name])) as reader:
-                    reader.begin()
-                    staged = reader.staged_pages(database.staged_count if database else 0)
-                    for part, batches in (("pages", reader.all_pages()), ("staged pages", staged)):
-                        state[f"{part} of {name}"] = _digests(dict(page for pages in batches for page in pages))
+            state[f"pages of {name}"] = _digests(_published_pages(store_prefix(app.databases_directory, name)))
+            state[f"staged pages of {name}"] = _digests(_joined(store.version().staged_pages() if store else ()))
         return state
 
     def __call__(self) -> None:
@@ -182,6 +178,20 @@ class DatabaseCalls:
         )
         answer = self.reference.write(self.random.choice(commands))
         self._expect(isinstance(answer, str), "a malformed command is not refused")
+
+
+def _published_pages(prefix: str) -> Pages:
+    """Return the pages that a new process reads. The files that newest_version() keeps open would outlast a crash."""
+    stored = read_root_file(prefix)
+    if stored is None:
+        return {}
+    record = RootRecord.decode(stored)
+    assert record is not None, "the root file is whole"
+    return _joined(StoredVersion(OpenFiles(prefix, record.root.sizes), record.root, {}).all_pages())
+
+
+def _joined(batches: Iterable[list[tuple[int, bytes]]]) -> Pages:
+    return dict(page for pages in batches for page in pages)
 
 
 def _digests(pages: Pages) -> dict[int, str]:

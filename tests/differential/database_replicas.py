@@ -5,19 +5,24 @@ from __future__ import annotations
 import shutil
 from collections import Counter
 from collections.abc import Callable
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
 from differential.entries import Check, Entry, Machine
 from differential.replicas import InterruptedReplica
+from geraft.common.versions import REFERENCES_LEVEL
 from geraft.errors import StorageFailed
-from geraft.pages import store
 from geraft.pages.commands import COMMIT_HEAD, Kind, encode_request
 from geraft.pages.deltas import PAGE_BYTES, encode_whole
-from geraft.pages.file import StoreFile
+from geraft.pages.files import appender, open_files, roots
+from geraft.pages.files.names import MARKER_SUFFIX, root_path
+from geraft.pages.snapshots.references import sizes_by_path, split_reference
 
 Files = dict[str, bytes]
+FILE_BLOCKS_MIN = 16
+"""So few that these small databases have several files, and clean them."""
 
 
 class RestartedReplica(InterruptedReplica):
@@ -26,15 +31,24 @@ class RestartedReplica(InterruptedReplica):
     situations: how often each of these has occurred.
     """
 
+    voter_count = 1
+
     def __init__(self, machine: Machine, log: list[Entry], seed: int) -> None:
         super().__init__(machine, log, seed)
         self.situations: Counter[str] = Counter()
         self._earlier_files: list[Files] = [{}]
         self._highest_index = 0
+        self._stored: list[int] = []
+        """The snapshots that the app keeps, in the order in which it has stored them."""
+
+    def run(self) -> None:
+        with patch.object(appender, "FILE_BLOCKS_MIN", FILE_BLOCKS_MIN):
+            super().run()
 
     def _open(self) -> int:
         super()._open()
         self.app.keep_beside(f"{self._directory}/snapshots")
+        self.app._geraft_allow_references(self.app, lambda: self.voter_count)
         self.app._geraft_open_files(lambda index: (index <= len(self.log) and self.log[index - 1].command) or b"")
         return 0
 
@@ -51,7 +65,14 @@ class RestartedReplica(InterruptedReplica):
                 self.situations["snapshot with staged pages"] += 1
             super()._begin_snapshot()
 
+    def _release_snapshot(self, index: int) -> None:
+        self.situations["reference" if self.app._snapshots.measure(index) else "full snapshot"] += 1
+        self._stored = [*(other for other in self._stored if other != index), index]
+        while len(self._stored) > 2:
+            self.app.delete_snapshot(self._stored.pop(0))
+
     def _interrupt(self) -> None:
+        self.app._files.check_for_damage()
         is_new = self.applied > self._highest_index  # frequent restarts among repeated entries would never end
         self._highest_index = max(self._highest_index, self.applied)
         draw = self._random.random() if is_new else 1
@@ -68,14 +89,26 @@ class RestartedReplica(InterruptedReplica):
 
     def _read_files(self) -> Files:
         """Return the files as a crash leaves them."""
-        paths = Path(self._directory).glob("databases/*")
-        return {path.name: path.read_bytes() for path in paths if not path.name.endswith("-shm")}
+        return {path.name: path.read_bytes() for path in Path(self._directory).glob("databases/*")}
+
+    def _with_synced_blocks(self, files: Files) -> Files:
+        """Add the blocks that the kept snapshots have synced, which no crash loses."""
+        files = dict(files)
+        for index in self._stored:
+            reference, _ = split_reference(self.app.repository.open(index))
+            sizes = sizes_by_path(self.app.databases_directory, reference.roots if reference else {})
+            for path, size in sizes.items():
+                synced = Path(path).read_bytes()[: size * PAGE_BYTES]
+                files[Path(path).name] = max(files.get(Path(path).name, b""), synced, key=len)
+        return files
 
     def _restart(self) -> None:
         how = self._random.choice(("its files", "its files", "earlier files", "files of another history"))
         if how == "files of another history" and not self._commit_outside_of_the_log():
             how = "its files"
         files = self._random.choice(self._earlier_files) if how == "earlier files" else self._read_files()
+        files = self._with_synced_blocks(files)
+        assert not any(name.endswith(MARKER_SUFFIX) for name in files), "no file is marked as damaged"
         crashed_at, directory = self.applied, Path(self._directory, "databases")
         self._close()
         shutil.rmtree(directory, ignore_errors=True)
@@ -83,13 +116,11 @@ class RestartedReplica(InterruptedReplica):
         for name, content in files.items():
             (directory / name).write_bytes(content)
         self._open()
-        if self._snapshots:
-            self._receive(next(reversed(self._snapshots)))
-        else:
-            self._install(0)
+        self._install(self._stored[-1] if self._stored else 0)
         self.history.append(f"restarted after entry {crashed_at} with snapshot {self.applied} and {how}")
         for name, kept in self.app._files.stores.items():
-            is_kept = Path(kept.path).name in files
+            record = roots.RootRecord.decode(files.get(Path(root_path(kept.prefix)).name, b""))
+            is_kept = record is not None and record.lineage == kept._lineage
             self.situations[f"{how}: {'ahead' if self.app._is_ahead(name) else 'equal' if is_kept else 'rebuilt'}"] += 1
 
     def _commit_outside_of_the_log(self) -> bool:
@@ -113,10 +144,11 @@ class FailingReplica(RestartedReplica):
     _writes_until_failure = -1
 
     def run(self) -> None:
-        with (
-            patch.object(StoreFile, "call", self._failing(StoreFile.call, StorageFailed("the disk fails"))),
-            patch.object(store, "sync", self._failing(store.sync, OSError("the disk fails"))),
-        ):
+        with ExitStack() as stack:
+            for module, name in ((appender, "write_all"), (appender, "sync_file"), (roots, "write_all")):
+                stack.enter_context(patch.object(module, name, self._failing(getattr(module, name), 0.5)))
+            for module in (appender, open_files, roots):
+                stack.enter_context(patch.object(module, "open_file", self._failing(module.open_file, 0)))
             super().run()
 
     def _open(self) -> int:
@@ -125,14 +157,16 @@ class FailingReplica(RestartedReplica):
             setattr(self.app, name, self._repeated(getattr(self.app, name)))
         return 0
 
-    def _failing(self, write: Callable[..., Any], error: Exception) -> Callable[..., Any]:
+    def _failing(self, write: Callable[..., Any], effective_share: float) -> Callable[..., Any]:
+        """effective_share: the share of the failed calls that take effect."""
+
         def call(*arguments: Any) -> Any:
             self._writes_until_failure -= 1
             if self._writes_until_failure:
                 return write(*arguments)
-            if self._random.random() < 0.5:
+            if self._random.random() < effective_share:
                 write(*arguments)
-            raise error.with_traceback(None)
+            raise OSError("the disk fails")
 
         return call
 
@@ -151,3 +185,20 @@ class FailingReplica(RestartedReplica):
             return method(*arguments)
 
         return call
+
+
+class ReferringReplica(RestartedReplica):
+    """Its snapshots refer to its data files, from the feature level that allows it."""
+
+    voter_count = 3
+
+    def run(self) -> None:
+        if self.log and self.log[-1].level >= REFERENCES_LEVEL:  # else it would repeat the run of its base class
+            super().run()
+
+
+class FailingReferringReplica(ReferringReplica, FailingReplica):
+    """Its snapshots refer to its data files, and its disk fails."""
+
+
+DATABASE_REPLICAS = (RestartedReplica, FailingReplica, ReferringReplica, FailingReferringReplica)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from differential.database_calls import DatabaseCalls
-from differential.database_replicas import FailingReplica, RestartedReplica
+from differential.database_replicas import DATABASE_REPLICAS
 from differential.entries import Machine
 from differential.kv_calls import KeyValueCalls
 from differential.object_calls import ObjectCalls
@@ -34,7 +34,7 @@ MACHINES = {
             DatabaseCalls,
             DatabaseCalls.read_state,
             DatabaseCalls.decode,
-            (RestartedReplica, FailingReplica),
+            DATABASE_REPLICAS,
         ),
     )
 }

@@ -270,7 +270,7 @@ class InterruptedReplica(Replica):
         def complete() -> None:
             store()
             self._snapshots[index] = b"".join(app.open_snapshot(index))
-            app.delete_snapshot(index)
+            self._release_snapshot(index)
             for oldest in list(self._snapshots)[:-SNAPSHOTS_KEPT]:
                 del self._snapshots[oldest]
 
@@ -292,6 +292,10 @@ class InterruptedReplica(Replica):
     def _receive(self, index: int) -> None:
         self.app.save_snapshot([self._snapshots[index]], index)
         self._install(index)
+        self._release_snapshot(index)
+
+    def _release_snapshot(self, index: int) -> None:
+        """Called when the replica has the bytes of a snapshot that its app has stored."""
         self.app.delete_snapshot(index)
 
     def _close(self) -> None:

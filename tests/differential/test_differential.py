@@ -12,7 +12,7 @@ import pytest
 
 from differential import generated_log
 from differential.comparison import OtherProcess, compare
-from differential.database_replicas import FailingReplica
+from differential.database_replicas import FailingReferringReplica, FailingReplica
 from differential.entries import Check
 from differential.kv_calls import OPERATIONS, KeyValueCalls
 from differential.machines import MACHINES
@@ -102,13 +102,19 @@ def test_most_calls_of_each_command_are_accepted_and_some_have_an_effect(
 
 
 @pytest.mark.slow
-def test_replicas_of_databases_restart_with_each_kind_of_page_store_and_repeat_each_kind_of_call() -> None:
-    with FailingReplica(MACHINES["databases"], generated_log("databases", 1, FEATURE_LEVEL, 600), 1) as replica:
+@pytest.mark.parametrize(
+    ("kind", "snapshot"), [(FailingReplica, "full snapshot"), (FailingReferringReplica, "reference")]
+)
+def test_replicas_of_databases_restart_with_each_kind_of_page_store_and_repeat_each_kind_of_call(
+    kind: type[FailingReplica], snapshot: str
+) -> None:
+    """time_passed is never repeated: an expired lease drops its staged pages without a write."""
+    with kind(MACHINES["databases"], generated_log("databases", 1, FEATURE_LEVEL, 600), 1) as replica:
         replica.run()
     assert set(replica.situations) >= {
         *("its files: ahead", "its files: equal", "earlier files: rebuilt", "files of another history: rebuilt"),
-        *("process_write is repeated", "time_passed is repeated", "install_snapshot is repeated"),
-        "snapshot with staged pages",
+        *("process_write is repeated", "install_snapshot is repeated"),
+        *("snapshot with staged pages", snapshot),
     }
 
 

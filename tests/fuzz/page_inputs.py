@@ -9,7 +9,7 @@ from typing import Any
 from geraft.objects.app import ObjectApp
 from geraft.pages.commands import COMMIT_HEAD, DATABASES_LEVEL, NO_TOKEN, Kind, encode_request, is_database_request
 from geraft.pages.deltas import EMPTY_PAGE, encode_difference
-from geraft.pages.snapshots import decode_snapshot
+from geraft.pages.snapshots.stream import decode_snapshot
 from geraft.simple import to_raft_app
 from geraft.structures import Structures
 
