@@ -45,7 +45,8 @@ Wrapper.__abstractmethods__ = frozenset()  # no test calls them
 
 def test_app_of_a_user_gets_the_defaults() -> None:
     extras = extras_of(to_raft_app(Echo()))
-    assert (extras.way_out(1), extras.space_need(b"x"), extras.owed_bytes()) == ("", CHANGES, 0)
+    assert (extras.way_out(1), extras.space_need(b"x")) == ("", CHANGES)
+    assert (extras.measure_snapshot(1), extras.shared_bytes(1)) == (None, 0)
     assert extras.prepare_snapshot()
     assert (extras.databases, extras.user_class) == (None, None)
     assert extras.database_statuses() == ()

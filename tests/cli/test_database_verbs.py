@@ -253,7 +253,8 @@ def test_restore_completes_a_large_transaction_from_the_log(geraft: Command, sto
     (directory / ".restoring").mkdir()  # as after a restore that was killed while it moved its files
     (directory / "databases" / "default.9.pages").touch()
     succeeded(restore(geraft, stopped, directory, *APP, "--log", str(stopped.directory)))
-    assert [path.suffix for path in (directory / "databases").iterdir()] == [".pages"]
+    left = [path.name for path in (directory / "databases").iterdir() if path.suffix != ".data"]
+    assert left == ["default.0.pages"]
     assert exported_rows(geraft, directory, *APP) == 600
     assert files_of(stopped.directory / "databases") == before
 

@@ -263,6 +263,7 @@ def test_no_command_writes_its_output_over_a_file_of_a_node(store: Structures, n
     (tmp_path / "n2" / "log.identity").touch()
     (tmp_path / "n2" / "log").symlink_to(tmp_path)  # a log on another disk
     others = "link/log.db-journal", "link/databases/a.1.pages", "link/data.db", "into/snapshot-1", "n2/log/00000001.log"
+    others += tuple(f"link/databases/a.0123456789abcdef.{suffix}" for suffix in ("data", "data-damaged"))
     for path in (*own, *(tmp_path / other for other in others)):
         with pytest.raises(FileExistsError, match="belongs to the node"):
             export_file(store, path, name, overwrite=True)

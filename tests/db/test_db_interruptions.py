@@ -306,7 +306,7 @@ def test_exception_at_the_last_entry_of_each_function(store: Structures, other: 
     ("name", "function", "event"),
     [
         ("small", "geraft.pages.app:DatabasesApp.process_read", "call"),
-        ("small", "geraft.pages.reader:_inode_of", "c_return"),
+        ("small", "geraft.pages.files.roots:read_root_file", "c_return"),
         ("closed", "geraft.db.connection:Connection._close", "call"),
         ("closed", "geraft.db.vfs:DatabaseFile.xClose", "call"),
     ],

@@ -22,7 +22,7 @@ from geraft.calls.web_requests import request_block
 from geraft.db import Connection
 from geraft.db.adapter.cursor import BATCH_ROWS
 from geraft.pages.commands import DATABASES_LEVEL
-from geraft.pages.store import PageStore
+from geraft.pages.files.store import PageStore
 from geraft.structures import Structures
 from geraft.testing.cluster import free_addresses, wait_until
 
@@ -86,7 +86,7 @@ class LateFollower:
         commit, read = PageStore.commit, store.node.read
 
         def commit_late(page_store: PageStore, *arguments: Any) -> None:
-            if Path(page_store.path).is_relative_to(stores.follower_directory):
+            if Path(page_store.prefix).is_relative_to(stores.follower_directory):
                 self.may_apply.wait()
             commit(page_store, *arguments)
 

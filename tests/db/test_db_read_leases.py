@@ -28,7 +28,7 @@ from geraft.core import lease_holders, read_leases
 from geraft.db import Connection
 from geraft.db.adapter.cursor import BATCH_ROWS
 from geraft.pages.commands import MARK, Kind
-from geraft.pages.store import PageStore
+from geraft.pages.files.store import PageStore
 from geraft.recovery import recover
 from geraft.runtime.reads import lease_publisher
 from geraft.storage.base import LOG_NAMES
@@ -165,7 +165,7 @@ def worker(stack: ExitStack, nodes: LinkedNodes, monkeypatch: pytest.MonkeyPatch
     worker, commit = Worker(stack, nodes, "n3"), PageStore.commit
 
     def commit_late(page_store: PageStore, *arguments: Any) -> None:
-        if Path(page_store.path).is_relative_to(nodes.directory / "n3"):
+        if Path(page_store.prefix).is_relative_to(nodes.directory / "n3"):
             worker.may_store.wait()
         commit(page_store, *arguments)
 

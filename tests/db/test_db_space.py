@@ -16,7 +16,7 @@ import geraft.db
 from geraft.cli import main
 from geraft.errors import Refused
 from geraft.files import DiskSpace
-from geraft.replicated.app_extras import extras_of
+from geraft.pages.files.names import FileKind, find_files
 from geraft.structures import Structures
 from geraft.testing.cluster import wait_until
 
@@ -54,15 +54,26 @@ def test_whole_directory_of_an_idle_node_shrinks_after_vacuum(tmp_path: Path) ->
         assert connection.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
 
 
-def test_wal_counts_as_used_space_and_is_not_copied_into_a_full_disk(
+def test_cleaning_copies_no_pages_into_a_full_disk_and_goes_on_when_there_is_room(
     store: Any, name: str, connect: Callable[..., geraft.db.Connection], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("geraft.pages.checkpoints.disk_space", lambda path: DiskSpace(4 * 2**20, 64 * 2**20))
-    connection, app = connect(), store.node.raft_node._runtime.parts.app
-    for _ in range(6):
-        connection.execute("INSERT INTO t VALUES (NULL, randomblob(9e5))")
-    assert megabytes_in(Path(app.databases_directory)) > 5 > Path(app._files.stores[name].path).stat().st_size / 1e5
-    assert extras_of(app).owed_bytes() > 5 * 10**6
+    def data_files() -> set[str]:
+        found = find_files(store.node.raft_node._runtime.parts.app.databases_directory)
+        return {one.path for one in found if (one.name, one.kind) == (name, FileKind.DATA)}
+
+    monkeypatch.setattr("geraft.pages.files.appender.FILE_BLOCKS_MIN", 64)
+    monkeypatch.setattr("geraft.pages.files.store.disk_space", lambda path: DiskSpace(4 * 2**20, 64 * 2**20))
+    connection = connect()
+    for _ in range(4):  # each commit fills one file
+        connection.execute("INSERT INTO t SELECT NULL, randomblob(1e5) FROM (VALUES (1), (2), (3), (4))")
+    filled = data_files()
+    connection.execute("UPDATE t SET v = zeroblob(1e5) WHERE id % 4")
+    connection.execute("INSERT INTO t VALUES (NULL, 0)")  # follows the cleaning that the update has caused
+    rows = connection.execute("SELECT * FROM t").fetchall()
+    assert len(filled) == 4 and filled < data_files()
+    monkeypatch.setattr("geraft.pages.files.store.disk_space", lambda path: DiskSpace(60 * 2**20, 64 * 2**20))
+    wait_until("the idle node deletes a file", lambda: filled - data_files())
+    assert connect().execute("SELECT * FROM t").fetchall() == rows
 
 
 def test_dropped_database_is_gone_for_open_connections_and_its_name_is_free(

@@ -27,7 +27,7 @@ from geraft.errors import ConfigError, NoLeader, StorageFailed
 from geraft.kv import KeyValueApp
 from geraft.objects.app import ObjectApp
 from geraft.pages.commands import Kind
-from geraft.pages.store import PageStore
+from geraft.pages.files.store import PageStore
 from geraft.structures import Structures
 from geraft.testing.cluster import wait_until
 from geraft.web import answer_to
@@ -259,7 +259,7 @@ def test_lease_of_an_attached_process_is_renewed_while_the_applier_is_busy(
 
     def slow_stage(*arguments: Any) -> None:
         if pauses:
-            time.sleep(pauses.pop())  # as the checkpoint of a large WAL
+            time.sleep(pauses.pop())  # as a disk that stalls
         stage(*arguments)
 
     monkeypatch.setattr(PageStore, "stage", slow_stage)

@@ -52,9 +52,9 @@ from geraft.pages.directory import PageStores
 from geraft.sql.app import DatabaseApp
 
 tempfile.tempdir = sys.argv[1]
-app, stores = DatabaseApp(), PageStores()
+app, stores = DatabaseApp(), PageStores("", set)
 app.open()
-stores.get("default")
+stores.get("default").publish()
 if os.fork() == 0:
     sys.exit()
 os.wait()

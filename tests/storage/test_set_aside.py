@@ -23,7 +23,7 @@ KINDS: dict[str, Callable[[Path], DiskStorage]] = {
     "rocksdb": RocksdbStorage,
 }
 IDENTITY = Identity("cluster", "n1", "store")
-STATE = ("snapshots/snapshot-1", "databases/default.pages", "data.db")
+STATE = ("snapshots/snapshot-1", "databases/default.0.pages", "databases/default.0123456789abcdef.data", "data.db")
 
 
 def filled(directory: Path, kind: str = "sqlite") -> DiskStorage:
