@@ -6,7 +6,6 @@ What this release writes at a held feature level, the release of that level appl
 from __future__ import annotations
 
 import json
-import os
 import pickle
 import subprocess
 import sys
@@ -20,6 +19,7 @@ import msgpack
 import pytest
 from differential.machines import MACHINES
 from differential.replicas import Replica
+from released import Export, environment_of, run
 from replay_structures import replay
 from structures_tour import use_everything
 
@@ -40,7 +40,6 @@ pytestmark = pytest.mark.slow
 HERE = Path(__file__).resolve().parent
 COMMITS = {1: "614f0cd", 2: "72b142d", 3: "f8d2845", 4: "2957283"}
 """The commit of the release that introduced each feature level."""
-Export = Callable[..., Path]
 
 COMMANDS = """
 import json
@@ -90,32 +89,15 @@ directory, address = sys.argv[1:]
 with geraft.open(directory, Structures, id="n1", timeout_seconds=30) as store:
     store.queue("jobs").put("a")
     connection = geraft.db.connect(store)
-    with connection:
-        connection.execute("UPDATE accounts SET cents = cents + 1")
-    print(geraft.__version__, *connection.execute("SELECT cents FROM accounts").fetchone())
+    try:
+        with connection:
+            connection.execute("UPDATE accounts SET cents = cents + 1")
+    except geraft.db.Unavailable:  # it can't read the page store (test_page_stores.py)
+        print(geraft.__version__, "unavailable")
     connection.close()
 with geraft.Client(address, timeout_seconds=30) as client:
     print(Structures.over(client, consistency="lease").queue("jobs").qsize(), client.status().feature_level)
 """
-
-
-def environment_of(source: Path) -> dict[str, str]:
-    own = {name: value for name, value in os.environ.items() if not name.startswith("GERAFT_")}
-    return {**own, "PYTHONPATH": str(source), "PYTHONSAFEPATH": "1", "GERAFT_PLUGINS_OFF": "all"}
-
-
-def run(source: Path, *arguments: str | Path, input: bytes = b"") -> bytes:
-    """Run Python with the geraft of these sources, and return its output."""
-    done = subprocess.run(
-        [sys.executable, *arguments],
-        env=environment_of(source),
-        input=input,
-        capture_output=True,
-        timeout=100,
-        check=False,
-    )
-    assert done.returncode == 0, done.stderr.decode()[-3000:]
-    return done.stdout
 
 
 @contextmanager
@@ -290,7 +272,9 @@ def test_caller_of_0_2_0_keeps_to_level_1_with_a_node_of_this_release(export: Ex
     assert run(export(COMMITS[1], "geraft"), "-c", NODE, tmp_path / "n1", address, "0") == b"1 2\n"
 
 
-def test_worker_and_client_of_0_4_0_use_a_node_of_the_newest_level(export: Export, tmp_path: Path) -> None:
+def test_worker_and_client_of_0_4_0_use_the_structures_of_a_node_of_the_newest_level(
+    export: Export, tmp_path: Path
+) -> None:
     pytest.importorskip("apsw", reason="the extra db installs it")
     from geraft.db import connect
 
@@ -301,5 +285,5 @@ def test_worker_and_client_of_0_4_0_use_a_node_of_the_newest_level(export: Expor
     ):
         connection.execute("CREATE TABLE accounts AS SELECT 500 AS cents")
         output = run(export(COMMITS[4], "geraft"), "-c", WORKER, tmp_path / "n1", address)
-        assert output.decode() == f"0.4.0 501\n1 {FEATURE_LEVEL}\n"
-        assert connection.execute("SELECT cents FROM accounts").fetchall() == [(501,)]
+        assert output.decode() == f"0.4.0 unavailable\n1 {FEATURE_LEVEL}\n"
+        assert connection.execute("UPDATE accounts SET cents = cents + 2 RETURNING cents").fetchall() == [(502,)]

@@ -4,21 +4,21 @@ from __future__ import annotations
 
 import json
 import shutil
+import signal
 import sqlite3
-import subprocess
 import sys
 import tarfile
 import tomllib
-from collections.abc import Callable
 from contextlib import closing
+from itertools import count
 from pathlib import Path
 from typing import Any
 
 import pytest
+from released import Export, run
 
-from geraft.pages.file import find_stores
-from geraft.pages.state import Head
-from geraft.pages.store import NewPageStore
+from geraft.common.versions import FEATURE_LEVEL
+from geraft.pages.files.names import FileKind, find_files
 from geraft.testing.fork_server import run_script
 
 STORES = Path(__file__).parent / "stores"
@@ -93,25 +93,13 @@ def test_stored_databases_have_page_stores_a_snapshot_and_later_commits(release:
     snapshot = max(node.glob("snapshots/snapshot-*"))
     assert b"geraft databases 1" in snapshot.read_bytes()
     is_ahead = {}
-    for store in find_stores(str(node / "databases")):
+    for store in find_files(str(node / "databases")):
+        if not store.path.endswith(".pages"):
+            continue
         with closing(sqlite3.connect(store.path)) as pages:
             (index,) = pages.execute("SELECT entry_index FROM head").fetchone()
         is_ahead[store.name] = index > int(snapshot.name.removeprefix("snapshot-"))
     assert is_ahead == {"default": True, "Archive": False, "late": True}
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("release", ["f8d2845", "2957283"])
-def test_worker_of_an_earlier_release_reads_a_present_page_store(
-    release: str, export: Callable[..., Path], tmp_path: Path
-) -> None:
-    path, head = str(tmp_path / "a.1.pages"), Head(1, bytes(16), 2, 1)
-    new = NewPageStore(path, head)
-    new.add("pages", [(1, b"content")])
-    new.finish().end()
-    program = f"import geraft.pages.reader as old; file = old.PageReader({path!r}); print(file.begin(), file.page(1))"
-    printed = subprocess.check_output([sys.executable, "-c", program], cwd=export(release, "geraft"), timeout=60)
-    assert printed.decode() == f"{head} b'content'\n"
 
 
 @pytest.mark.slow
@@ -127,20 +115,99 @@ def test_lost_commits_of_a_database_are_noticed(release: str, tmp_path: Path) ->
         assert {name for name in held[how] if found[how][name] != held[how][name]} == {"late", "beside"}
 
 
+def kinds_of_files(node: Path) -> set[FileKind]:
+    return {found.kind for found in find_files(str(node / "databases"))}
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("is_damaged", [False, True])
-def test_page_store_of_format_2_is_rebuilt_only_if_it_is_damaged(is_damaged: bool, tmp_path: Path) -> None:
-    """A node rebuilds a page store that it can't read, so equal content alone does not show that the file was used."""
-    held = unpack("2957283", tmp_path)["uploads"]
-    directory = str(tmp_path / "uploads" / "n1" / "databases")
-    (store,) = find_stores(directory)
-    with closing(sqlite3.connect(store.path, isolation_level=None)) as pages:
+def test_page_store_of_format_2_is_replaced_also_if_it_is_damaged(is_damaged: bool, tmp_path: Path) -> None:
+    held, node = unpack("2957283", tmp_path)["uploads"], tmp_path / "uploads" / "n1"
+    (store,) = node.glob("databases/*.pages")
+    with closing(sqlite3.connect(store, isolation_level=None)) as pages:
         pages.execute("UPDATE head SET seal = seal + ?", (is_damaged,))
-        pages.execute("CREATE TABLE marker (id)")
     assert read("uploads", tmp_path) == held
-    with closing(sqlite3.connect(find_stores(directory)[-1].path)) as pages:
-        is_rebuilt = not pages.execute("SELECT 1 FROM sqlite_master WHERE name = 'marker'").fetchall()
-    assert is_rebuilt == is_damaged
+    assert kinds_of_files(node) == {FileKind.ROOT, FileKind.DATA}
+
+
+OPEN = """
+import json, sys
+import geraft, geraft.structures
+sys.path.append(sys.argv[1])
+import stored_data
+part, node, level_max = sys.argv[2:5]
+options = {"id": "n1", "listen": stored_data.ANY_ADDRESS, "config": geraft.Config(feature_level_max=int(level_max))}
+with geraft.open(node, geraft.structures.Structures, timeout_seconds=stored_data.TIMEOUT_SECONDS, **options) as store:
+    if part == "uploads":
+        from geraft.db.uploads import Uploads
+        print(json.dumps(stored_data._uploads(Uploads(store))))
+    else:
+        print(json.dumps(stored_data._databases(store)))
+"""
+"""Prints the content of a stored node, with any release that has databases."""
+KILL = """
+import itertools, os, signal, sys
+from geraft.pages.files import appender, roots
+
+def count(event, numbers=itertools.count(1)):
+    if event == sys.argv[5] and next(numbers) == int(sys.argv[6]):
+        os.kill(os.getpid(), signal.SIGKILL)
+
+def counting(event, write):
+    return lambda *arguments: (count(event), write(*arguments))[1]
+
+appender.write_all = counting("append", appender.write_all)
+roots.write_all = counting("root", roots.write_all)
+sys.addaudithook(lambda name, values: name == "os.remove" and "/n1/databases/" in str(values[0]) and count("delete"))
+"""
+"""Kills the process just before an event with the given number: an append, a write of a root file, or a deletion."""
+LEVELS = {"f8d2845": 3, "2957283": 4}
+
+
+def kill_first_start(release: str, part: str, level_max: int, event: str, number: int, directory: Path) -> Any:
+    """Unpack a release, and kill the first start of the part's node. Return what the node must hold; None if the start
+    has fewer such events."""
+    held = unpack(release, directory)[part]
+    arguments = [STORES, part, directory / part / "n1", level_max, event, number]
+    done = run_script(KILL + OPEN, list(map(str, arguments)), python_path=[], timeout_seconds=240)
+    assert done.returncode in (0, -signal.SIGKILL), done.stderr
+    return held.get("with its page stores", held) if done.returncode else None
+
+
+def assert_migration_completes(part: str, directory: Path, held: Any) -> None:
+    node = directory / part / "n1"
+    done = run_script(OPEN, [str(STORES), part, str(node), str(FEATURE_LEVEL)], python_path=[], timeout_seconds=240)
+    assert done.returncode == 0, done.stderr
+    assert json.loads(done.stdout) == held
+    assert kinds_of_files(node) == {FileKind.ROOT, FileKind.DATA}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("event", "number"), [("delete", 2), ("append", 2), ("root", 7)])
+def test_killed_migration_of_page_stores_loses_nothing(event: str, number: int, tmp_path: Path) -> None:
+    held = kill_first_start("2957283", "databases", FEATURE_LEVEL, event, number, tmp_path)
+    assert held is not None
+    assert_migration_completes("databases", tmp_path, held)
+
+
+@pytest.mark.long  # starts three processes for each event
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("event", ["delete", "append", "root"])
+@pytest.mark.parametrize(
+    ("release", "part"), [("f8d2845", "databases"), ("2957283", "databases"), ("2957283", "uploads")]
+)
+def test_both_releases_open_a_node_whose_migration_was_killed_at_any_event(
+    release: str, part: str, event: str, export: Export, tmp_path: Path
+) -> None:
+    for number in count(1):
+        directory = tmp_path / str(number)
+        held = kill_first_start(release, part, LEVELS[release], event, number, directory)
+        if held is None:
+            break
+        copy = shutil.copytree(directory / part / "n1", directory / "n1", ignore=shutil.ignore_patterns("*.sock"))
+        assert_migration_completes(part, directory, held)
+        assert json.loads(run(export(release, "geraft"), "-c", OPEN, STORES, part, copy, str(LEVELS[release]))) == held
+    assert number > 2
 
 
 EDITS = {
