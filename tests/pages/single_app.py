@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import os
 import tempfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 from geraft.app import LogTime
 from geraft.common.versions import REFERENCES_LEVEL
 from geraft.errors import StorageCorrupt
 from geraft.objects.app import ObjectApp
+from geraft.pages.app import DatabasesApp
 from geraft.pages.commands import COMMIT_HEAD, DATABASES_LEVEL, NO_TOKEN, Kind, Reply, encode_request
 from geraft.pages.deltas import PAGE_BYTES, encode_whole
 from geraft.pages.files.names import MARKER_SUFFIX, data_path, store_prefix
@@ -20,6 +22,7 @@ from geraft.pages.files.open_files import ENTRY
 from geraft.pages.files.recovery import open_synced
 from geraft.pages.files.roots import EMPTY_ROOT, RootRecord, read_root_file
 from geraft.pages.files.version import Version
+from geraft.pages.snapshots.references import REFERENCE_MAGIC
 from geraft.replicated.app_databases import FileNeeds
 from geraft.simple import to_raft_app
 from geraft.structures import Structures
@@ -108,6 +111,7 @@ class SingleApp:
         """Start from this snapshot with the present files, and apply the log after it."""
         self.close()
         self.app = to_raft_app(ObjectApp(Structures))
+        assert isinstance(self.app, DatabasesApp)  # imported above, so that the forks of mutations share that work
         self.app.keep_beside(str(self.directory / "snapshots"))
         self.app._geraft_allow_references(self.app, lambda: self.voter_count)
         self.app._geraft_open_files(lambda index: b"".join(self.log[index - 1 : index]))
@@ -153,6 +157,13 @@ class SingleApp:
         self.app.copy_snapshot(len(self.log))()
         return len(self.log)
 
+    def stream(self, index: int) -> bytes:
+        """Return a snapshot as a member receives it."""
+        return b"".join(self.app.open_snapshot(index))
+
+    def is_reference(self, index: int) -> bool:
+        return is_reference(self.directory, index)
+
     def hash(self, *, full: bool) -> bytes | None:
         made = self.app.state_hash(len(self.log), full)
         return made() if callable(made) else made
@@ -167,3 +178,29 @@ def single_app(*, refers: bool = False) -> Iterator[SingleApp]:
     """In place of a fixture, which the tests of mutations can't use."""
     with tempfile.TemporaryDirectory() as directory, closing(SingleApp(Path(directory), refers=refers)) as node:
         yield node
+
+
+def snapshot_path(directory: Path, index: int) -> Path:
+    return directory / "snapshots" / f"snapshot-{index:020d}"
+
+
+def is_reference(directory: Path, index: int) -> bool:
+    return REFERENCE_MAGIC in snapshot_path(directory, index).read_bytes()[:100]
+
+
+@contextmanager
+def failing(function: str, code: int, is_affected: Callable[..., bool]) -> Iterator[None]:
+    """Let a function of `os` raise the error with this code for the arguments that `is_affected` accepts."""
+    real = getattr(os, function)
+
+    def call(*arguments: Any, **options: Any) -> Any:
+        if is_affected(*arguments):
+            raise OSError(code, os.strerror(code))
+        return real(*arguments, **options)
+
+    with patch.object(os, function, call):
+        yield
+
+
+def is_open_as(descriptor: int, *paths: Path) -> bool:
+    return any(os.path.samestat(os.fstat(descriptor), path.stat()) for path in paths)

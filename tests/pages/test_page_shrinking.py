@@ -1,25 +1,125 @@
-"""A node that was killed after a VACUUM completes the shrinking at its next start."""
+"""The files of a database shrink with its data, and stay few."""
 
 from __future__ import annotations
 
 import os
+from pathlib import Path
+from unittest.mock import patch
 
-from single_app import page, single_app, store_path, token
+import pytest
+from broken_package import in_a_fork
+from single_app import SingleApp, data_files, page, prefix_of, single_app
 
 from geraft.app import MakeSnapshot
-from geraft.pages.commands import COMMIT_HEAD, Kind
-from geraft.pages.deltas import encode_whole
+from geraft.errors import StorageFailed
+from geraft.files import DiskSpace
+from geraft.pages.deltas import PAGE_BYTES
+from geraft.pages.files import newest
+from geraft.testing.cluster import wait_until
 
 
-def test_replay_asks_for_the_snapshot_and_the_page_store_shrinks() -> None:
+def size_bytes(node: SingleApp) -> int:
+    return sum(path.stat().st_size for path in data_files(node.directory))
+
+
+def count_descriptors(node: SingleApp) -> int:
+    """Return the number of descriptors that this process has of files in the directory, also of deleted ones."""
+    paths = [os.path.realpath(link) for link in Path("/proc/self/fd").iterdir()]
+    return sum(path.startswith(os.path.realpath(node.directory)) for path in paths)
+
+
+needs_proc = pytest.mark.skipif(not os.path.isdir("/proc/self/fd"), reason="only /proc shows deleted open files")
+
+
+def test_replay_after_a_vacuum_asks_for_the_snapshot_and_the_files_shrink() -> None:
     with single_app() as node:
-        node.write(Kind.ACQUIRE, "a")
-        pages = b"".join(encode_whole(number, page("a")) for number in range(1, 1201))
-        node.write(Kind.COMMIT, "a", COMMIT_HEAD.pack(0, token("\0"), 1200, 0) + pages)
-        assert node.commit("b", 1, "a") and node.commit("c", 2, "b")
+        node.commit_pages(dict.fromkeys(range(1, 1201), page("a")))
+        with patch("geraft.pages.files.store.file_to_clean", return_value=0):  # as if the node was killed before that
+            assert node.commit("b", 1, "w") and node.commit("c", 2, "b")
         node.restart(replays=False)
         requests = [node.app.process_write(command, index)[1] for index, command in enumerate(node.log, 1)]
         assert requests == [MakeSnapshot.NONE] * 3 + [MakeSnapshot.COPY]
-        assert os.path.getsize(store_path(node.directory)) > 5 * 10**6
-        node.app._geraft_write_behind(bool)()
-        assert os.path.getsize(store_path(node.directory)) < 10**5 and node.pages[1] == page("c")
+        assert size_bytes(node) > 4 * 10**6
+        for _ in range(2):  # the first look moves the pages, and the second deletes their file
+            node.look_after_files()
+        assert size_bytes(node) < 10**5 and node.pages == {1: page("c"), 2: page("a")}
+
+
+def test_cleaning_waits_until_the_disk_has_room_for_the_live_pages() -> None:
+    with single_app() as node:
+        node.commit_pages(dict.fromkeys(range(1, 1201), page("a")))
+        (large,) = data_files(node.directory)
+        with patch("geraft.pages.files.store.disk_space", return_value=DiskSpace(99 + 9 * PAGE_BYTES, 300)):
+            node.commit_pages({1: page("d")}, page_count=10)  # this leaves nine pages in the large file
+            node.look_after_files()
+            assert large.exists()
+        for _ in range(2):
+            node.look_after_files()
+        assert (large.exists(), node.pages) == (False, dict.fromkeys(range(2, 11), page("a")) | {1: page("d")})
+
+
+@pytest.mark.parametrize(("is_disk_low", "is_wanted"), [(False, False), (True, True)])
+def test_snapshot_is_wanted_when_the_kept_ones_hold_enough_dead_space(is_disk_low: bool, is_wanted: bool) -> None:
+    with single_app(refers=True) as node, patch("geraft.pages.upkeep.DEAD_BYTES_MIN_ON_LOW_DISK", 2**20):
+        node.commit_pages(dict.fromkeys(range(1, 1025), page("a")))
+        node.take_snapshot()
+        assert not node.look_after_files(is_disk_low=is_disk_low).wants_snapshot
+        node.commit_pages({1: page("b")}, page_count=1)
+        for _ in range(2):  # both kept snapshots have to be newer
+            assert node.look_after_files(is_disk_low=is_disk_low).wants_snapshot == is_wanted
+            node.commit_pages({1: page("c")})
+            node.take_snapshot()
+        assert not node.look_after_files(is_disk_low=is_disk_low).wants_snapshot
+
+
+@needs_proc
+@pytest.mark.slow
+@pytest.mark.parametrize("refers", [False, True])
+def test_files_and_descriptors_stay_few_after_many_restarts(refers: bool) -> None:
+    with single_app(refers=refers) as node:
+        index = 0
+        for number in range(1, 61):
+            node.commit_pages({number: page("a")})
+            if number % 20 == 10:
+                older = index
+                index = node.take_snapshot()
+                node.app.delete_snapshot(older)
+            node.restart(index)
+            assert len(data_files(node.directory)) <= 2 and count_descriptors(node) <= 3
+        assert node.pages == dict.fromkeys(range(1, 61), page("a"))
+        node.close()
+        assert count_descriptors(node) == 0
+
+
+@needs_proc
+def test_idle_process_closes_the_files_but_an_open_version_keeps_them() -> None:
+    recent = newest._RecentVersions()  # the thread of the shared one may be in a long wait
+    with single_app() as node, patch.multiple(newest, IDLE_SECONDS=0.01, _recent=recent):
+        node.commit_in_turn("a")
+        found = newest.newest_version(prefix_of(node.directory))
+        node.restart()
+        node.commit_in_turn("b", 1, "a")
+        node.close()
+        wait_until("the version is unused", lambda: recent.get(prefix_of(node.directory)) is None)
+        assert found is not None and (found.version.page(1), count_descriptors(node)) == (page("a"), 1)
+        del found
+        wait_until("the file is closed", lambda: count_descriptors(node) == 0)
+
+
+@needs_proc
+def test_forked_child_keeps_no_data_file_open_for_reading_and_can_open_them_again() -> None:
+    with single_app() as node:
+        node.commit_in_turn("a")
+        node.close()
+        prefix = prefix_of(node.directory)
+        inherited = newest.newest_version(prefix)
+        assert inherited is not None and count_descriptors(node) == 1
+
+        def in_child() -> list[object]:
+            count = count_descriptors(node)
+            with pytest.raises(StorageFailed, match="is not open in this process"):
+                inherited.version.page(1)
+            return [count, newest.newest_version(prefix).version.page(1).decode()]
+
+        assert in_a_fork(in_child) == [0, page("a").decode()]
+        assert inherited.version.page(1) == page("a")
