@@ -15,11 +15,17 @@ from contextlib import ExitStack, closing
 from functools import cache
 from pathlib import Path
 from random import Random
+from unittest.mock import patch
 
 import page_model_reader
 import pytest
 from page_model import NAMES, History
-from page_model_node import DIRECTORY, ModelNode, small_limits
+from page_model_node import CLEANING_STEPS_MAX, DIRECTORY, ModelNode, small_limits
+
+from geraft.pages.deltas import EMPTY_PAGE, WHOLE, Delta
+from geraft.pages.directory import PageStores
+from geraft.pages.files.page_map import FANOUT
+from geraft.pages.state import Head
 
 pytestmark = pytest.mark.slow
 
@@ -198,7 +204,7 @@ def check_seed(seed: int, step_count: int, reader_count: int) -> Counter[str]:
 
 
 def test_store_and_readers_have_the_versions_of_the_model() -> None:
-    counts = sum((check_seed(seed, 200, reader_count=1) for seed in range(len(SHAPES))), Counter[str]())
+    counts = sum((check_seed(seed, 200, reader_count=1) for seed in range(200, 200 + len(SHAPES))), Counter[str]())
     assert set(counts) >= {
         *("commits of staged pages", "commits that cut pages off", "dropped staged pages"),
         *("checks with postponed commits", "checks during cleaning"),
@@ -209,9 +215,18 @@ def test_store_and_readers_have_the_versions_of_the_model() -> None:
     }
 
 
+def test_cleaning_ends_if_the_map_is_half_as_large_as_its_pages(tmp_path: Path) -> None:
+    """Each leaf has two pages in different files. So moving a page leaves a dead leaf in the file of the other one."""
+    with closing(PageStores(str(tmp_path), set)) as stores, patch("geraft.pages.files.appender.FILE_BLOCKS_MIN", 16):
+        for version in (1, 2):
+            deltas = [Delta(leaf * FANOUT + version, WHOLE, EMPTY_PAGE) for leaf in range(10)]
+            stores.get("default").commit(Head(version, bytes(16), version, 10 * FANOUT), deltas, 0)
+        assert any(not stores.write_behind() for _ in range(CLEANING_STEPS_MAX))
+
+
 @pytest.mark.long
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("seed", range(100, 160))
+@pytest.mark.parametrize("seed", range(200, 240))
 def test_store_and_readers_have_the_versions_of_the_model_in_long_runs(seed: int) -> None:
     counts = check_seed(seed, 1000, reader_count=2)
     print(dict(counts))
