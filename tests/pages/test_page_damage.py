@@ -5,7 +5,6 @@ from __future__ import annotations
 import errno
 import os
 import shutil
-from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from functools import cache, partial
@@ -150,15 +149,18 @@ def test_wrong_bit_gives_no_wrong_data_and_is_repaired(
     block: str, refers: bool, restarts: bool, bit_count: int
 ) -> None:
     """A start discards all damage, except in blocks that the reference needs."""
-    outcomes = Counter[str]()
+    is_discarded = restarts and not (refers and block in NEEDED_BY_REFERENCE)
     random = Random(f"{block} {refers} {restarts}")
     for _ in range(bit_count):
         with filled_app(refers=refers) as node:
             path, offsets = place_of_block(node, block)
-            flip_bit(path, random.choice(offsets[:48] if random.random() < 0.5 else offsets), random.randrange(8))
-            outcomes[use_and_repair(node, restarts=restarts)] += 1
-    is_discarded = restarts and not (refers and block in NEEDED_BY_REFERENCE)
-    assert outcomes == {"harmless" if is_discarded else "repaired": bit_count}
+            offset = random.choice(offsets[:48] if random.random() < 0.5 else offsets)
+            bit = random.randrange(8)
+            # A length beyond the end of the root file selects the same bytes, whose checksum is right.
+            raises_length = block == "root file" and offset in range(4, 8) and not path.read_bytes()[offset] >> bit & 1
+            flip_bit(path, offset, bit)
+            outcome = use_and_repair(node, restarts=restarts)
+            assert outcome == ("harmless" if is_discarded or raises_length else "repaired"), (offset, bit)
 
 
 def truncate(node: SingleApp, size_bytes: int) -> None:

@@ -326,7 +326,7 @@ def test_new_member_gets_the_data_of_a_reference(three: OpenedNodes, tmp_path: P
             assert connection.execute("SELECT * FROM t").fetchall() == [("first value",)]
         wait_until("n4 has the same pages", lambda: read_pages(tmp_path) == read_pages(three.directory / "n1"))
         wait_until("n4 votes", lambda: [peer.voter for peer in three.status().peers] == [True] * 3)
-        three["n1"].node.remove_server("n4")
+        wait_until("the last change has ended, and n4 is removed", lambda: not three["n1"].node.remove_server("n4"))
 
 
 def test_backup_of_a_reference_can_be_restored(three: OpenedNodes, tmp_path: Path) -> None:

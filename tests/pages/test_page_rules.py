@@ -258,10 +258,9 @@ def test_rule_26_page_store_that_has_lost_an_unsynced_block_is_rebuilt(block: st
 
 def test_rule_26_snapshot_of_the_leader_replaces_a_page_store_of_the_same_version() -> None:
     with single_app(refers=True) as leader, single_app(refers=True) as node:
-        for one in (leader, node):
-            one.commit_in_turn("a")
-        node.take_snapshot()
-        damage_page(node.directory)
+        leader.commit_in_turn("a")
+        node.write(Kind.ACQUIRE, "a")
+        assert node.commit("a", 0, deltas=encode_whole(1, page("x")))  # as after a fault in memory
         leader.write(Kind.ACQUIRE, "b")
         index = leader.take_snapshot()
         node.app.save_snapshot([leader.stream(index)], index)
