@@ -61,6 +61,10 @@ class OpenFiles:
         self.descriptors = {file: opened.fileno() for file, opened in self._files.items()}
         _all_sets.add(self)
 
+    def size_of(self, file: int) -> int:
+        """Return the number of whole blocks in a file. Raises OSError."""
+        return os.fstat(self.descriptors[file]).st_size // PAGE_BYTES
+
     def read_unverified(self, file: int, slot: int) -> bytes:
         """Return a block, which is shorter if its file is. Raises StorageError."""
         descriptor = self.descriptors.get(file)

@@ -18,20 +18,25 @@ from geraft.pages.files.version import Version
 def open_if_whole(prefix: str, root: Root, synced: Mapping[int, int]) -> Version | None:
     """Return the version of a root if its map and all its unsynced pages are right; otherwise None.
 
-    A power failure may have lost any block that was not synced. If a file is marked as damaged, all pages are read, and
-    the markers are removed if these are right. Raises StorageFailed.
+    A power failure may have lost any block that was not synced, and so may a sync that has failed and marked its file.
+    If only synced files are marked, all pages are read, and the markers are removed if these are right. Raises
+    StorageFailed.
 
     synced: the number of blocks that a snapshot has synced, by the id of the file.
     """
-    markers = [path for file in root.sizes if os.path.exists(path := data_path(prefix, file) + MARKER_SUFFIX)]
+    markers = {file: path for file in root.sizes if os.path.exists(path := data_path(prefix, file) + MARKER_SUFFIX)}
+    if any(root.sizes[file] > synced.get(file, 0) for file in markers):
+        return None
     with storage_errors(prefix):
         try:
             version = Version(OpenFiles(prefix, root.sizes, marks_damage=False), root, {})
+            if any(version.files.size_of(file) < size for file, size in root.sizes.items()):
+                return None
             for reader in (version.pages, version.staged):
                 wait_for_disk(_verify, reader, root.sizes, {} if markers else synced)
         except (FileNotFoundError, StorageCorrupt):
             return None
-        for marker in markers:
+        for marker in markers.values():
             with contextlib.suppress(FileNotFoundError):
                 os.unlink(marker)
     return version

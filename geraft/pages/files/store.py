@@ -47,7 +47,10 @@ class PageStore:
         self._pages = wait_for_disk(version.pages.count)
         self._staged = wait_for_disk(version.staged.count)
         with storage_errors(self.prefix):
-            self._appender = Appender(OpenFiles(self.prefix, version.root.sizes, version.files), version.root.sizes)
+            files = OpenFiles(self.prefix, version.root.sizes, version.files)
+            # Dead blocks may follow those of the root.
+            sizes = {file: max(size, files.size_of(file)) for file, size in version.root.sizes.items()}
+        self._appender = Appender(files, sizes)
         self._root_file = RootFile(self.prefix)
         self._postponed: list[tuple[Head, Sequence[Delta]]] = []
         self._cleaning: Cleaning | None = None
@@ -124,6 +127,7 @@ class PageStore:
     def _write_and_clean(self, write: Callable[..., int], *arguments: Any) -> None:
         """Call a function that returns how many pages it has appended, and then clean in proportion to that."""
         page_count = write(*arguments)
+        self._end_file_if_complete()
         self._clean(1 + CLEANED_PER_APPENDED * page_count // STEP_BLOCKS)
 
     def _stage(self, deltas: Sequence[Delta]) -> int:
@@ -169,8 +173,10 @@ class PageStore:
         self.head = head
         self._pages = pages
 
-    def _close_unused(self) -> None:
+    def _end_file_if_complete(self) -> None:
         self._appender.end_file_if_complete(self._pages.live.total() + self._staged.live.total())
+
+    def _close_unused(self) -> None:
         if self._appender.close_unused(self._pages, self._staged):
             self.has_unused_files = True
 
@@ -190,9 +196,21 @@ class PageStore:
             self._cleaning = cleaning
 
     def _next_cleaning(self, cleaning: Cleaning | None) -> Cleaning | None:
+        """Return the position of the next step; None if there is no file to empty.
+
+        Only then does cleaning itself end the active file. So without writes, the other files only become fewer, and
+        cleaning ends even if it replaces more nodes of a sparse map than it frees blocks.
+        """
         self._close_unused()
         if cleaning is not None and cleaning.file in self._appender.sizes:
             return cleaning
+        if (cleaning := self._choose_file()) is None:
+            self._end_file_if_complete()
+            self._close_unused()
+            cleaning = self._choose_file()
+        return cleaning
+
+    def _choose_file(self) -> Cleaning | None:
         live = self._pages.live + self._staged.live if self._staged.live else self._pages.live
         file = file_to_clean(self._appender, live)
         if file and disk_space(os.path.dirname(self.prefix)).has_room(live[file] * PAGE_BYTES):
