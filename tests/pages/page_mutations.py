@@ -454,6 +454,20 @@ MUTATIONS = (
         ("test_rule_34_file_whose_sync_has_failed_gets_no_reference_at_the_next_attempt",),
     ),
     Mutation(
+        "a start keeps the unsynced blocks of a marked file",
+        "files/recovery.py",
+        "root.sizes[file] > synced.get(file, 0) for file in markers",
+        "()",
+        ("test_rule_34_restart_builds_on_no_block_whose_sync_has_failed",),
+    ),
+    Mutation(
+        "a start keeps a root whose file has lost its end",
+        "files/recovery.py",
+        "version.files.size_of(file) < size",
+        "False",
+        ("test_rule_34_loss_of_unsynced_dead_blocks_prevents_no_reference",),
+    ),
+    Mutation(
         "a reference is made of a truncated file",
         "snapshots/kept.py",
         "os.stat(path).st_size < size * PAGE_BYTES",

@@ -356,14 +356,3 @@ def test_snapshot_whose_sync_fails_at_any_call_is_an_error_and_loses_no_data(ref
         if not has_failed:
             break
     assert number == (4 if refers else 2)
-
-
-def test_restart_builds_on_no_block_whose_sync_has_failed() -> None:
-    """The page cache still has such blocks, but the system may never write them."""
-    with filled_app(refers=True) as node:
-        with failing("fsync", errno.EIO, NthCall(0)), pytest.raises(PagesDamaged, match="could not be synced"):
-            node.take_snapshot()
-        unsynced = read_version(node.directory).pages.entry(2)
-        node.restart(SNAPSHOT_INDEX)
-        assert node.pages == PAGES
-        assert read_version(node.directory).pages.entry(2) != unsynced

@@ -601,6 +601,32 @@ def test_rule_34_file_whose_sync_has_failed_gets_no_reference_at_the_next_attemp
         assert list(node.app.list_snapshots()) == []
 
 
+def test_rule_34_restart_builds_on_no_block_whose_sync_has_failed() -> None:
+    """The page cache still has such blocks, but the system may never write them."""
+    with single_app(refers=True) as node:
+        node.commit_in_turn("a")
+        with (
+            patch("geraft.pages.snapshots.kept.sync_file", side_effect=OSError(errno.EIO, "Input/output error")),
+            pytest.raises(PagesDamaged, match="could not be synced"),
+        ):
+            node.take_snapshot()
+        files = data_files(node.directory)
+        node.restart()
+        assert (node.pages, data_files(node.directory) & files) == ({1: page("a")}, set())
+
+
+def test_rule_34_loss_of_unsynced_dead_blocks_prevents_no_reference() -> None:
+    with single_app(refers=True) as node:
+        node.commit_in_turn("a")
+        node.write(Kind.ACQUIRE, "s")
+        node.write(Kind.STAGE, "s", encode_whole(2, page("s")))
+        node.write(Kind.RELEASE, "s")
+        node.commit_pages({})  # its root has the new size of the file, and no new block
+        os.truncate(data_files(node.directory).pop(), 2 * len(page("a")))
+        node.restart()
+        assert (node.is_reference(node.take_snapshot()), node.pages) == (True, {1: page("a")})
+
+
 def test_rule_34_truncated_file_gets_no_reference() -> None:
     with single_app(refers=True) as node:
         node.commit_in_turn("a")
