@@ -52,8 +52,8 @@ def end_as_idle(connection: Connection) -> bool:
 
 
 def holds_version(connection: Connection) -> bool:
-    """Return whether the connection reads from the page store, whose WAL grows meanwhile."""
-    return connection._file._reader.connection.in_transaction
+    """Return whether the connection reads from the page store, whose deleted files keep their space meanwhile."""
+    return connection._file._stored is not None
 
 
 # Reading
@@ -97,8 +97,7 @@ def test_replaced_page_store_may_have_another_schema_with_the_same_cookie(
     rows(connection)
     with closing(geraft.db.connect(store, f"{name}-other")) as other:
         other.executescript("CREATE TABLE t (v, id); INSERT INTO t VALUES (5, 6)")
-    connection._file._name += "-other"
-    connection._file._reader.close()
+    connection._file._prefix += "-other"
     assert rows(connection, "SELECT id, v FROM t") == [(6, 5)]
 
 
@@ -405,6 +404,6 @@ def test_restarted_statement_obeys_the_authorizer_and_leaves_it_in_place(connect
     connection = connect()
     connection.set_authorizer(hide_v)
     connection.execute("UPDATE t SET v = 1")
-    connection._file._reader.close()  # as if the file were replaced
+    connection._file._lineage = b"earlier"  # as if the page store were replaced
     assert rows(connection, "INSERT INTO t SELECT 2, v FROM t RETURNING id") == [(2,)]
     assert (rows(connection, "SELECT changes()"), rows(connect())) == ([(1,)], [(1, 1), (2, None)])

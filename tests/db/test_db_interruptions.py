@@ -249,10 +249,7 @@ class Injector:
 def _is_finalizer(frame: FrameType | None) -> bool:
     """Return whether Python itself drops an exception of this frame."""
     while frame is not None:
-        if (
-            frame.f_code.co_name in ("__del__", "remove", "_remove")
-            or "StoreFile.__init__.<" in frame.f_code.co_qualname
-        ):
+        if frame.f_code.co_name in ("__del__", "remove", "_remove"):
             return True
         frame = frame.f_back
     return False

@@ -310,13 +310,16 @@ def test_pages_that_sqlite_never_wrote_are_committed_too(connect: Connect) -> No
     copy.close()
 
 
-def test_page_that_has_vanished_is_not_read_as_zeros(store: Any, connect: Connect) -> None:
-    connection = connect()
-    connection.execute("UPDATE t SET v = randomblob(20000)")
-    with closing(sqlite3.connect(connection._file._reader.path, isolation_level=None)) as file:
-        file.execute("DELETE FROM pages WHERE number = (SELECT max(number) FROM pages)")
-    with pytest.raises(Unavailable, match="is missing"):
-        rows(connect())
+def test_page_that_has_vanished_is_not_read_as_zeros(tmp_path: Path) -> None:
+    with geraft.open(tmp_path, Structures, id="n1", members=MEMBERS) as store:  # other tests need an undamaged node
+        with closing(geraft.db.connect(store)) as writer:
+            writer.execute(f"CREATE TABLE t AS SELECT '{'v' * 20000}' AS v")
+        (path,) = tmp_path.glob("databases/*.data")
+        with path.open("r+b") as file:
+            file.seek(file.read().rindex(b"v" * 4000) // 4096 * 4096)
+            file.write(bytes(4096))  # as a hole in the file
+        with closing(geraft.db.connect(store)) as reader, pytest.raises(Unavailable, match="has the wrong checksum"):
+            rows(reader)
 
 
 def test_reader_that_a_signal_handler_holds_up_does_not_stop_the_node(store: Any, name: str, connect: Connect) -> None:
