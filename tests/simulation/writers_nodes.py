@@ -33,6 +33,8 @@ EMPTY_PAGES = (EMPTY_PAGE,) * PAGE_COUNT
 class MemoryStore(SimpleRaftApp):
     """The page store of the only database, and the structures beside it. A crash loses its content."""
 
+    has_data_files = False
+
     def __init__(self) -> None:
         self.context = SimpleNamespace(feature_level=1, elapsed_seconds=0.0, generation=0)
         self.databases: dict[str, DatabaseState] = {}
@@ -59,7 +61,9 @@ class MemoryStore(SimpleRaftApp):
     def write_behind(self) -> None:
         pass
 
-    def mark_damaged(self, reason: str) -> Exception:
+    delete_if_unused = write_behind
+
+    def lose(self, name: str, reason: str) -> Exception:
         return AssertionError(f"a commit breaks the chain of a page store: {reason}")
 
     def time_passed(self, time: LogTime, entry_index: int) -> None:
