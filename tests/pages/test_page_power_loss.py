@@ -26,6 +26,7 @@ from page_model_node import DIRECTORY, ModelNode, small_limits
 from geraft.pages.deltas import PAGE_BYTES
 from geraft.pages.files import store
 from geraft.pages.files.names import store_prefix
+from geraft.pages.files.open_files import OpenFiles
 from geraft.testing.power_loss import Disk, PowerLoss, Recording
 
 pytestmark = pytest.mark.slow
@@ -293,6 +294,11 @@ def test_migration_survives_a_power_failure_at_each_point(seed: int) -> None:
     assert counts["starts from a full snapshot"]
 
 
+class NeverShortFiles(OpenFiles):
+    def size_of(self, file: int) -> int:
+        return 2**32
+
+
 @pytest.mark.long
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
@@ -302,6 +308,7 @@ def test_migration_survives_a_power_failure_at_each_point(seed: int) -> None:
         pytest.param("snapshots.kept.sync", lambda path: None, id="sync of the directory"),
         pytest.param("files.recovery._verify", lambda *arguments: None, id="verification at the start"),
         pytest.param("files.recovery.pages_of", lambda leaf, index: [], id="verification of the pages alone"),
+        pytest.param("files.recovery.OpenFiles", NeverShortFiles, id="comparison of the sizes of the files"),
     ],
 )
 def test_power_failures_reveal_an_omitted_step(target: str, replacement: Callable[..., object]) -> None:
