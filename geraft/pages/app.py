@@ -94,7 +94,7 @@ class DatabasesApp(TimedAppAdapter):
         self._use_directory("")
         self._read_entry: ReadEntry | None = None
         self._writes_behind: Callable[[], bool] = bool
-        self._count_voters: Callable[[], int] = int
+        self._count_voters: Callable[[], int] | None = None
         self._space_use = SpaceUse(self._state_of)
         self._has_shrunk = False
         self._freeing_times: list[float] = []
@@ -396,7 +396,9 @@ class DatabasesApp(TimedAppAdapter):
         """Return whether a snapshot may refer to the data files. A repository that the user has chosen may be meant to
         outlive them."""
         is_supported = self.app.context.feature_level >= REFERENCES_LEVEL
-        return is_supported and bool(self._beside) and self._count_voters() >= REFERRING_VOTERS_MIN
+        if not is_supported or not self._beside or self._count_voters is None:
+            return False
+        return self._count_voters() >= REFERRING_VOTERS_MIN or not self._upkeep.can_leave_references()
 
     def copy_snapshot(self, snapshot_index: int) -> Callable[[], None]:
         if self._is_any_ahead() and self._databases:
@@ -426,6 +428,7 @@ class DatabasesApp(TimedAppAdapter):
             return
         received = MeasuredChunks(chunks)
         snapshot = decode_snapshot(received)
+        self._files.check_room(snapshot)
         pending = self._snapshots.begin_reference(self._files.build(snapshot, {}))
         pages = PageMeasures().measure(pending.versions)
         state = encode_state(snapshot.databases)

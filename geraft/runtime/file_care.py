@@ -31,6 +31,7 @@ class FileCare:
         self._label = label
         self._is_look_queued = False
         self._is_verifying = False
+        self._looks_since_attempt = 0
         self._error = ""
 
     def look_soon(self) -> None:
@@ -54,9 +55,18 @@ class FileCare:
         if needs.verify is not None and not self._is_verifying:
             self._is_verifying = True
             manager.run_in_background(partial(self._verify, needs.verify))
-        is_possible = manager.is_automatic and applier.applied_index > manager.catalogue.newest_index
-        if needs.wants_snapshot and is_possible and not manager.failures:
-            manager.make()
+        if needs.wants_snapshot:
+            self._ask_for_snapshot()
+
+    def _ask_for_snapshot(self) -> None:
+        """Start a snapshot if one is possible. Each failure doubles the number of looks between two attempts."""
+        manager = self._manager
+        is_new = self._applier.applied_index > manager.catalogue.newest_index
+        if manager.is_automatic and is_new and not manager.is_storing:
+            self._looks_since_attempt += 1
+            if self._looks_since_attempt >= 2**manager.failures:
+                self._looks_since_attempt = 0
+                manager.make()
 
     def _verify(self, verify: Callable[[], None]) -> None:
         verify()

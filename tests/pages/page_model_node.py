@@ -15,6 +15,7 @@ from zlib import crc32
 from page_model import NAMES, Database, History, Pages
 
 from geraft.common.versions import REFERENCES_LEVEL
+from geraft.files import DiskSpace
 from geraft.objects.app import ObjectApp
 from geraft.pages.commands import Reply
 from geraft.pages.deltas import PAGE_BYTES
@@ -53,6 +54,8 @@ def small_limits(seed: int, file_blocks: int) -> Iterator[None]:
     with ExitStack() as stack:
         for name, value in limits.items():
             stack.enter_context(patch(f"geraft.pages.files.{name}", value))
+        for module in ("directory", "upkeep"):  # by its page count, a sparse database would not fit on any disk
+            stack.enter_context(patch(f"geraft.pages.{module}.disk_space", return_value=DiskSpace()))
         stack.enter_context(patch("os.urandom", random.randbytes))
         yield
 

@@ -477,8 +477,8 @@ MUTATIONS = (
     Mutation(
         "references are made below their feature level",
         "app.py",
-        "return is_supported and ",
-        "return ",
+        "not is_supported or ",
+        "",
         ("test_rule_34_reference_needs_its_feature_level_and_three_voters",),
     ),
     Mutation(
@@ -498,7 +498,7 @@ MUTATIONS = (
     Mutation(
         "a repository of the user gets references",
         "app.py",
-        " and bool(self._beside)",
+        " or not self._beside",
         "",
         ("test_rule_34_repository_of_the_user_gets_no_reference",),
     ),

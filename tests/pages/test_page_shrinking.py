@@ -72,6 +72,33 @@ def test_snapshot_is_wanted_when_the_kept_ones_hold_enough_dead_space(is_disk_lo
         assert not node.look_after_files(is_disk_low=is_disk_low).wants_snapshot
 
 
+@pytest.mark.parametrize(("free_pages", "has_room"), [(399, False), (400, True)])
+def test_cluster_that_drops_to_two_voters_makes_full_snapshots_only_with_room(free_pages: int, has_room: bool) -> None:
+    """Otherwise the replacement of a machine would fill the disks of the others."""
+    space = DiskSpace(10**8 + free_pages * PAGE_BYTES, 10**8)
+    with single_app(refers=True) as node, patch("geraft.pages.upkeep.disk_space", return_value=space):
+        node.commit_pages(dict.fromkeys(range(1, 101), page("a")))
+        node.take_snapshot()
+        node.voter_count = 2
+        node.commit_pages({1: page("b")})
+        assert node.look_after_files().wants_snapshot == has_room
+        assert node.is_reference(node.take_snapshot()) == (not has_room)
+
+
+def test_fetched_snapshot_that_does_not_fit_is_refused_before_a_page_is_written() -> None:
+    with single_app(refers=True) as node:
+        node.commit_pages(dict.fromkeys(range(1, 301), page("a")))
+        index = node.take_snapshot()
+        before = data_files(node.directory)
+        with (
+            patch("geraft.pages.directory.disk_space", return_value=DiskSpace(5 * 10**6, 64 * 10**6)),
+            patch("geraft.pages.directory.build_version", side_effect=AssertionError),
+            pytest.raises(StorageFailed, match=r"need 1 MB, but 5 MB are free.*add space"),
+        ):
+            node.app.save_snapshot([node.stream(index)], index + 1)
+        assert (data_files(node.directory), node.app.list_snapshots()) == (before, [index])
+
+
 @needs_proc
 @pytest.mark.slow
 @pytest.mark.parametrize("refers", [False, True])

@@ -86,9 +86,13 @@ def test_rule_31_database_refuses_growth_then_changes_then_deletes(store: Any, t
 
 
 def deleted_files_in(directory: Path) -> list[str]:
-    """Return the deleted files that this process has open. Without /proc none is found."""
+    """Return the temporary files that this process has open. Without /proc none is found.
+
+    Deleted data files do not count, as a process keeps those of its last version for a few seconds.
+    """
     paths = [os.path.realpath(link) for link in Path("/proc/self/fd").glob("*")]
-    return [path for path in paths if path.startswith(str(directory)) and path.endswith("(deleted)")]
+    deleted = [path for path in paths if path.startswith(str(directory)) and path.endswith("(deleted)")]
+    return [path for path in deleted if not path.endswith(".data (deleted)")]
 
 
 def vars_of(status: geraft.NodeStatus) -> dict[str, Any]:
@@ -181,6 +185,8 @@ def test_rule_31_refusal_after_an_attempt_with_an_unknown_outcome_is_unknown() -
 
 def test_status_warns_while_the_next_snapshot_still_fits() -> None:
     assert explain_disk(DiskSpace(), 10**9) == explain_disk(DiskSpace(24 * 10**8, 10**8), 10**9) == ""
+    assert explain_disk(DiskSpace(13 * 10**8, 10**8), 10**9, refers_to_files=True) == ""
+    assert explain_disk(DiskSpace(12 * 10**8, 10**8), 10**9, refers_to_files=True).startswith("the disk is filling up")
     assert explain_disk(DiskSpace(22 * 10**8, 10**8), 10**9).startswith("the disk is filling up: 2200 MB are free")
 
 

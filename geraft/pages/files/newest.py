@@ -44,6 +44,7 @@ class _RecentVersions:
 
     def put(self, prefix: str, newest: NewestVersion) -> None:
         self._used[prefix] = newest
+        self._used_before.pop(prefix, None)
         if not self._is_started:  # set by the thread, so that an exception here does not prevent the next start
             with contextlib.suppress(NodeStopped):
                 start_native_thread(self._drop_unused, name="geraft database files")

@@ -103,7 +103,7 @@ class OpenFiles:
 def damage_error(path: str, reason: str) -> PagesDamaged:
     return PagesDamaged(
         f"{path} is damaged ({reason}). The node fetches the data from another voter by itself. If there is none,"
-        " restart the node, which rebuilds the file from its snapshot and log",
+        " restart the node, which tries its snapshot and log. If the damage remains, restore a backup",
         path=path,
     )
 

@@ -349,9 +349,9 @@ def membership_of(raft: Raft) -> str:
 def explain_disk(space: DiskSpace, state_bytes: int, *, refers_to_files: bool = False) -> str:
     """Return a warning if the disk lacks room for three reserves, the next snapshot and the log until then; else "".
 
-    refers_to_files: whether snapshots refer to the files of databases. The room is then needed for cleaning.
+    refers_to_files: whether snapshots refer to the files of databases. The room is then needed to fetch one.
     """
-    needed_bytes = state_bytes // 2 if refers_to_files else 2 * state_bytes
+    needed_bytes = state_bytes if refers_to_files else 2 * state_bytes
     if not space.reserve_bytes or space.free_bytes >= 3 * space.reserve_bytes + needed_bytes:
         return ""
     return f"the disk {'has no room for new data' if space.is_low else 'is filling up'}: {space}"

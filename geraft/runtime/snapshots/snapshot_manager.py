@@ -217,6 +217,11 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
         return self._log_bytes_min > 0
 
     @property
+    def is_storing(self) -> bool:
+        """Whether a copy of the state is being stored, or waits for that."""
+        return self._phase is ManagerPhase.STORING_COPY or self._copy is not None
+
+    @property
     def failures(self) -> int:
         """Number of failed attempts since the last success; FAILURES_MAX at most."""
         return self._failures
@@ -394,7 +399,7 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
         would be expensive.
         """
         with self._guard:
-            is_storing = self._phase is ManagerPhase.STORING_COPY or self._copy is not None
+            is_storing = self.is_storing
             if is_storing:
                 self._postponed.append(take_state)
         if is_storing:
