@@ -41,13 +41,13 @@ from geraft.db.errors import ClusterError, CommitUnknown, Locked, TransactionAbo
 from geraft.db.link import DatabaseLink, Progress, ReadConsistency
 from geraft.db.restarts import start_again
 from geraft.db.slow_writers import note_origin
-from geraft.db.spill import WrittenPages
 from geraft.db.state import ABANDONED, ABORTED, COMMITTED, COMMITTING, FAILED, READY, WRITING
 from geraft.db.vfs import VFS_NAME, DatabaseFile
 from geraft.db.write_lease import UNCONFIRMED, UNDURABLE, WriteLease
 from geraft.errors import ConfigError, StorageError
 from geraft.pages.commands import check_name
 from geraft.pages.deltas import PAGE_BYTES
+from geraft.pages.files import version
 from geraft.threads.native import fork_generation, monotonic
 from geraft.threads.signal_handlers import interrupt_in
 from geraft.threads.yield_timer import YieldTimer
@@ -499,7 +499,7 @@ class Connection(SqliteConnection):
             if isinstance(error, Locked | _StoreReplaced):  # else the cluster may not answer, so the keeper does it
                 link.release(lease)
             raise
-        file.written = WrittenPages(file.spill_directory)
+        file.begin_writing()
 
     def _commit(self) -> None:
         if self._state is not WRITING or self._lease is None or not self._is_running:
@@ -535,7 +535,7 @@ def _is_called_by_sql() -> bool:
     while frame.f_back is not None and frame.f_code is not Connection._guard.__code__:
         if frame.f_globals is vars(callbacks):
             return True
-        if frame.f_globals is vars(vfs):
+        if frame.f_globals is vars(vfs) or frame.f_globals is vars(version):  # SQLite calls the latter's fast read
             break
         frame = frame.f_back
     return False

@@ -60,8 +60,8 @@ class FileOwner(Protocol):
         """Call `begin` of the file with a version that the statement may see."""
 
     def _lock_to_write(self) -> None:
-        """Acquire the write lease, and set `written` of the file. May raise BusyError, after which SQLite locks the
-        file again."""
+        """Acquire the write lease, and call `begin_writing` of the file. May raise BusyError, after which SQLite locks
+        the file again."""
 
     def _commit(self) -> None:
         """Send the written pages to the cluster."""
@@ -107,8 +107,6 @@ class DatabaseFile(_VirtualFile):
         self._lineage = b""
         self._stored: Version | None = None
         """The version of the page store that is being read."""
-        self._stored_bytes = 0
-        """The size of the database if `_stored` is exactly the version that is being read; otherwise 0."""
         self.head: Head | None = None
         """The version that is being read; None between transactions."""
         self.page_count = 0
@@ -157,14 +155,24 @@ class DatabaseFile(_VirtualFile):
         if head.version < least_version:
             return False
         self._stored = newest.version
-        self._stored_bytes = head.page_count * PAGE_BYTES if self.overlay is None else 0
         self.head, self.page_count = head, head.page_count
+        if self.overlay is None and self.written is None:
+            self.xRead = newest.version.make_fast_read(self.xRead)  # type: ignore[method-assign,assignment]
         return True
+
+    def begin_writing(self) -> None:
+        """Let SQLite write pages. The connection holds the write lease."""
+        self._end_fast_reads()
+        self.written = WrittenPages(self.spill_directory)
+
+    def _end_fast_reads(self) -> None:
+        """Let SQLite call the method xRead again, which `begin` hides behind an attribute."""
+        vars(self).pop("xRead", None)
 
     def release_version(self) -> None:
         """Stop reading the present version, so that the space of its deleted files becomes free. The transaction's
         written pages are kept."""
-        self._stored_bytes = 0
+        self._end_fast_reads()
         self.head = self._stored = None
 
     def end(self) -> None:
@@ -263,8 +271,6 @@ class DatabaseFile(_VirtualFile):
             self.release_version()
 
     def xRead(self, amount: int, offset: int) -> bytes:
-        if 0 < offset < self._stored_bytes and amount == PAGE_BYTES and self.written is None:
-            return self._stored.page_at(offset)  # type: ignore[union-attr]  # _stored_bytes is 0 without it
         if self.head is None:
             if self.is_discarded or (amount, offset) == HEADER:  # SQLite reads the header again under a lock
                 return b""

@@ -85,7 +85,9 @@ class Reader:
         expected: Digests = pickle.loads((self._digests / version.head.token.hex()).read_bytes())
         is_deleted = not all(os.path.exists(data_path(version.files.prefix, file)) for file in version.root.sizes)
         assert [number for number, _ in version.pages.pages()] == sorted(expected), version.head
-        assert [number for number in expected if digest(version.page(number)) != expected[number]] == [], version.head
+        read = version.make_fast_read(lambda amount, offset: version.page(offset // amount + 1))
+        wrong = [number for number in expected if digest(read(4096, (number - 1) * 4096)) != expected[number]]
+        assert wrong == [], version.head
         absent = self._random.choice([0, *expected]) + 1
         if absent not in expected and absent <= version.head.page_count:
             try:

@@ -189,12 +189,9 @@ MUTATIONS = (
     Mutation(
         "a query ignores the checksum of a page",
         "files/version.py",
-        "if crc32(page, number) == checksum:",
+        "if crc32(page, (offset >> 12) + 1) == checksum:",
         "if True:",
-        (
-            "test_rule_27_damaged_page_is_not_read_and_its_file_is_marked",
-            "test_rule_27_staged_page_stays_unreadable_if_it_is_committed_after_damage",
-        ),
+        ("test_rule_27_fast_read_verifies_its_page_each_time",),
     ),
     Mutation(
         "all other reads ignore the checksum of a block",
@@ -202,6 +199,7 @@ MUTATIONS = (
         " or crc32(block, number) != checksum",
         "",
         (
+            "test_rule_27_staged_page_stays_unreadable_if_it_is_committed_after_damage",
             "test_rule_27_damaged_page_is_not_read_and_its_file_is_marked",
             "test_rule_27_difference_is_not_applied_to_a_damaged_page_and_a_restart_repairs_it",
             "test_rule_27_no_full_snapshot_is_made_of_damaged_pages",

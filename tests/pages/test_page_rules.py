@@ -284,6 +284,15 @@ def test_rule_27_damaged_page_is_not_read_and_its_file_is_marked() -> None:
             node.look_after_files()
 
 
+def test_rule_27_fast_read_verifies_its_page_each_time() -> None:
+    with single_app() as node:
+        node.commit_pages({1: page("a"), 2: page("b")})
+        read = read_version(node.directory).make_fast_read(lambda amount, offset: b"passed on")
+        assert [read(4096, offset) for offset in (0, 4096, 8192)] == [b"passed on", page("b"), b"passed on"]
+        damage_page(node.directory, 2)
+        assert read(4096, 4096) == b"passed on"
+
+
 def test_rule_27_difference_is_not_applied_to_a_damaged_page_and_a_restart_repairs_it() -> None:
     with single_app() as node:
         node.commit_in_turn("a")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 from os import pread
 from typing import TypeVar
@@ -13,7 +13,7 @@ from geraft.errors import StorageCorrupt
 from geraft.files import wait_for_disk
 from geraft.pages.deltas import PAGE_BYTES
 from geraft.pages.files.open_files import ENTRY, NO_ENTRY, OpenFiles
-from geraft.pages.files.page_map import CACHED_NODES_MAX, FANOUT, MapReader, NodeCache, pages_of
+from geraft.pages.files.page_map import CACHED_NODES_MAX, FANOUT, MapReader, NodeCache, entry_at, pages_of
 from geraft.pages.files.roots import Root
 from geraft.threads.signal_handlers import raise_interrupt
 
@@ -22,9 +22,9 @@ PAGES_AT_ONCE = 64
 
 Pages = list[tuple[int, bytes]]
 """Pages with their numbers."""
+Read = Callable[[int, int], bytes]
+"""A function that takes a size and an offset, and returns these bytes of a database's file."""
 T = TypeVar("T")
-
-_unpack_entry = ENTRY.unpack_from
 
 
 class Version:
@@ -40,31 +40,39 @@ class Version:
         self.cache = cache
         self.pages = MapReader(files, root.pages, cache)
         self.staged = MapReader(files, root.staged, cache)
-        self._descriptors = files.descriptors
         self._leaves: dict[int, bytes] = {}
 
-    def page_at(self, offset: int) -> bytes:
-        """Return the page at this offset of the database's file.
-
-        SQLite calls this for each page of a query, so it has shifts in place of the constants, and calls nothing else
-        unless the read fails.
-        """
-        leaf = self._leaves.get(offset >> 20) or self._load_leaf(offset >> 20)
-        file, slot, checksum = _unpack_entry(leaf, offset >> 8 & 0xFF0)
-        number = (offset >> 12) + 1
-        try:
-            page = pread(self._descriptors[file], 4096, slot << 12)
-            if crc32(page, number) == checksum:
-                return page
-        except (KeyError, OSError) as error:
-            raise_interrupt(error)
-        entry = self.pages.entry(number)
+    def page(self, number: int) -> bytes:
+        index, position = divmod(number - 1, FANOUT)
+        entry = entry_at(self._leaves.get(index) or self._load_leaf(index), position)
         if entry == NO_ENTRY:  # the map is intact, so all nodes lack this page
             raise StorageCorrupt(f"no transaction has written page {number} of the database", path=self.files.prefix)
         return self.files.read(entry, number)
 
-    def page(self, number: int) -> bytes:
-        return self.page_at((number - 1) * PAGE_BYTES)
+    def make_fast_read(self, read_otherwise: Read) -> Read:
+        """Return a function that reads whole pages after the first one, by their offset in the database's file.
+
+        SQLite calls it for each page of a query, so it has shifts in place of the constants, and calls no other Python
+        function. It passes any other read, and any that fails, to read_otherwise.
+        """
+        leaves = self._leaves
+        descriptors = self.files.descriptors
+        size_bytes = self.head.page_count * PAGE_BYTES
+        unpack_entry = ENTRY.unpack_from
+
+        def read(amount: int, offset: int) -> bytes:
+            if amount == 4096 and 0 < offset < size_bytes:
+                leaf = leaves.get(offset >> 20) or self._load_leaf(offset >> 20)
+                file, slot, checksum = unpack_entry(leaf, offset >> 8 & 0xFF0)
+                try:
+                    page = pread(descriptors[file], 4096, slot << 12)
+                    if crc32(page, (offset >> 12) + 1) == checksum:
+                        return page
+                except (KeyError, OSError) as error:
+                    raise_interrupt(error)
+            return read_otherwise(amount, offset)
+
+        return read
 
     def _load_leaf(self, index: int) -> bytes:
         if len(self._leaves) >= CACHED_NODES_MAX:
