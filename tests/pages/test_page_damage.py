@@ -38,6 +38,7 @@ from geraft.pages.files.names import root_path
 from geraft.pages.files.newest import newest_version
 from geraft.pages.snapshots.references import HEADER_AT
 from geraft.replicated.app_databases import PagesDamaged
+from geraft.simple import FileRepository
 
 SNAPSHOT_INDEX = 2
 CHANGED = b"c" + page("a")[1:]
@@ -356,3 +357,21 @@ def test_snapshot_whose_sync_fails_at_any_call_is_an_error_and_loses_no_data(ref
         if not has_failed:
             break
     assert number == (4 if refers else 2)
+
+
+def test_start_survives_any_error_of_the_repository_for_a_snapshot_that_it_does_not_need() -> None:
+    with single_app() as node:
+        node.commit_in_turn("a")
+        older = node.take_snapshot()
+        node.commit_in_turn("b", 1, "a")
+        newer = node.take_snapshot()
+        open_stored = FileRepository.open
+
+        def open_newer(repository: FileRepository, index: int) -> Iterator[bytes]:
+            if index == older:
+                raise KeyError("its key is retired")
+            return open_stored(repository, index)
+
+        with patch.object(FileRepository, "open", open_newer):
+            node.restart(newer)
+        assert node.pages == {1: page("b")}

@@ -8,7 +8,6 @@ from collections.abc import Callable, Iterable, Mapping
 from itertools import chain
 
 from geraft.common.platform import sync_file
-from geraft.errors import StorageError
 from geraft.files import sync, wait_for_disk
 from geraft.pages.deltas import PAGE_BYTES
 from geraft.pages.files.names import FoundFile, data_path
@@ -56,7 +55,7 @@ class KeptSnapshots:
         for index in self._repository().indexes():
             try:
                 self.note(index, split_reference(self._repository().open(index))[0])
-            except StorageError:
+            except Exception:  # a user's repository may raise anything, and the node may not need this snapshot
                 self._synced[index] = {found.path: 0 for found in files}
         self._is_loaded = True
 
