@@ -6,7 +6,7 @@ import shutil
 import sqlite3
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -77,6 +77,22 @@ def files_of(directory: Path) -> dict[Path, bytes]:
     return {path: path.read_bytes() for folder in ("databases", "snapshots") for path in (directory / folder).iterdir()}
 
 
+def time_before_next_write(store: Any) -> str:
+    """Return the time of the node's last entry, once the cluster's clock has passed it.
+
+    That clock follows the replies of a majority, so on a busy machine it lags behind the clock of this process.
+    """
+    applier = store.node.raft_node._runtime.parts.applier
+    wall_us = applier.time.wall_us
+
+    def has_passed() -> bool:
+        store.dict("clock")["tick"] = 0
+        return applier.time.wall_us > wall_us
+
+    wait_until("the clock has moved on", has_passed)
+    return (datetime.fromtimestamp(0, UTC) + timedelta(microseconds=wall_us)).isoformat()
+
+
 @contextmanager
 def written_cluster(geraft: Command, place: Path) -> Iterator[tuple[OpenedNodes, History]]:
     """Run three nodes with small data files. Only the snapshots of n3 still need some of its files."""
@@ -98,7 +114,7 @@ def written_cluster(geraft: Command, place: Path) -> Iterator[tuple[OpenedNodes,
                 if number == NEWER:
                     run(geraft, "backup", history.backup, "--seeds", nodes.members["n3"], "--node", nodes.members["n3"])
                     history.indexes[number] = nodes.status("n3").snapshot_index
-                history.times.append(datetime.now(UTC).isoformat())
+                history.times.append(time_before_next_write(nodes["n3"]))
         wait_until("the log is cut", lambda: nodes.status("n3").log_base_index)
         assert are_references(history.directory) == [True, True]
         yield nodes, history
