@@ -17,12 +17,15 @@ SETTINGS := setup.cfg pyproject.toml $(wildcard plugins/*/setup.cfg)
 # With --dry-run, make still runs each recipe line that names the variable MAKE itself. This other name prevents that.
 SUBMAKE := $(MAKE) --no-print-directory --silent
 # Five processes share the test files, since many tests spend most of their time waiting. One process runs all tests of a
-# file, because they may share a cluster. tests/conftest.py orders the files.
-SIDE_BY_SIDE := -n 5 --dist loadfile --no-loadscope-reorder --max-worker-restart 2
+# file, because they may share a cluster. tests/file_order.py orders the files.
+PROCESSES := 5
+SIDE_BY_SIDE := -n $(PROCESSES) --dist loadfile --no-loadscope-reorder --max-worker-restart 2
+FIRST_TIER := not (slow or extended or long)
 
 .DEFAULT_GOAL := help
 .PHONY: help demo page test tests test-fast test-guards test-rest test-all test-long test-pythons test-lowest \
-	test-django6 environments prove fuzz lint types fix proto bench bench-peers bench-models bench-grown docs release clean
+	test-django6 chromium environments prove fuzz lint types fix proto bench bench-peers bench-models bench-grown \
+	docs release clean
 
 help: ## Show this list
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "make %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -38,25 +41,22 @@ test: $(VENV)/dev ## Lint, types, and the most important tests: about three minu
 	@$(MAKE) --no-print-directory --jobs 2 lint types tests
 
 # Without bytecode, each of the five processes would compile all modules at the first run.
-tests: $(VENV)/dev
+tests test-fast test-guards test-rest: $(VENV)/dev
 	@[ -d tests/__pycache__ ] || $(BIN)/python -m pytest -q --collect-only >/dev/null || true
-	$(BIN)/python -m pytest -q -m "$(or $(MARKS),not long and (not slow or essential))" $(SIDE_BY_SIDE)
+	$(BIN)/python -m pytest -q -m "$(or $(MARKS),$(FIRST_TIER))" $(SIDE_BY_SIDE) $(ARGS)
 
-test-guards: $(VENV)/dev ## The slower tests that CI adds to those of `make test`: about eight minutes
-	$(BIN)/python -m pytest -q -m "slow and not essential and not long and not extended" $(SIDE_BY_SIDE)
+test-guards: MARKS = slow and not (extended or long)
+test-rest: MARKS = (slow or extended) and not long
+test-rest: chromium
 
-test-rest: $(VENV)/dev ## The same, and those of tests/not_in_ci.txt: about 15 minutes
+chromium:
 	tools/install-chromium
-	$(BIN)/python -m pytest -q -m "slow and not essential and not long" $(SIDE_BY_SIDE)
 
 # One target after the other, also with --jobs: each of them keeps two cores busy.
-test-all: ## Before a release: all tests except the long ones, all Pythons and the lowest versions: about 30 minutes
+test-all: ## Before a release: all three tiers of tests, all Pythons and the lowest versions: about 30 minutes
 	@for target in test test-rest test-django6 test-lowest environments test-pythons; do \
 		echo "== make $$target"; $(SUBMAKE) $$target || exit 1; \
 	done
-
-test-fast: $(VENV)/dev ## The quick tests, which take less than half a second each: run them while you work
-	$(BIN)/python -m pytest -q -m "not slow and not long" $(SIDE_BY_SIDE)
 
 test-long: $(VENV)/dev ## The tests that take minutes each; no other command runs them
 	$(BIN)/python -m pytest -q -m long --timeout 1800
@@ -76,9 +76,9 @@ test-pythons: ## Process exit, forks, servers and threads on the other supported
 		$(VENV)-$$version/bin/python -m pytest -q -m "$(or $(MARKS),interpreter and not long)" $(SIDE_BY_SIDE) || exit 1; \
 	done
 
-test-lowest: $(VENV)-lowest/suite ## The tests of test-fast, with the lowest allowed versions of the requirements
+test-lowest: $(VENV)-lowest/suite ## The tests of `make test`, with the lowest allowed versions of the requirements
 	$(VENV)-lowest/bin/python tools/lowest_versions.py --check
-	$(VENV)-lowest/bin/python -m pytest -q -m "$(or $(MARKS),not slow and not long)" $(SIDE_BY_SIDE)
+	$(VENV)-lowest/bin/python -m pytest -q -m "$(or $(MARKS),$(FIRST_TIER))" $(SIDE_BY_SIDE)
 
 test-django6: $(VENV)-django6/suite ## The tests of the Django plugin with Django 6, which needs Python 3.12 or later
 	$(VENV)-django6/bin/python -m pytest -q -m "not long" plugins/geraft-django $(SIDE_BY_SIDE)

@@ -20,7 +20,7 @@ os.environ["GERAFT_PLUGINS_OFF"] = "all"
 os.environ.update(GERAFT_SECRET="", GERAFT_SECRET_FILE="", GERAFT_PLAIN="")
 
 import pytest
-from ci_selection import is_left_out
+from file_order import FileOrder
 from gevent._hub_local import get_hub_if_exists
 from hypothesis import settings
 
@@ -43,27 +43,7 @@ settings.register_profile("geraft", deadline=None, derandomize=IS_CI)
 settings.load_profile("geraft")
 
 
-LONGEST_FIRST = (
-    *("test_web.py", "test_simulation.py", "test_storages.py", "test_tutorials.py", "test_chaos.py", "test_groups.py"),
-    *("test_found_mutations.py", "test_hosts.py", "test_situations.py", "test_membership.py"),
-    *("test_snapshots.py", "test_exactly_once.py", "test_cluster_crashes.py", "test_patched_host.py", "test_host.py"),
-    *("test_docs.py", "test_upgrades.py", "test_structures_under_kills.py", "test_models.py", "test_sqlite_damage.py"),
-    *("test_power_loss.py", "test_jobs_guarantees.py", "test_site_on_three_machines.py", "test_stores.py"),
-    *("test_differential.py", "test_held_levels.py", "test_secret_cluster.py", "test_example_programs.py"),
-    *("test_jobs_results.py", "test_jobs_kombu.py", "test_jobs_outages.py", "test_jobs_celery_workers.py"),
-    *("test_django_under_kills.py", "test_gateway.py", "test_node_process.py"),
-    *("test_listed_entry.py", "test_outdated_directories.py", "test_settings_of_the_readme.py", "test_edited_class.py"),
-    *("test_continuous_backup.py", "test_node_with_web_server.py", "test_jobs_under_kills.py", "test_jobs_tasks.py"),
-)
-"""Test files that take from half a minute to minutes. If one began last, all other processes would be idle."""
-
-
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    places = {name: place for place, name in enumerate(LONGEST_FIRST)}
-    items.sort(key=lambda item: places.get(item.path.name, len(places)))
-    for item in items:
-        if item.get_closest_marker("slow") and not item.get_closest_marker("essential") and is_left_out(item.nodeid):
-            item.add_marker(pytest.mark.extended)
     if sys.platform != "linux":
         for item in items:
             if item.get_closest_marker("linux") or "rocksd" in item.nodeid.lower():  # a store that needs Linux
@@ -134,6 +114,7 @@ class LastResort:
 
 def pytest_configure(config: pytest.Config) -> None:
     config.pluginmanager.register(LastResort())
+    config.pluginmanager.register(FileOrder(is_recording=config.getoption("--record-durations")))
 
 
 @pytest.fixture(scope="session")
@@ -168,3 +149,4 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--rewrite", action="store_true", help="write what the scenarios print now into tests/scenarios/*.txt"
     )
+    parser.addoption("--record-durations", action="store_true", help="update tests/durations.json from this run")

@@ -99,7 +99,7 @@ def test_every_program_parses_its_arguments_with_the_limits(program: Path) -> No
 
 
 @pytest.mark.linux
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP], ids=lambda number: number.name)
 def test_signal_leaves_no_file_and_no_process(tmp_path: Path, number: int) -> None:
     before = signal.signal(signal.SIGHUP, signal.SIG_DFL)  # the tests may run under nohup
@@ -114,7 +114,7 @@ def test_signal_leaves_no_file_and_no_process(tmp_path: Path, number: int) -> No
 
 
 @pytest.mark.linux
-@pytest.mark.slow
+@pytest.mark.extended
 def test_benchmark_with_nodes_leaves_no_file_and_no_process_after_sigterm(tmp_path: Path) -> None:
     with started(tmp_path, BENCHMARKS / "failover.py") as run:
         run.wait_until_it_has("n1/*")
@@ -123,7 +123,7 @@ def test_benchmark_with_nodes_leaves_no_file_and_no_process_after_sigterm(tmp_pa
 
 
 @pytest.mark.linux
-@pytest.mark.slow
+@pytest.mark.extended
 def test_time_limit_ends_a_run(tmp_path: Path) -> None:
     with started(tmp_path, stubborn(tmp_path), "--limit-seconds", "0.5") as run:
         assert run.outcome() == (124, False, [])
@@ -131,7 +131,7 @@ def test_time_limit_ends_a_run(tmp_path: Path) -> None:
 
 
 @pytest.mark.linux
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize(("name", "status"), [("keeps.py", 0), ("program.py", 3)])
 def test_run_that_ends_by_itself_returns_its_status_and_leaves_nothing(tmp_path: Path, name: str, status: int) -> None:
     with started(tmp_path, stubborn(tmp_path, name), "--status", str(status)) as run:
@@ -139,7 +139,7 @@ def test_run_that_ends_by_itself_returns_its_status_and_leaves_nothing(tmp_path:
 
 
 @pytest.mark.linux
-@pytest.mark.slow
+@pytest.mark.extended
 def test_files_of_a_failure_are_kept_on_request(tmp_path: Path) -> None:
     with started(tmp_path, stubborn(tmp_path, "keeps.py"), "--status", "1") as run:
         status, has_processes, (folder,) = run.outcome()
@@ -147,7 +147,7 @@ def test_files_of_a_failure_are_kept_on_request(tmp_path: Path) -> None:
     assert f"kept in {folder}" in run.output
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_processes_end_when_their_supervisor_is_killed(tmp_path: Path) -> None:
     with started(tmp_path, stubborn(tmp_path), "--no-escape") as run:
         run.wait_until_it_has("ready*")
@@ -155,7 +155,7 @@ def test_processes_end_when_their_supervisor_is_killed(tmp_path: Path) -> None:
         wait_until("all processes have ended", lambda: not run.has_processes(), WAIT_SECONDS)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_too_little_space_is_refused_before_anything_is_written(tmp_path: Path) -> None:
     """The table is invalid, so that the benchmark can't fill the disk if the check is broken."""
     arguments = "--megabytes", "1000000000", "--table-megabytes", "0"
@@ -165,7 +165,7 @@ def test_too_little_space_is_refused_before_anything_is_written(tmp_path: Path) 
 
 
 @pytest.mark.linux
-@pytest.mark.slow
+@pytest.mark.extended
 def test_disk_usage_counts_hard_links_once_and_includes_deleted_open_files(tmp_path: Path) -> None:
     for name in ("linked", "deleted"):
         (tmp_path / name).write_bytes(os.urandom(100_000))
@@ -177,13 +177,13 @@ def test_disk_usage_counts_hard_links_once_and_includes_deleted_open_files(tmp_p
         assert output_of(f"import pathlib, usage; print(sum({sizes}.values()))") == f"{expected}\n"
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_pause_does_not_end_with_a_late_answer_of_the_old_leader() -> None:
     code = "import failover; print(failover.end_of_pause([0.9, 1.01, 2.5, 2.6, 9.0], since=1.0, elected_at=2.4))"
     assert output_of(code) == "2.5\n"
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_relay_delays_both_directions() -> None:
     """Load on the machine can only lengthen the round trip."""
     assert float(output_of("import relay; print(relay.Relay(0.01).measure_round_trip_seconds())")) >= 0.02

@@ -96,7 +96,7 @@ def test_pages_link_only_to_pages_of_the_site() -> None:
     assert [(page, target) for page, target in links if target not in site] == []
 
 
-@pytest.mark.slow  # imports, reads and writes everything
+@pytest.mark.extended  # imports, reads and writes everything
 @pytest.mark.timeout(900)
 def test_the_site_is_built_without_a_warning_and_needs_nothing_from_elsewhere(tmp_path: Path) -> None:
     pytest.importorskip("myst_parser", reason="make .venv/docs installs what builds it")
@@ -364,8 +364,6 @@ def run_python(code: str, directory: Path) -> str:
     return done.stdout
 
 
-@pytest.mark.essential
-@pytest.mark.slow
 def test_script_of_the_readme_works_and_continues_where_it_stopped(tmp_path: Path) -> None:
     code = readme_code("class Bank")
     assert [run_python(code, tmp_path) for _ in range(2)] == ["n1 leads\n500\n", "n1 leads\n1000\n"]
@@ -396,8 +394,6 @@ def test_readme_has_at_most_700_words_beside_its_tables() -> None:
     assert sum(len(line.split()) for line in lines if not line.startswith("|")) <= 700
 
 
-@pytest.mark.essential
-@pytest.mark.slow
 def test_settings_of_the_readme_put_the_models_of_a_new_project_into_geraft(tmp_path: Path) -> None:
     def run(*arguments: str) -> str:
         command = [sys.executable, *arguments]

@@ -135,7 +135,7 @@ IN_A_CLONE = [
 ]
 
 
-@pytest.mark.slow  # builds packages
+@pytest.mark.extended  # builds packages
 @pytest.mark.parametrize("command", IN_A_CLONE)
 def test_the_command_installs_geraft_without_an_index(
     clone: Path, dependencies: Path, tmp_path: Path, command: str
@@ -145,7 +145,7 @@ def test_the_command_installs_geraft_without_an_index(
     run([here], clone, tmp_path / "environment", dependencies)
 
 
-@pytest.mark.slow  # builds packages
+@pytest.mark.extended  # builds packages
 def test_the_image_is_built_of_the_clone(clone: Path, dependencies: Path, tmp_path: Path) -> None:
     (build,) = re.findall(r"^RUN (pip wheel .*)", TEXTS["deploy/Dockerfile"], re.MULTILINE)
     (install,) = IN_DOCKERFILE
@@ -155,7 +155,7 @@ def test_the_image_is_built_of_the_clone(clone: Path, dependencies: Path, tmp_pa
     run(commands, clone, tmp_path / "environment", dependencies)
 
 
-@pytest.mark.slow  # builds packages
+@pytest.mark.extended  # builds packages
 def test_a_new_plugin_is_installed_beside_geraft(clone: Path, dependencies: Path, tmp_path: Path) -> None:
     printed, *within = [
         command.replace("{name}", "my-alarm") for command in sorted(IN_A_PLUGIN, key=lambda each: "{name}" not in each)

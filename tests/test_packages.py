@@ -15,7 +15,7 @@ from zipfile import ZipFile
 import pytest
 from source_tree import ROOT, copy_tree
 
-pytestmark = pytest.mark.slow  # builds packages
+pytestmark = pytest.mark.extended  # builds packages
 
 BUILD = "import sys, setuptools.build_meta as backend; getattr(backend, 'build_' + sys.argv[1])(sys.argv[2])"
 

@@ -317,7 +317,7 @@ def test_new_plugin_rejects_a_taken_name(tmp_path: Path, monkeypatch: pytest.Mon
     assert result.exit_code and why in result.output and len(list(tmp_path.iterdir())) == 1
 
 
-@pytest.mark.slow  # installs a package, and builds it
+@pytest.mark.extended  # installs a package, and builds it
 @pytest.mark.timeout(600)
 def test_plugin_tutorial_works(tmp_path: Path) -> None:
     """Runs the commands in order, in an environment with geraft but without plugins."""

@@ -64,7 +64,7 @@ def test_plugin_works_with_its_declared_dependencies_only(environment: Environme
     try:
         environment.install("-e", f"{ROOT / 'plugins' / name}{plugin.removeprefix(name)}")
         tests = environment.run(
-            "pytest", "-q", "-p", "no:cacheprovider", "-m", "not slow and not long", f"plugins/{name}/tests"
+            "pytest", "-q", "-p", "no:cacheprovider", "-m", "not (slow or extended or long)", f"plugins/{name}/tests"
         )
         assert tests.returncode == 0 and " passed" in tests.stdout, tests.stdout[-5000:] + tests.stderr[-2000:]
     finally:

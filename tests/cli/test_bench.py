@@ -20,7 +20,7 @@ def run_without_an_election(run: Command, *arguments: str) -> subprocess.Complet
     return done
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "arguments",
     [

@@ -24,8 +24,6 @@ def running_below(directory: Path) -> list[str]:
     return lines
 
 
-@pytest.mark.essential
-@pytest.mark.slow
 def test_demo_loses_no_write_when_the_leader_is_killed(geraft: Command, tmp_path: Path) -> None:
     done = geraft("demo", "--writes", "1000", "--callers", "16", "--directory", str(tmp_path), timeout=110)
     assert done.returncode == 0, done.stdout + done.stderr

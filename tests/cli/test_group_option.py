@@ -77,7 +77,7 @@ ARGUMENTS = {
 
 
 @pytest.mark.parametrize("verb", ASKING, ids=" ".join)
-@pytest.mark.slow
+@pytest.mark.extended
 def test_group_option_selects_the_group(verb: tuple[str, ...], server: GroupServer, tmp_path: Path) -> None:
     assert "--group NAME" in geraft(*verb, "--help").output
     arguments = [str(tmp_path / "file")] if verb == ("backup",) else ARGUMENTS.get(verb, [])
@@ -98,7 +98,7 @@ def test_verbs_read_and_write_their_group_only(server: GroupServer) -> None:
     assert shown.output.startswith("cluster c-b")
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_unknown_group_is_reported_with_existing_ones(server: GroupServer) -> None:
     with Peer("n1") as plain:
         seeds = ("--seeds", f"{server.address},{plain.address}", "--group", "c", "--timeout", "10")

@@ -257,7 +257,7 @@ def watching(*arguments: str, **options: str) -> Iterator[Watched]:
                 os.close(descriptor)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("disturb", "exit_code"),
     [
@@ -274,7 +274,7 @@ def test_terminal_is_restored_after_signals_and_errors(disturb: Callable[[Watche
         assert watched.end() == exit_code and watched.is_restored
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_process_ends_when_its_terminal_is_closed() -> None:
     with watching(program=PROGRAM) as watched:
         watched.see("ready")
@@ -283,7 +283,7 @@ def test_process_ends_when_its_terminal_is_closed() -> None:
         assert watched.process.wait(30) == 128 + signal.SIGHUP
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_monitor_transfers_leadership_in_a_terminal(tmp_path: Path) -> None:
     with (
         ForkedCluster(2, tmp_path, options=PATIENT) as cluster,

@@ -128,6 +128,7 @@ def stopped(geraft: Command, tmp_path_factory: pytest.TempPathFactory) -> Histor
     return history
 
 
+@pytest.mark.extended
 def test_export_reads_a_running_node_and_starts_a_stopped_one(geraft: Command, tmp_path: Path) -> None:
     with written_cluster(geraft, tmp_path) as (nodes, history):
         for number in (OLDER + 1, LAST):
@@ -136,6 +137,7 @@ def test_export_reads_a_running_node_and_starts_a_stopped_one(geraft: Command, t
         assert exported_rows(geraft, history.directory, *APP) == history.rows[LAST]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("number", [OLDER + 1, LAST])
 def test_export_of_an_earlier_time_leaves_the_files_of_a_stopped_node(
     geraft: Command, stopped: History, number: int
@@ -145,11 +147,13 @@ def test_export_of_an_earlier_time_leaves_the_files_of_a_stopped_node(
     assert files_of(stopped.directory) == before
 
 
+@pytest.mark.extended
 def test_stale_export_needs_no_other_node(geraft: Command, stopped: History, tmp_path: Path) -> None:
     directory = shutil.copytree(stopped.directory, tmp_path / "n3")
     assert exported_rows(geraft, directory, "--stale", *APP) == stopped.rows[LAST]
 
 
+@pytest.mark.extended
 def test_replay_writes_the_full_snapshot_and_leaves_the_files(
     geraft: Command, stopped: History, tmp_path: Path
 ) -> None:
@@ -164,7 +168,7 @@ def test_replay_writes_the_full_snapshot_and_leaves_the_files(
     assert files_of(stopped.directory) == before
 
 
-@pytest.mark.parametrize("has_log", [False, True])
+@pytest.mark.parametrize("has_log", [pytest.param(False, marks=pytest.mark.extended), True])
 def test_backup_of_a_reference_is_restored(geraft: Command, stopped: History, tmp_path: Path, has_log: bool) -> None:
     before, directory = files_of(stopped.directory), tmp_path / "n1"
     node = ("--id", "n1", "--data-dir", directory, "--bootstrap", f"n1={free_addresses(1)[0]}", *APP)
@@ -186,6 +190,7 @@ def test_node_that_is_recovered_alone_stores_a_second_copy(geraft: Command, stop
         assert rows_of(store) == stopped.rows[LAST]
 
 
+@pytest.mark.extended
 def test_empty_voters_get_the_database_of_a_recovered_node(geraft: Command, stopped: History, tmp_path: Path) -> None:
     directory = shutil.copytree(stopped.directory, tmp_path / "n3")
     members = dict(zip(("n3", "n4", "n5"), free_addresses(3), strict=True))

@@ -236,6 +236,7 @@ def test_release_refuses_a_store_of_a_higher_level_and_leaves_it_whole(
         assert store.counter("starts").value == 1
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("commit", "level_max"), [("614f0cd", 0), ("72b142d", 1)])
 @pytest.mark.parametrize("through", ["client", "directory"])
 def test_caller_keeps_to_level_1_with_a_leader_of_an_earlier_release(

@@ -164,7 +164,14 @@ def test_cluster_held_at_level_4_returns_to_0_4_0_and_goes_forward_again(site: S
         assert site.paths(id, FileKind.DATA).isdisjoint(first_files[id])
 
 
-@pytest.mark.parametrize("before_reference", ["reference", "full snapshot", "whole log"])
+@pytest.mark.parametrize(
+    "before_reference",
+    [
+        "reference",
+        pytest.param("full snapshot", marks=pytest.mark.extended),
+        pytest.param("whole log", marks=pytest.mark.extended),
+    ],
+)
 def test_0_4_0_fails_on_directories_with_references_and_loses_nothing(before_reference: str, site: Site) -> None:
     """The mistake is made on all nodes, so that none can fetch lost pages from another."""
 
@@ -219,6 +226,7 @@ pickle.dump(files, sys.stdout.buffer)
 """
 
 
+@pytest.mark.extended
 def test_0_4_0_decodes_the_stream_of_a_reference(site: Site, export: Export) -> None:
     site.start(PRESENT, *IDS)
     site.wait_until_level(REFERENCES_LEVEL)
@@ -280,7 +288,7 @@ def is_unavailable(result: Any) -> bool:
     return isinstance(result, str) and result.startswith("Unavailable: ")
 
 
-@pytest.mark.parametrize("release", COMMITS)
+@pytest.mark.parametrize("release", [pytest.param("0.3.0", marks=pytest.mark.extended), "0.4.0"])
 def test_earlier_worker_beside_a_present_node_gets_errors_and_no_old_rows(release: str, site: Site) -> None:
     site.members = {"n1": site.members["n1"]}
     site.start(release, "n1")

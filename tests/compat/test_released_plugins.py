@@ -7,6 +7,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Callable
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -16,11 +17,12 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 ROOT = Path(__file__).resolve().parent.parent.parent
 RELEASES = ("614f0cd", "72b142d", "f8d2845", "2957283")
 PLUGINS = ("audit", "django", "flask", "jobs", "otel", "prometheus", "web")
+IN_CI = {(RELEASES[-1], "django"), (RELEASES[-1], "flask")}
 REWORDED = "test_a_load_balancer_is_told_why_a_node_can_not_be_opened"
 """This test of 614f0cd looks for a path in a public message, which no longer contains paths."""
 
 
-@pytest.fixture(scope="module", params=RELEASES)
+@pytest.fixture(scope="module")
 def released(request: pytest.FixtureRequest, export: Callable[..., Path]) -> Path:
     """The plugins of a release, and the pages that their tests read."""
     directory = export(request.param, "plugins", "docs", "README.md", "setup.cfg")
@@ -42,7 +44,11 @@ def describe(plugin: Path) -> None:
         (described / "entry_points.txt").write_text("".join(f"[{group}]\n{found}\n" for group, found in groups))
 
 
-@pytest.mark.parametrize("name", PLUGINS)
+@pytest.mark.parametrize(
+    ("released", "name"),
+    [pytest.param(*pair, marks=() if pair in IN_CI else pytest.mark.extended) for pair in product(RELEASES, PLUGINS)],
+    indirect=["released"],
+)
 def test_a_released_plugin_passes_its_tests(released: Path, name: str) -> None:
     environment = {name: value for name, value in os.environ.items() if not name.startswith("GERAFT_")}
     plugins = [str(plugin) for plugin in (released / "plugins").iterdir()]

@@ -68,14 +68,15 @@ def test_all_releases_that_programs_rely_on_have_stores() -> None:
     }
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("release", "part"),
-    [
-        pytest.param(release, part, marks=pytest.mark.essential if release == COMMITS[-1] else ())
-        for release, part in parts()
-    ],
-)
+def tier_of(release: str, part: str) -> list[pytest.MarkDecorator]:
+    """`make test` opens the data of the last release. CI adds that of the others, except costly repetitions."""
+    if release == COMMITS[-1]:
+        return []
+    repetitions = {("72b142d", "cluster"), ("f8d2845", "cluster"), ("f8d2845", "groups"), ("f8d2845", "models")}
+    return [pytest.mark.extended if (release, part) in repetitions else pytest.mark.slow]
+
+
+@pytest.mark.parametrize(("release", "part"), [pytest.param(*each, marks=tier_of(*each)) for each in parts()])
 def test_data_of_an_earlier_release_is_complete(release: str, part: str, tmp_path: Path) -> None:
     if part == "cluster":
         pytest.importorskip("rocksdict", reason="needs the extra rocksdb")
@@ -103,7 +104,7 @@ def test_stored_databases_have_page_stores_a_snapshot_and_later_commits(release:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("release", ["f8d2845", "2957283"])
+@pytest.mark.parametrize("release", [pytest.param("f8d2845", marks=pytest.mark.extended), "2957283"])
 def test_lost_commits_of_a_database_are_noticed(release: str, tmp_path: Path) -> None:
     held = unpack(release, tmp_path)["databases"]
     wal = tmp_path / "databases" / "n1" / "log.db-wal"
@@ -120,7 +121,7 @@ def kinds_of_files(node: Path) -> set[FileKind]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("is_damaged", [False, True])
+@pytest.mark.parametrize("is_damaged", [False, pytest.param(True, marks=pytest.mark.extended)])
 def test_page_store_of_format_2_is_replaced_also_if_it_is_damaged(is_damaged: bool, tmp_path: Path) -> None:
     held, node = unpack("2957283", tmp_path)["uploads"], tmp_path / "uploads" / "n1"
     (store,) = node.glob("databases/*.pages")
@@ -183,7 +184,14 @@ def assert_migration_completes(part: str, directory: Path, held: Any) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("event", "number"), [("delete", 2), ("append", 2), ("root", 7)])
+@pytest.mark.parametrize(
+    ("event", "number"),
+    [
+        ("delete", 2),
+        pytest.param("append", 2, marks=pytest.mark.extended),
+        pytest.param("root", 7, marks=pytest.mark.extended),
+    ],
+)
 def test_killed_migration_of_page_stores_loses_nothing(event: str, number: int, tmp_path: Path) -> None:
     held = kill_first_start("2957283", "databases", FEATURE_LEVEL, event, number, tmp_path)
     assert held is not None
@@ -234,7 +242,7 @@ def test_replay_is_compared_with_the_stored_outcomes(outcome: str, tmp_path: Pat
             read("outcomes", tmp_path, programs=tmp_path)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_later_writes_of_a_continuous_backup_come_from_its_segments(tmp_path: Path) -> None:
     held = unpack("2957283", tmp_path)["continuous_backup"]
     notes = ["in the full backup", "in a segment", "before the moment", "after the moment"]

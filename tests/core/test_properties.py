@@ -450,10 +450,8 @@ def server_in(role: Role, start: list[int]) -> Raft:
     return raft
 
 
-@pytest.mark.essential
 @settings(max_examples=1000, deadline=None)
 @given(st.sampled_from(Role), st.integers(0, 2**32))
-@pytest.mark.slow
 def test_rule_11_no_event_in_any_role_ever_raises_or_breaks_an_invariant(role: Role, seed: int) -> None:
     """Terms and commit indexes never fall either."""
     rng = random.Random(seed)

@@ -382,9 +382,7 @@ CHOSEN_AS_MEMBERS_CHANGE = (0, 1, 2, 3, 5)
 """The first seeds. The five left out between them run only three more of the 2,640 lines and branches of the core."""
 
 
-@pytest.mark.essential
 @pytest.mark.parametrize("seed", [FIRST_SEED + more for more in CHOSEN])
-@pytest.mark.slow
 def test_cluster_is_safe_under_faults_and_live_after_them(seed: int) -> None:
     check_it_lives(play(seed))
 

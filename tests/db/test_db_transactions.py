@@ -413,7 +413,7 @@ def test_consistency_decides_how_often_reads_ask(
     assert count_questions() == outside
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_large_transaction_needs_little_memory(tmp_path: Path) -> None:
     program = f"""
 import sys, tracemalloc, geraft, geraft.db

@@ -43,10 +43,9 @@ def other_process() -> Iterator[OtherProcess]:
         yield other
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "level",
-    [pytest.param(level, marks=pytest.mark.essential if level in (FEATURE_LEVEL, RISING) else ()) for level in LEVELS],
+    [pytest.param(level, marks=() if level in (FEATURE_LEVEL, RISING) else pytest.mark.slow) for level in LEVELS],
     ids=lambda level: "rising" if level == RISING else str(level),
 )
 @pytest.mark.parametrize("machine", MACHINES)
@@ -73,7 +72,7 @@ def test_each_operation_of_the_key_value_store_has_a_generator() -> None:
     assert [name for name in OPERATIONS if not hasattr(KeyValueCalls, name)] == []
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("machine", "labels", "seeds"),
     [

@@ -122,8 +122,6 @@ def test_receiver_gets_everything_after_an_outage(receiver: Receiver) -> None:
             again.die()
 
 
-@pytest.mark.essential
-@pytest.mark.slow
 def test_next_leader_continues_at_the_stored_position(receiver: Receiver) -> None:
     with cluster(3) as nodes, ExitStack() as stack:
         for node in nodes:

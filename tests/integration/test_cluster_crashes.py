@@ -21,8 +21,6 @@ from geraft.pb import geraft_pb2 as pb
 from geraft.pb.geraft_pb2_grpc import RaftStub
 from geraft.testing.cluster import PATIENT, Cluster, wait_until, write_surely
 
-pytestmark = [pytest.mark.slow, pytest.mark.essential]  # real processes, started and ended for each test
-
 
 @pytest.fixture(scope="module")
 def running_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
@@ -125,7 +123,6 @@ def test_two_hundred_threads_write_at_once_through_one_client(cluster: Cluster) 
             assert decode_value(client.read(get(f"threads/{number}/4"))) == b"%d" % number
 
 
-@pytest.mark.slow
 def test_leader_suspended_for_five_seconds_steps_down_and_serves_no_stale_read(cluster: Cluster) -> None:
     leader = cluster.leader()
     old_term = cluster.status(leader).term
@@ -166,7 +163,6 @@ def test_leader_suspended_for_five_seconds_steps_down_and_serves_no_stale_read(c
     cluster.wait_until_even()
 
 
-@pytest.mark.slow
 def test_a_large_value_reaches_all_nodes(cluster: Cluster) -> None:
     with tuned(cluster, acceptable_pause_seconds=3.0):
         large_value_reaches_all(cluster, 14, 16 * MIB)

@@ -13,8 +13,6 @@ from cluster_stories import Writers, assert_nothing_lost
 from geraft.kv import decode_value, get, put
 from geraft.testing.cluster import PATIENT, Cluster, DidNotStart, wait_until
 
-pytestmark = pytest.mark.slow  # real processes, started and ended for each story: minutes together
-
 ROOM_BYTES = 128 * 1024
 
 
@@ -38,6 +36,7 @@ def fill_disk(cluster: Cluster, node: str) -> None:
     resource.prlimit(cluster.nodes[node].pid, resource.RLIMIT_FSIZE, (limit, hard))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("role", ["follower", "leader"])
 def test_full_disk_stops_only_its_own_node(cluster: Cluster, role: str) -> None:
     leader = cluster.leader()
@@ -63,7 +62,6 @@ def test_full_disk_stops_only_its_own_node(cluster: Cluster, role: str) -> None:
     assert_nothing_lost(cluster, writers)
 
 
-@pytest.mark.essential
 def test_follower_with_an_older_copy_of_its_store_is_detected_and_replaced(cluster: Cluster) -> None:
     """An old disk image is restored: the store lacks acknowledged entries, and both sides report what to do."""
     leader = cluster.leader()

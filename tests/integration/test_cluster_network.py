@@ -13,8 +13,6 @@ from geraft import Config
 from geraft.kv import decode_value, get
 from geraft.testing.cluster import Cluster, LinkedCluster, wait_until, write_surely
 
-pytestmark = [pytest.mark.slow, pytest.mark.essential]  # real processes, started and ended for each test
-
 NODES = ("n1", "n2", "n3")
 
 
@@ -45,9 +43,7 @@ def network(running_network: Network) -> Iterator[Network]:
     running_network.lose()
 
 
-@pytest.mark.parametrize(
-    "lost", ["what the leader says", pytest.param("what the follower says", marks=pytest.mark.slow)]
-)
+@pytest.mark.parametrize("lost", ["what the leader says", "what the follower says"])
 def test_follower_with_one_way_connection_loss_causes_no_election_and_catches_up(network: Network, lost: str) -> None:
     cluster = network.cluster
     with tuned(cluster, election_timeout_seconds=5.0):  # so that the other two nodes start no election themselves

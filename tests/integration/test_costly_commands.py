@@ -101,6 +101,7 @@ def dict_of_equal_hashes(count: int) -> bytes:
     return bytes(packer.pack_map_pairs([(number * MODULUS, 0) for number in range(1, count)]))
 
 
+@pytest.mark.extended
 def test_structures(tmp_path: Path) -> None:
     value = "x" * MIB
     numbers, slow = chosen_keys(2**19, 5000, 300_000)
@@ -134,6 +135,7 @@ SORT = NUMBERS.format("LIMIT 300") + (
 )
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("level", [2, 3])
 def test_sql(tmp_path: Path, level: int) -> None:
     long = "a" * 4_000_000
@@ -178,6 +180,7 @@ def test_sql(tmp_path: Path, level: int) -> None:
         assert_others_go_on(cluster, write, {name: pack_statements(one) for name, one in statements.items()})
 
 
+@pytest.mark.extended
 def test_key_value_store(tmp_path: Path) -> None:
     nested = b"\x0b" * 1_000_000  # nested groups
     key = "k" * 12 * MIB

@@ -98,7 +98,7 @@ def running(nodes: dict[str, NodeProcess]) -> Iterator[None]:
         yield
 
 
-@pytest.mark.slow  # starts processes
+@pytest.mark.extended  # starts processes
 @pytest.mark.parametrize(
     "pack_of", [of_compose, of_kubernetes, of_kubernetes_with_certificates, of_systemd, of_procfile]
 )
@@ -218,7 +218,7 @@ def test_systemd_units_are_valid_and_sandboxed(tmp_path: Path) -> None:
             assert judged.returncode == 0, judged.stdout
 
 
-@pytest.mark.slow  # starts a process
+@pytest.mark.extended  # starts a process
 def test_one_dns_name_with_all_member_addresses_is_enough_to_connect(tmp_path: Path) -> None:
     """As of a headless service of Kubernetes. The first address is that of a stopped member."""
     (address,) = free_addresses(1)

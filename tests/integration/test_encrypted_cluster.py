@@ -24,8 +24,6 @@ from geraft.structures import Structures
 from geraft.testing.certificates import Certificates
 from geraft.testing.cluster import free_addresses, wait_until
 
-pytestmark = pytest.mark.slow
-
 
 class Writer:
     """Writes one value after the other until it is stopped. Each must be applied exactly once."""
@@ -72,6 +70,7 @@ def writing(nodes: Nodes, key: str, tls: Tls | str | None = None) -> Iterator[Wr
             assert client.read(commands.get(f"{key}-{number}"))
 
 
+@pytest.mark.slow
 def test_all_certificates_and_the_authority_are_replaced_under_load(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -115,7 +114,6 @@ def _der(authority: CertificateAuthority) -> bytes:
     return ssl.PEM_cert_to_DER_cert(authority.pem.decode())
 
 
-@pytest.mark.essential
 def test_node_without_a_certificate_is_rejected_at_once(certificates: Certificates) -> None:
     nodes = Nodes(1, config=PATIENT)
     nodes.make("n1", tls=certificates.member("n1")).start()
@@ -130,7 +128,6 @@ def test_node_without_a_certificate_is_rejected_at_once(certificates: Certificat
         nodes.stop()
 
 
-@pytest.mark.essential
 def test_attached_processes_reach_the_node_over_tls(certificates: Certificates, tmp_path: Path) -> None:
     (address,) = free_addresses(1)
     ours = {"id": "n1", "members": {"n1": address}, "tls": certificates.member("n1")}
@@ -163,6 +160,7 @@ with RaftNode(to_raft_app(KeyValueApp()), MemoryStorage(), id="n1", bootstrap={"
 """
 
 
+@pytest.mark.slow
 def test_a_forked_child_reaches_the_node_of_its_parent_over_tls(certificates: Certificates) -> None:
     done = subprocess.run(
         [sys.executable, "-c", FORKS, *free_addresses(1), certificates.member("n1")],
@@ -174,6 +172,7 @@ def test_a_forked_child_reaches_the_node_of_its_parent_over_tls(certificates: Ce
     assert done.stdout == "b'parent'\nb'child'\n", done.stderr
 
 
+@pytest.mark.slow
 def test_running_cluster_is_switched_to_tls_and_back(certificates: Certificates) -> None:
     stores = {f"n{number}": MemoryStorage() for number in (1, 2, 3)}
     nodes = Nodes(config=PATIENT, storage=stores.__getitem__)

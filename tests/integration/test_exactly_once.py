@@ -14,8 +14,6 @@ from geraft.client import Client
 from geraft.errors import OutcomeUnknown
 from geraft.testing.cluster import Cluster, wait_until
 
-pytestmark = pytest.mark.slow  # real processes
-
 PAUSE_SECONDS = 0.02
 """Pause of each caller between two writes. It leaves CPU time to the nodes."""
 PROGRAMS = str(Path(__file__).parent / "programs")
@@ -122,7 +120,6 @@ def exactly_once_client(cluster: Cluster) -> Client:
     return Client(list(cluster.members.values()), 60.0, exactly_once=True)
 
 
-@pytest.mark.essential
 def test_rule_c1_each_write_is_applied_once_while_leaders_are_killed_and_all_restart(cluster: Cluster) -> None:
     with exactly_once_client(cluster) as client:
         tellers = Tellers(client, "killed")
@@ -155,6 +152,7 @@ def test_rule_c1_each_write_is_applied_once_while_leaders_are_killed_and_all_res
     assert len(set(answers)) == len(answers), "each write has an answer of its own"
 
 
+@pytest.mark.slow
 def test_suspended_leader_delays_writes_for_a_bounded_time_and_repeats_none(cluster: Cluster) -> None:
     """It keeps its connections but sends nothing. Its pending writes are repeated elsewhere, and it resumes them
     later."""
@@ -177,6 +175,7 @@ def test_suspended_leader_delays_writes_for_a_bounded_time_and_repeats_none(clus
         assert held == dict.fromkeys(tellers.done, 1)
 
 
+@pytest.mark.slow
 def test_crashed_client_does_not_hinder_the_next_one(cluster: Cluster) -> None:
     first = exactly_once_client(cluster)
     tellers = Tellers(first, "crashed", callers=4)
@@ -203,6 +202,7 @@ def test_crashed_client_does_not_hinder_the_next_one(cluster: Cluster) -> None:
         assert all(held.get(name, 0) <= 1 for name in tellers.unknown)
 
 
+@pytest.mark.slow
 def test_only_writes_without_a_session_end_as_outcome_unknown(cluster: Cluster) -> None:
     """Compares the same sequence of kills with and without a session."""
     with Client(list(cluster.members.values()), 60.0) as plain, exactly_once_client(cluster) as client:

@@ -155,6 +155,7 @@ def test_demo_site_keeps_every_order_when_its_leader_is_killed(start: Start, tmp
     assert list((tmp_path / "temporary").iterdir()) == []
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("correct", "wrong", "message"),
     [

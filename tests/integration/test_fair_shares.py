@@ -22,7 +22,7 @@ from geraft.kv import commands
 from geraft.security.authority import CertificateAuthority, write_credentials
 from geraft.security.identity import SecurityRole, TlsIdentity
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.extended
 
 FLOOD = Path(__file__).with_name("programs") / "flood.py"
 CALLERS = 4

@@ -107,6 +107,7 @@ def test_rolling_deploy_and_rollback_apply_each_write_once(start: Start, patched
     assert first("bank.balance()") == str(deposits - 7)
 
 
+@pytest.mark.extended
 def test_new_query_gets_the_node_and_a_forgotten_process_leaves_it_to_newer_ones(start: Start) -> None:
     shell = start("Old")
     workers = [start("New") for _ in range(3)]
@@ -119,6 +120,7 @@ def test_new_query_gets_the_node_and_a_forgotten_process_leaves_it_to_newer_ones
         assert not shell.runs_node()
 
 
+@pytest.mark.extended
 def test_caller_outside_the_directory_gets_the_node_to_a_newer_class(start: Start) -> None:
     shell, new = start("Old"), start("New")
     new("(remote := New.over(geraft.Client(address)))")
@@ -128,6 +130,7 @@ def test_caller_outside_the_directory_gets_the_node_to_a_newer_class(start: Star
     assert new("remote.with_options(timeout_seconds=30).withdraw(1)") == "-1"
 
 
+@pytest.mark.extended
 def test_process_that_is_stuck_at_an_entry_is_named_and_gives_the_node_up(start: Start) -> None:
     new, shell = start("New"), start("Old")
     assert new("bank.deposit(Cheque(5))") == "5"
@@ -144,6 +147,7 @@ def test_process_that_is_stuck_at_an_entry_is_named_and_gives_the_node_up(start:
     assert new.runs_node()
 
 
+@pytest.mark.extended
 def test_renamed_command_is_refused_until_the_last_process_with_the_old_name_has_ended(start: Start) -> None:
     older, newer = [start("Other"), start("Other")], start("New")
     assert older[1]("bank.close_account()") == "None"
@@ -156,6 +160,7 @@ def test_renamed_command_is_refused_until_the_last_process_with_the_old_name_has
     assert newer("bank.with_options(timeout_seconds=30).withdraw(1)") == "-1"
 
 
+@pytest.mark.extended
 def test_script_that_only_attaches_is_refused_a_new_command_and_the_site_goes_on(start: Start) -> None:
     worker, script = start("Old"), start("New", role="attach")
     refusal = script("bank.withdraw(Cheque(1))")
@@ -164,6 +169,7 @@ def test_script_that_only_attaches_is_refused_a_new_command_and_the_site_goes_on
     assert worker("bank.deposit(5), bank.node.running") == "(5, True)"
 
 
+@pytest.mark.extended
 def test_more_registered_types_are_no_reason_for_a_hand_over(start: Start) -> None:
     worker, _ = start("Old"), start("Importing")
     worker("(first := bank.node.raft_node)")
@@ -172,6 +178,7 @@ def test_more_registered_types_are_no_reason_for_a_hand_over(start: Start) -> No
     assert worker("bank.node.raft_node is first") == "True"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("caller", ["of the directory", "elsewhere"])
 def test_hand_over_that_a_suspended_process_has_missed_is_repeated(start: Start, caller: str) -> None:
     old, new = start("Old"), start("New")
@@ -205,6 +212,7 @@ def test_leader_of_three_is_handed_over_under_writes_and_applies_each_once(start
     assert [process("bank.balance()") for process in (old, new, *others)] == [str(deposits - 7)] * 4
 
 
+@pytest.mark.extended
 def test_suspended_process_with_a_newer_class_only_delays_a_takeover(start: Start) -> None:
     holder, old, new = start("Old"), start("Old"), start("New")
     new.child.send_signal(signal.SIGSTOP)
@@ -212,6 +220,7 @@ def test_suspended_process_with_a_newer_class_only_delays_a_takeover(start: Star
     assert old("bank.with_options(timeout_seconds=30, exactly_once=True).deposit(5)") == "5"
 
 
+@pytest.mark.extended
 def test_callers_get_the_cause_of_a_refused_takeover(start: Start) -> None:
     old, edited = start("Old"), start("Edited")
     assert old("bank.deposit(5)") == "5"
@@ -273,6 +282,7 @@ def test_mode_of_the_socket_is_not_set_through_a_link(directory: Path, monkeypat
     assert other.stat().st_mode & 0o777 == 0o644
 
 
+@pytest.mark.extended
 @as_root
 def test_root_gives_the_node_up_to_the_owner_and_leaves_no_file_of_its_own(start: Start, directory: Path) -> None:
     os.chown(directory, SITE, SITE)
@@ -287,6 +297,7 @@ def test_root_gives_the_node_up_to_the_owner_and_leaves_no_file_of_its_own(start
     assert second("bank.balance()") == "6"
 
 
+@pytest.mark.extended
 @as_root
 def test_user_of_a_shared_directory_leaves_files_that_the_owner_can_use(start: Start, directory: Path) -> None:
     """The directory is as Kubernetes prepares a volume with fsGroup, at each start of a pod."""
@@ -298,6 +309,7 @@ def test_user_of_a_shared_directory_leaves_files_that_the_owner_can_use(start: S
     assert start("Old", SITE)("bank.deposit(1)") == "3"
 
 
+@pytest.mark.extended
 @as_root
 def test_files_of_another_user_are_reported_with_the_remedy(start: Start, directory: Path) -> None:
     os.chown(directory, SITE, SITE)

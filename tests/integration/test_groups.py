@@ -115,6 +115,7 @@ def test_killed_process_loses_no_acknowledged_write_of_any_group(three: tuple[Cl
     groups.wait_until_all_quiescent()
 
 
+@pytest.mark.extended
 def test_leader_of_an_ended_process_is_replaced_before_the_election_timeout(tmp_path: Path) -> None:
     with Cluster(tmp_path, options=OPTIONS[:4]) as cluster, ExitStack() as stack:
         groups = Groups(cluster, GROUPS[:2])
@@ -126,6 +127,7 @@ def test_leader_of_an_ended_process_is_replaced_before_the_election_timeout(tmp_
         groups.write("without it", timeout_seconds=60.0)
 
 
+@pytest.mark.extended
 def test_all_groups_survive_the_kill_of_all_processes(three: tuple[Cluster, Groups]) -> None:
     cluster, groups = three
     for number in range(3):
@@ -137,6 +139,7 @@ def test_all_groups_survive_the_kill_of_all_processes(three: tuple[Cluster, Grou
     groups.check()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("three", [PATIENT], indirect=True, ids=["patient"])
 def test_groups_of_a_suspended_process_get_new_leaders(three: tuple[Cluster, Groups]) -> None:
     """Its keep-alives stop, so the other processes elect leaders for its groups. When it continues, it follows them."""
@@ -159,6 +162,7 @@ def test_groups_of_a_suspended_process_get_new_leaders(three: tuple[Cluster, Gro
     groups.wait_until_all_quiescent()
 
 
+@pytest.mark.extended
 def test_processes_have_two_connections_each_way_however_many_groups(three: tuple[Cluster, Groups]) -> None:
     cluster, groups = three
     groups.wait_until_all_quiescent()
@@ -172,6 +176,7 @@ def test_processes_have_two_connections_each_way_however_many_groups(three: tupl
         wait_until(f"{node} has opened two to each other", two_to_each_other)
 
 
+@pytest.mark.extended
 def test_one_way_connection_loss_is_detected_while_groups_are_quiescent(tmp_path: Path) -> None:
     with LinkedCluster(tmp_path, options=OPTIONS[:4]) as cluster, ExitStack() as stack:
         groups = Groups(cluster, GROUPS[:2])
@@ -187,6 +192,7 @@ def test_one_way_connection_loss_is_detected_while_groups_are_quiescent(tmp_path
         groups.wait_until_all_quiescent()
 
 
+@pytest.mark.extended
 def test_groups_work_with_one_monkey_patched_process(tmp_path: Path) -> None:
     with Cluster(tmp_path, options=[*OPTIONS, *PATIENT], patched=1) as cluster, ExitStack() as stack:
         groups = Groups(cluster)
@@ -202,6 +208,7 @@ def test_groups_work_with_one_monkey_patched_process(tmp_path: Path) -> None:
         groups.check("n2", "n3")
 
 
+@pytest.mark.extended
 def test_membership_changes_of_one_group_leave_the_others_unchanged(tmp_path: Path) -> None:
     with Cluster(tmp_path, options=[*OPTIONS[:4], "--trailing-entries", "5"]) as cluster, ExitStack() as stack:
         groups = Groups(cluster, GROUPS[:2])
@@ -236,6 +243,7 @@ def test_membership_changes_of_one_group_leave_the_others_unchanged(tmp_path: Pa
         assert decode_value(groups.clients[second].read(get("after"))) == f"after in {second}".encode()
 
 
+@pytest.mark.extended
 def test_documented_program_for_groups_works(tmp_path: Path) -> None:
     (code,) = re.findall(r"```python\n(.*?)```", (ROOT / "docs" / "groups.md").read_text(), re.DOTALL)
     program = tmp_path / "program.py"

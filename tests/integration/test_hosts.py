@@ -29,13 +29,14 @@ def hosts(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Hosts]:
         yield hosts
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("host", "work"),
     [
         (UNPATCHED, "compute"),
-        pytest.param(UNPATCHED, "sleep", marks=pytest.mark.slow),
-        pytest.param(PATCHED, "compute", marks=pytest.mark.slow),
-        pytest.param(PATCHED, "sleep", marks=pytest.mark.slow),
+        (UNPATCHED, "sleep"),
+        (PATCHED, "compute"),
+        (PATCHED, "sleep"),
     ],
     ids=lambda word: {UNPATCHED: "unpatched", PATCHED: "patched"}.get(word, word),
 )

@@ -33,7 +33,7 @@ from geraft.errors import GeraftError
 from geraft.security.secret import new_secret
 from geraft.testing.cluster import free_addresses, wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(900)]
 
 IDS = ("n1", "n2", "n3")
 CLOCK_SECONDS = 0.25

@@ -39,8 +39,6 @@ def test_every_node_answers_writes_and_reads(nodes: Nodes) -> None:
                 assert decode_value(node.read(get(f"from {other}"), consistency)) == b"applied"
 
 
-@pytest.mark.essential
-@pytest.mark.slow
 def test_linearizable_read_from_a_follower_sees_the_latest_answered_write(nodes: Nodes) -> None:
     leader, followers = nodes.roles()
     for turn in range(100):
@@ -152,8 +150,6 @@ def test_leadership_transfer_reaches_its_target_and_sends_signals(nodes: Nodes) 
     assert leaders.received[-1]["term"] == new_leader.status().term
 
 
-@pytest.mark.essential
-@pytest.mark.slow
 def test_receivers_that_raise_or_block_delay_no_write(nodes: Nodes) -> None:
     leader = nodes.leader()
     let_go = threading.Event()
@@ -212,8 +208,6 @@ class Troubled(KeyValueApp):
         return super().process_write(request, entry_index)
 
 
-@pytest.mark.essential
-@pytest.mark.slow
 def test_app_that_fails_three_times_delays_only_its_callers() -> None:
     apps: list[Troubled] = []
 
@@ -246,8 +240,6 @@ def test_app_that_fails_three_times_delays_only_its_callers() -> None:
         assert decode_value(leader.read(get("meanwhile"))) == b"3"
 
 
-@pytest.mark.essential
-@pytest.mark.slow
 def test_stopping_the_leader_transfers_leadership_without_failed_calls(monkeypatch: pytest.MonkeyPatch) -> None:
     with running(config=Config(election_timeout_seconds=5.0)) as nodes:
         leader, (follower, other) = nodes.roles()
@@ -297,8 +289,6 @@ def test_stopping_the_leader_transfers_leadership_without_failed_calls(monkeypat
             leader.apply(put("too", b"late"))
 
 
-@pytest.mark.essential
-@pytest.mark.slow
 def test_calls_without_a_quorum_report_how_many_voters_answer() -> None:
     with running(start=("n1", "n2")) as nodes:
         survivor, (other,) = nodes.roles()

@@ -138,7 +138,11 @@ def log() -> str:
     return Path("n1", spawning.LOG_NAME).read_text()
 
 
-@pytest.mark.parametrize("variables", [{}, {"PATCHED": "1", "AT_IMPORT": "1", "SECRET": new_secret()}], ids=["a", "b"])
+@pytest.mark.parametrize(
+    "variables",
+    [pytest.param({}, marks=pytest.mark.extended), {"PATCHED": "1", "AT_IMPORT": "1", "SECRET": new_secret()}],
+    ids=["a", "b"],
+)
 def test_node_process_outlives_its_launcher_and_is_started_again(start: Start, variables: dict[str, str]) -> None:
     first, second = start(**variables), start(**variables)
     assert first("bank.deposit(Cheque(1))") == "1"  # with AT_IMPORT, the first node process lacks this type
@@ -203,6 +207,7 @@ def test_workers_of_a_restarted_server_would_start_another_node_process(monkeypa
     assert digest(100) == digest(100) != digest(101)
 
 
+@pytest.mark.extended
 def test_open_shell_neither_restarts_the_node_process_nor_keeps_it_from_a_deploy(start: Start) -> None:
     server = start(SERVER="1")
     shell, node = start("manage.py"), owner()
@@ -256,6 +261,7 @@ def test_node_process_writes_nothing_into_a_directory_that_has_replaced_its_own(
     assert list(Path("n1").rglob("*")) == [Path("n1/snapshots")]
 
 
+@pytest.mark.extended
 def test_long_log_is_renamed(start: Start) -> None:
     start()
     os.truncate(Path("n1", spawning.LOG_NAME), spawning.LOG_BYTES_MAX + 1)

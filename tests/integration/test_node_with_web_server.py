@@ -101,13 +101,14 @@ DJANGO = "django.core.wsgi:get_wsgi_application()"
 SERVERS = {
     "gunicorn-preload": f"{GUNICORN} --workers 2 --preload notes:app",
     "uvicorn": "-m uvicorn --host {host} --port {port} --factory django.core.asgi:get_asgi_application",
-    "more-gevent-preload": f"{GUNICORN} -k gevent --preload notes:app",
-    "more-gevent": f"{GUNICORN} -k gevent {DJANGO}",
-    "more-uvicorn-worker": f"{GUNICORN} -k uvicorn.workers.UvicornWorker django.core.asgi:get_asgi_application()",
-    "more-uvicorn-workers": "-m uvicorn --host {host} --port {port} --workers 2 --interface wsgi notes:app",
-    "more-uwsgi": "run_uwsgi.py --http-socket {address} --master --die-on-term --enable-threads -w notes:app",
-    "more-uwsgi-lazy": "run_uwsgi.py --http-socket {address} --master --die-on-term --lazy-apps -T -w notes:app",
+    "gevent-preload": f"{GUNICORN} -k gevent --preload notes:app",
+    "gevent": f"{GUNICORN} -k gevent {DJANGO}",
+    "uvicorn-worker": f"{GUNICORN} -k uvicorn.workers.UvicornWorker django.core.asgi:get_asgi_application()",
+    "uvicorn-workers": "-m uvicorn --host {host} --port {port} --workers 2 --interface wsgi notes:app",
+    "uwsgi": "run_uwsgi.py --http-socket {address} --master --die-on-term --enable-threads -w notes:app",
+    "uwsgi-lazy": "run_uwsgi.py --http-socket {address} --master --die-on-term --lazy-apps -T -w notes:app",
 }
+SERVERS_IN_CI = ("gunicorn-preload", "uvicorn")
 
 
 class Site:
@@ -161,7 +162,9 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
     site.kill_node()
 
 
-@pytest.mark.parametrize("server", SERVERS)
+@pytest.mark.parametrize(
+    "server", [pytest.param(name, marks=() if name in SERVERS_IN_CI else pytest.mark.extended) for name in SERVERS]
+)
 def test_node_starts_without_a_request_and_has_a_snapshot_when_the_server_has_ended(site: Site, server: str) -> None:
     workers = 2 if "--workers 2" in SERVERS[server] else 1
     with site.served_by(SERVERS[server]):

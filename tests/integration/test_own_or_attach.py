@@ -22,8 +22,6 @@ sys.path.insert(0, str(Path(__file__).parent / "programs"))
 
 from opener import Tally
 
-pytestmark = pytest.mark.slow  # five processes, some of which die
-
 KILLS = 3
 
 
@@ -38,7 +36,6 @@ class Opener(PrintingProgram):
         return [line for line in list(self.lines) if line != "opened" and not line.startswith("failed")]
 
 
-@pytest.mark.essential
 @pytest.mark.parametrize("size", [pytest.param(1, marks=pytest.mark.interpreter), 3], ids=["alone", "one-of-three"])
 def test_another_process_takes_the_node_over_when_its_owner_is_killed(
     tmp_path: Path, size: int, capsys: pytest.CaptureFixture[str]

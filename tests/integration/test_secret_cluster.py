@@ -80,6 +80,7 @@ def test_node_joins_by_a_snapshot_in_each_round_of_a_rotation(
         assert cluster.status("n2").snapshot_index
 
 
+@pytest.mark.extended
 def test_running_cluster_gets_a_secret_under_writes(tmp_path: Path) -> None:
     with Cluster(tmp_path, options=PATIENT) as cluster:
         cluster.wait_until_even()  # no node may stop before the cluster is founded

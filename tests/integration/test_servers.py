@@ -21,8 +21,6 @@ from web_sites import ROOT, ask, running, wait_until_it_serves, write_files_of_t
 from geraft.client import Client
 from geraft.testing.cluster import free_addresses, wait_until
 
-FOR_EACH_PYTHON = [pytest.mark.slow, pytest.mark.interpreter]
-
 GUNICORN = ["-m", "gunicorn", "-b", "HOST:PORT"]
 UVICORN = ["-m", "uvicorn", "--host", "HOST", "--port", "PORT", "site_async:app"]
 UWSGI = ["-c", "from pyuwsgi import run; run()", "--http", "HOST:PORT", "--die-on-term"]
@@ -62,6 +60,7 @@ def deposit(site: str, count: int) -> list[int]:
     return sorted(int(total) for _, total in answers)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("package", "command"),
     [
@@ -69,7 +68,9 @@ def deposit(site: str, count: int) -> list[int]:
         pytest.param("gevent", ["serve_pywsgi.py"], marks=pytest.mark.long),
         pytest.param("fastapi", UVICORN, marks=pytest.mark.long),
         pytest.param("fastapi", [*UVICORN, "--workers", "2"], marks=pytest.mark.long),
-        pytest.param("pyuwsgi", [*UWSGI, "-p", "3", "--lazy-apps"], marks=FOR_EACH_PYTHON),
+        pytest.param(
+            "pyuwsgi", [*UWSGI, "-p", "3", "--lazy-apps"], marks=[pytest.mark.extended, pytest.mark.interpreter]
+        ),
         pytest.param("pyuwsgi", [*UWSGI, "-p", "2", "--lazy-apps", "--threads", "4"], marks=pytest.mark.long),
         pytest.param("pyuwsgi", [*UWSGI, "-p", "2", "--py-call-uwsgi-fork-hooks"], marks=pytest.mark.long),
     ],
@@ -118,7 +119,7 @@ def app(environ, start_response):
 """
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.interpreter
 def test_uwsgi_worker_stops_its_node_when_it_exits(tmp_path: Path) -> None:
     """uWSGI calls exit() in a signal handler, after which no greenlet may run in the main thread."""
@@ -149,7 +150,7 @@ def app(environ, start_response):
 """
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.interpreter
 @pytest.mark.parametrize("options", [[], ["--limit-as", "512", "-p", "3"]], ids=["no-limit", "limit-as"])
 def test_uwsgi_workers_serve_writes_and_end_at_a_stop(tmp_path: Path, options: list[str]) -> None:
@@ -219,7 +220,7 @@ def test_sighup_replaces_the_workers_under_load(tmp_path: Path, node_address: st
         assert depositing.result(60) > 0
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.interpreter
 def test_celery_children_reach_the_node_of_their_parent(tmp_path: Path, node_address: str) -> None:
     pytest.importorskip("celery")

@@ -152,7 +152,7 @@ def test_site_survives_growth_a_deploy_and_a_lost_machine(tmp_path: Path, machin
     assert spares[0].get("/add/survived") == "/media/survived.txt"
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.linux
 @pytest.mark.timeout(600)
 def test_backup_is_complete_when_the_followers_stop_just_after_the_leader(

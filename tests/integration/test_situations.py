@@ -28,6 +28,7 @@ WITHOUT_WAITING_SECONDS = NEVER_ELECTS_SECONDS / 2
 """The limit for steps that wait neither for an election timeout nor for the failure detector."""
 
 
+@pytest.mark.extended
 @pytest.mark.timeout(300)
 def test_one_node_is_started_and_stopped_ten_times(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, 1)

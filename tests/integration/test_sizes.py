@@ -84,8 +84,6 @@ def by_rpc(address: str, message: bytes, mutation: bool) -> Any:
         return pb.ApplyRep.FromString(reply).message
 
 
-@pytest.mark.essential
-@pytest.mark.slow
 def test_every_interface_accepts_the_largest_command_and_rejects_a_larger_one(nodes: dict[str, RaftNode]) -> None:
     leader_id = nodes["n1"].wait_for_leader(20)
     leader, follower = nodes[leader_id], next(node for id, node in nodes.items() if id != leader_id)

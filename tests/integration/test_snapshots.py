@@ -13,8 +13,6 @@ from geraft.client import Client
 from geraft.kv import decode_value, get
 from geraft.testing.cluster import PATIENT, Cluster, LinkedCluster, wait_until, write_surely
 
-pytestmark = [pytest.mark.slow, pytest.mark.essential]  # real processes, started and ended for each test
-
 COPIES = ("--snapshot-every", "100", "--trailing-entries", "20")
 
 

@@ -132,7 +132,17 @@ def test_deleted_rows_come_back_with_the_commands_of_the_page(tmp_path: Path) ->
     run_page(site + mistake + page + end, tmp_path)
 
 
-@pytest.mark.parametrize("name", [name for name in PAGES if name != "recovery"])
+PAGES_IN_CI = ("operating-a-site", "tutorial-django", "tutorial-flask")
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        pytest.param(name, marks=() if name in PAGES_IN_CI else pytest.mark.extended)
+        for name in PAGES
+        if name != "recovery"
+    ],
+)
 def test_tutorial_commands_print_the_documented_output(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
@@ -145,6 +155,7 @@ def test_tutorial_commands_print_the_documented_output(
     run_page((ROOT / "docs" / f"{name}.md").read_text(), tmp_path)
 
 
+@pytest.mark.extended
 def test_flask_site_is_operated_with_the_commands_that_the_page_gives_for_flask(tmp_path: Path) -> None:
     """The site keeps its notes in a list, so this run also replaces, restores and recovers a structure."""
     pytest.importorskip("geraft_flask", reason="make .venv/dev installs it")

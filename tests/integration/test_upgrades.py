@@ -20,6 +20,8 @@ pytestmark = [
     pytest.mark.timeout(900),
     pytest.mark.skipif(not shutil.which("git") or not (ROOT / ".git").exists(), reason="needs the history"),
 ]
+RELEASES = [*(pytest.param(release, marks=pytest.mark.extended) for release in RELEASED[:-1]), RELEASED[-1]]
+"""CI upgrades from the last release only."""
 
 
 @pytest.fixture(scope="module")
@@ -32,14 +34,14 @@ def released(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
         pytest.skip("this clone has no history back to the releases")
 
 
-@pytest.mark.parametrize("commit", RELEASED)
+@pytest.mark.parametrize("commit", RELEASES)
 def test_rolling_upgrade_under_load_applies_each_write_once(
     commit: str, released: dict[str, Path], tmp_path: Path
 ) -> None:
     assert all(roll(tmp_path, released[commit], seed=1).values())
 
 
-@pytest.mark.parametrize("commit", RELEASED[1:])
+@pytest.mark.parametrize("commit", RELEASES[1:])
 def test_nodes_can_be_downgraded_while_the_feature_level_is_held(
     commit: str, released: dict[str, Path], tmp_path: Path
 ) -> None:
@@ -70,6 +72,7 @@ def test_earlier_member_gets_no_entries_of_a_higher_level_until_its_upgrade(
         upgrade.end()
 
 
+@pytest.mark.extended
 def test_entries_that_a_level_0_member_would_misread_are_rejected_until_its_upgrade(
     released: dict[str, Path], tmp_path: Path
 ) -> None:

@@ -20,8 +20,6 @@ from geraft.errors import NoLeader, OutcomeUnknown
 from geraft.testing.cluster import free_addresses, wait_until
 from geraft.testing.memory import MemoryCluster
 
-pytestmark = pytest.mark.slow  # a web server and a node are started for each
-
 DJANGO = ["-m", "django"]
 
 
@@ -42,6 +40,7 @@ def write_and_read(site: str) -> None:
         list(visitors.map(visitor, range(16)))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("module", "workers"),
     [
@@ -104,6 +103,7 @@ site_with_node.node.get()  # at import, in the greenlet that will serve the site
 """
 
 
+@pytest.mark.slow
 def test_gevent_worker_can_log_and_share_a_lock_with_app_and_receivers(tmp_path: Path, node_address: str) -> None:
     (site,) = free_addresses(1)
     (tmp_path / "loud_site.py").write_text(LOUD_SITE)
@@ -115,6 +115,7 @@ def test_gevent_worker_can_log_and_share_a_lock_with_app_and_receivers(tmp_path:
     assert "committed up to" in (tmp_path / "loud.log").read_text()
 
 
+@pytest.mark.slow
 def test_fastapi_site_answers_errors_as_documented(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     testclient = pytest.importorskip("fastapi.testclient")
     write_files_of_the_page(tmp_path)
@@ -130,6 +131,7 @@ def test_fastapi_site_answers_errors_as_documented(tmp_path: Path, monkeypatch: 
             assert answer.json()["status"] == status and "10.0.0.1" not in answer.text
 
 
+@pytest.mark.slow
 def test_second_worker_fails_with_the_reason(tmp_path: Path, node_address: str) -> None:
     (site,) = free_addresses(1)
     command = ["-m", "gunicorn", "-w", "2", "--threads", "4", "-b", site, "site_with_node:app"]
@@ -146,6 +148,7 @@ def test_second_worker_fails_with_the_reason(tmp_path: Path, node_address: str) 
         assert "is in use by process" in log.read_text()
 
 
+@pytest.mark.slow
 def test_djangos_reloader_starts_one_node_and_another_after_a_change(tmp_path: Path, node_address: str) -> None:
     (site,) = free_addresses(1)
     with running(tmp_path, *DJANGO, "runserver", site) as log:
@@ -159,6 +162,7 @@ def test_djangos_reloader_starts_one_node_and_another_after_a_change(tmp_path: P
     assert "StorageLocked" not in log.read_text()
 
 
+@pytest.mark.slow
 def test_django_management_command_starts_no_node(tmp_path: Path, node_address: str) -> None:
     done = subprocess.run(
         [sys.executable, *DJANGO, "check"],
@@ -174,6 +178,7 @@ def test_django_management_command_starts_no_node(tmp_path: Path, node_address: 
     assert not (tmp_path / "n1").exists()
 
 
+@pytest.mark.slow
 def test_four_workers_share_a_node_in_another_process(tmp_path: Path, node_address: str) -> None:
     (site,) = free_addresses(1)
     command = ["-m", "gunicorn", "-w", "4", "--threads", "4", "-b", site, "site_with_client:app"]
@@ -197,7 +202,6 @@ def test_four_workers_share_a_node_in_another_process(tmp_path: Path, node_addre
     assert "Traceback" not in log.read_text()
 
 
-@pytest.mark.essential
 @pytest.mark.interpreter
 def test_four_workers_of_one_file_share_a_node_and_one_takes_over(tmp_path: Path, node_address: str) -> None:
     (site,) = free_addresses(1)
@@ -220,6 +224,7 @@ def test_four_workers_of_one_file_share_a_node_and_one_takes_over(tmp_path: Path
     assert "Traceback" not in log.read_text()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "command",
     [

@@ -6,7 +6,6 @@ import json
 import textwrap
 from pathlib import Path
 
-import pytest
 from imitated import run_python
 
 from geraft.testing.cluster import free_addresses
@@ -26,8 +25,6 @@ print(json.dumps([sys.platform, found and found.decode(), syncs, sitecustomize.c
 """
 
 
-@pytest.mark.slow
-@pytest.mark.essential
 def test_a_node_keeps_its_writes_with_the_syncs_of_macos(tmp_path: Path) -> None:
     (address,) = free_addresses(1)
     earlier = None

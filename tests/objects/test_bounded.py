@@ -122,7 +122,7 @@ def test_announced_lengths_are_verified_before_allocation() -> None:
     check_lengths(pack(["x" * MIB, {"a": [1, 2]}]))
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_number_of_containers_is_limited() -> None:
     for item in ([], {}, {"a": ()}):
         with pytest.raises(TooCostly, match="lists, dicts"):

@@ -112,8 +112,6 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
         yield cluster
 
 
-@pytest.mark.essential
-@pytest.mark.slow
 def test_object_behaves_alike_through_node_and_client(cluster: Cluster) -> None:
     leader = cluster.leader
     follower = next(id for id in IDS if id != leader)
@@ -249,8 +247,6 @@ def deposits_all_the_time(cluster: Cluster) -> Iterator[None]:
     assert made == list(range(1, len(made) + 1)) and len(made) > 10
 
 
-@pytest.mark.essential
-@pytest.mark.slow
 def test_rolling_upgrade_to_a_newer_class_under_load(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     with deposits_all_the_time(cluster):
         get_a_newer_class(cluster, monkeypatch)

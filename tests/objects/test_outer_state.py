@@ -76,8 +76,6 @@ def test_variables_that_the_rest_of_the_program_changes_are_no_state() -> None:
     assert code.outer.changed == []
 
 
-@pytest.mark.slow
-@pytest.mark.essential
 def test_rule_20_class_attribute_that_commands_change_is_replayed_after_a_clean_stop(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -91,8 +89,6 @@ def test_rule_20_class_attribute_that_commands_change_is_replayed_after_a_clean_
     assert "class attribute Bank.last" in caplog.text
 
 
-@pytest.mark.slow
-@pytest.mark.essential
 def test_rule_20_status_names_the_variables_that_a_snapshot_lacks(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -34,8 +34,6 @@ def make_file(directory: Path) -> RaftStorage:
     return FileStorage(directory / "log")
 
 
-@pytest.mark.essential
-@pytest.mark.slow
 @pytest.mark.parametrize("make", [make_sqlite, make_file])
 def test_leader_with_a_hanging_disk_stops_and_another_node_leads(
     tmp_path: Path, make: Callable[[Path], RaftStorage]

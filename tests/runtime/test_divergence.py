@@ -56,8 +56,6 @@ def write(three: Three, count: int, keys: int = 7) -> None:
         node.apply(put(f"key {number % keys}", b"%d" % number), timeout_seconds=30)
 
 
-@pytest.mark.essential
-@pytest.mark.slow
 @pytest.mark.parametrize("which", ["leader", "follower"])
 def test_node_with_a_diverged_state_is_detected_and_repaired(three: Three, which: str) -> None:
     reported: list[tuple[str, str]] = []

@@ -244,7 +244,7 @@ def all_have(apps: list[Journal], count: int) -> bool:
     return all(len(app.commands) == count for app in apps)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_many_callers_use_many_groups_through_every_host(hosts: Hosts) -> None:
     groups = [f"g{number}" for number in range(8)]
     hosts.add(*groups)

@@ -55,8 +55,6 @@ print("end of main", flush=True)
 """
 
 
-@pytest.mark.essential
-@pytest.mark.slow
 @pytest.mark.parametrize("patch", ["", PATCH], ids=["unpatched", "patched"])
 @pytest.mark.parametrize("before", [True, False], ids=["registered before the start", "registered after it"])
 def test_write_at_interpreter_exit_ends_silently_or_with_a_geraft_error(patch: str, before: bool) -> None:

@@ -71,8 +71,6 @@ def two() -> Iterator[Servers]:
     servers.close()
 
 
-@pytest.mark.essential
-@pytest.mark.slow
 def test_rule_01_only_one_greenlet_steps_the_core(two: Servers) -> None:
     """Calls arrive from threads, greenlets, peers, timers, disks and the app: a single greenlet steps the core."""
     steppers: list[set[tuple[int, int]]] = [set(), set()]
@@ -111,8 +109,6 @@ def test_rule_01_only_one_greenlet_steps_the_core(two: Servers) -> None:
     assert [len(who) for who in steppers] == [1, 1]
 
 
-@pytest.mark.essential
-@pytest.mark.slow
 def test_rule_05_vote_is_granted_once_it_is_durable(two: Servers) -> None:
     """n2's disk hangs: its vote, which the other node needs, does not arrive before the disk recovers."""
     n1, n2 = two.nodes
@@ -162,8 +158,6 @@ def test_rule_05_node_with_a_failed_write_stops_and_sends_nothing_more(two: Serv
     assert b"y" not in two.apps[leader].commands + two.apps[1 - leader].commands
 
 
-@pytest.mark.essential
-@pytest.mark.slow
 def test_rule_05_node_with_a_hanging_write_steps_down_and_sends_only_what_is_durable() -> None:
     """The disk of the leader of three hangs: the others elect a new one, and the old one sends nothing afterwards."""
     servers = Servers(3)
@@ -220,8 +214,6 @@ def test_rule_10_callers_are_registered_before_their_entries_are_visible() -> No
     assert found == [True] * 10
 
 
-@pytest.mark.essential
-@pytest.mark.slow
 def test_rule_10_write_that_waits_when_leadership_is_lost_has_an_unknown_outcome(two: Servers) -> None:
     for node in two.nodes:
         node.start()
@@ -274,8 +266,6 @@ def test_rule_10_every_call_ends_though_the_loop_dies_during_a_proposal() -> Non
     node.stop()
 
 
-@pytest.mark.essential
-@pytest.mark.slow
 def test_rule_11_unreadable_entries_delay_only_the_peer_that_needs_them() -> None:
     """A disk error while old entries are read for n3: the leader continues, and n3 gets them later."""
     servers = Servers(3, dataclasses.replace(PATIENT, cache_bytes_max=1))

@@ -314,7 +314,7 @@ def found(tmp_path_factory: Any) -> dict[str, tuple[int | None, str]]:
     return all_campaigns(tmp_path_factory.mktemp("broken"))
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.timeout(500)
 @pytest.mark.parametrize(
     "name",

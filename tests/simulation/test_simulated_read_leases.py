@@ -20,8 +20,6 @@ SITUATIONS = (
 )
 
 
-@pytest.mark.essential
-@pytest.mark.slow
 def test_every_kind_of_holder_answers_reads_under_its_lease() -> None:
     met: Counter[str] = Counter()
     for seed in range(14, 600, 30):  # members change, and the faults aim at holders

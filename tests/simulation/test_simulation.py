@@ -41,13 +41,12 @@ def simulate(root: Path, *arguments: str, hash_seed: str = "0") -> subprocess.Co
     )
 
 
-@pytest.mark.essential
 @pytest.mark.parametrize(
     ("nodes", "seeds"),
     [
         (1, range(1, 4)),
         (3, range(1, 4)),
-        pytest.param(5, range(1, 4), marks=pytest.mark.slow),
+        (5, range(1, 4)),
     ],
 )
 def test_clusters_pass_and_recover(nodes: int, seeds: range) -> None:
@@ -96,8 +95,6 @@ def test_a_hub_in_the_thread_makes_no_difference() -> None:
     assert Simulation(2, nodes=3, seconds=10).run().counters == alone
 
 
-@pytest.mark.essential
-@pytest.mark.slow
 def test_members_change_and_can_all_be_added_again() -> None:
     met: Counter[str] = Counter()
     for seed, nodes in ((1, 1), (2, 3), (5, 3), (4, 5)):
@@ -152,7 +149,7 @@ def test_paused_leader_answers_no_read_once_another_may_lead() -> None:
     assert leader.can_answer(Consistency.STALE)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize("run", ["7 --seconds 5", "14 --seconds 5", "4 --seconds 5 --state-checks --nodes 5"])
 def test_a_seed_gives_the_same_trace_in_every_process(run: str) -> None:
     one, other = (simulate(ROOT, "--trace", *run.split(), hash_seed=hash_seed) for hash_seed in "12")
@@ -161,7 +158,7 @@ def test_a_seed_gives_the_same_trace_in_every_process(run: str) -> None:
     assert one.stdout.splitlines()[:-1] == other.stdout.splitlines()[:-1]  # the last line has the elapsed time
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_trace_changes_nothing() -> None:
     lines: list[str] = []
     traced = Simulation(3, seconds=5, trace=lines.append).run()
@@ -187,7 +184,7 @@ def reads_requested() -> type:
     return ReadRequested
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_command_reports_its_result() -> None:
     done = simulate(ROOT, "--seeds", "1:2", "--seconds", "3", "--verbose")
     assert done.returncode == 0, done.stderr
@@ -196,7 +193,7 @@ def test_command_reports_its_result() -> None:
     assert situation.strip().endswith("write with an unknown outcome")
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_command_accepts_an_app(tmp_path: Path) -> None:
     commands = tmp_path / "commands"
     commands.write_bytes(b"deposit 10\nwithdraw 5\n")
@@ -264,8 +261,6 @@ def test_items_expire_at_the_same_entry_on_all_nodes(quiescent: bool) -> None:
         assert any(items_of(app.snapshot())["freed"] for app in apps)
 
 
-@pytest.mark.essential
-@pytest.mark.slow
 def test_followers_answer_linearizable_reads_themselves(monkeypatch: pytest.MonkeyPatch) -> None:
     """The leader returns the index that a read needs. A server that answers earlier is detected."""
     for seed in range(1, 7):

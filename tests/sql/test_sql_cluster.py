@@ -150,8 +150,6 @@ for n in range(first["n"] + 1, 1_000_000):
 """
 
 
-@pytest.mark.essential
-@pytest.mark.slow
 def test_sigkill_loses_no_acknowledged_write(tmp_path: Path) -> None:
     (address,) = free_addresses(1)
     answered = 0

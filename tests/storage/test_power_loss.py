@@ -418,8 +418,6 @@ def torn_between(before: bytes, after: bytes, start: int, end: int, rng: random.
         yield b"".join([after[:first], *pieces, before[end:]])
 
 
-@pytest.mark.essential
-@pytest.mark.slow
 def test_sqlite_store_survives_a_power_failure(fast_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sqlite_store, "WAL_BYTES_MAX", 40_000)
     (fast_path / "run").mkdir()

@@ -153,7 +153,7 @@ def slot_of_a_schedule(store: Structures) -> None:
         slot_of_a_schedule,
     ],
 )
-@pytest.mark.parametrize("every", [pytest.param(31, id="some"), pytest.param(1, id="each", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("every", [pytest.param(31, id="some"), pytest.param(1, id="each", marks=pytest.mark.extended)])
 def test_claims_of_an_interrupted_caller_are_released(
     apart: Apart, use: Callable[[Structures], None], every: int
 ) -> None:

@@ -25,8 +25,6 @@ from geraft.watches import listener
 from geraft.watches import notifications as news
 from geraft.watches.topics import current_batch
 
-pytestmark = [pytest.mark.slow, pytest.mark.essential]
-
 IDS = ("n1", "n2", "n3")
 
 

@@ -96,7 +96,7 @@ def test_journal_records_every_outcome(tmp_path: Path) -> None:
     assert (seen.refused, seen.unknown) == (Counter(NoLeader=1), Counter(OutcomeUnknown=1))
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_outcome_of_a_call_during_a_kill_is_unknown(tmp_path: Path) -> None:
     code = """
 import os, pathlib, signal, sys
@@ -204,7 +204,7 @@ def test_cluster_survives_every_kind_of_fault(tmp_path: Path, tls: bool) -> None
     assert outcome.good, str(outcome)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.timeout(300)
 def test_stale_reads_are_detected_and_all_files_kept(tmp_path: Path) -> None:
     geraft = [sys.executable, "-m", "geraft", "chaos"]
@@ -234,7 +234,7 @@ def test_stale_reads_are_detected_and_all_files_kept(tmp_path: Path) -> None:
     assert "no order of these operations of key" in again.stdout
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_the_kinds_of_faults_are_listed_and_others_refused() -> None:
     geraft = [sys.executable, "-m", "geraft", "chaos"]
     done = subprocess.run([*geraft, "--list-faults"], capture_output=True, text=True, timeout=60, check=True)

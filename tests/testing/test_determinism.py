@@ -16,7 +16,7 @@ from geraft.kv import KeyValueApp, compare_and_set, delete, list_pairs, put
 from geraft.testing.determinism import AppFactory, Difference, assert_deterministic, check_determinism
 
 ROOT = Path(__file__).resolve().parent.parent.parent
-pytestmark = pytest.mark.slow  # each check starts processes: together they take about half a minute
+pytestmark = pytest.mark.extended  # each check starts processes: together they take about half a minute
 
 WORDS = [b"alpha", b"beta", b"gamma", b"delta"] * 3
 

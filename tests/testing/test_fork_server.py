@@ -45,7 +45,7 @@ def test_forked_process_has_its_arguments_and_environment(tmp_path: Path, monkey
     assert (tmp_path / "errors").read_text().count("has no attribute 'App'") == 3
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_forked_process_ends_by_signals_and_with_its_stdin(tmp_path: Path) -> None:
     node = ("serve", "--id", "n1", "--storage", "memory", "--listen", "127.0.0.1:0", "--bootstrap", "n1=127.0.0.1:1")
     killed, ended, left = (start(tmp_path, *node, "--until-stdin-closes") for _ in range(3))
@@ -61,7 +61,7 @@ def test_forked_process_ends_by_signals_and_with_its_stdin(tmp_path: Path) -> No
     killed.kill()  # repeating is no error
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_killed_fork_server_is_replaced(tmp_path: Path) -> None:
     start(tmp_path, "--version").wait(60)
     for server in fork_server._servers.values():
@@ -71,7 +71,7 @@ def test_killed_fork_server_is_replaced(tmp_path: Path) -> None:
     assert again.wait(60) == 0 and "geraft" in again.stdout.read()
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_fork_server_ends_with_its_user() -> None:
     program = f"""
 import os

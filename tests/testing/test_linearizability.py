@@ -290,14 +290,14 @@ def any_history(
     return history
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @given(any_history(KEY_VALUE_INPUTS, lambda input: READ_OUTPUTS if isinstance(input, Get) else WRITE_OUTPUTS))
 @settings(max_examples=400, deadline=None)
 def test_verdict_equals_brute_force_for_a_key(history: list[Operation]) -> None:
     agrees_with_brute_force(history, KeyValue())
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @given(any_history(COUNTER_INPUTS, lambda _: COUNTER_OUTPUTS))
 @settings(max_examples=400, deadline=None)
 def test_verdict_equals_brute_force_for_a_counter(history: list[Operation]) -> None:
@@ -384,7 +384,7 @@ def key_value_input(rng: random.Random, keys: int) -> Callable[[int], Any]:
 
 @given(seed=st.integers(0, 2**32), clients=st.integers(1, 6), unknown=st.sampled_from([0.0, 0.1, 0.3]))
 @settings(max_examples=150, deadline=None)
-@pytest.mark.slow
+@pytest.mark.extended
 def test_an_execution_is_legal_and_a_changed_answer_is_not(seed: int, clients: int, unknown: float) -> None:
     rng = random.Random(seed)
     history = execution(rng, KeyValue(), clients, 60, key_value_input(rng, 2), unknown)
@@ -400,7 +400,7 @@ def test_an_execution_is_legal_and_a_changed_answer_is_not(seed: int, clients: i
 
 @given(seed=st.integers(0, 2**32), clients=st.integers(1, 6))
 @settings(max_examples=100, deadline=None)
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_counter_that_skips_or_repeats_is_illegal(seed: int, clients: int) -> None:
     rng = random.Random(seed)
     history = execution(rng, Counter(), clients, 40, lambda _: Add(1))
@@ -469,7 +469,7 @@ def test_two_hundred_operations_on_one_register(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_stale_read_among_two_hundred_operations_on_one_register(seed: int) -> None:
     rng = random.Random(seed)
     history = execution(rng, Register(), 10, 200, lambda number: Read() if number % 2 else Write(number), unknown=0.02)

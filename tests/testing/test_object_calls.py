@@ -81,14 +81,14 @@ def test_calls_are_generated_from_annotations() -> None:
         make_up(Vague)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_correct_object_is_deterministic() -> None:
     outcome = assert_deterministic(Right, *record(Right, story)[:1], queries=record(Right, story).queries)
     assert (outcome.commands, outcome.note) == (6, "")
     assert outcome.folds == 0, "nodes copy it"
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("factory", "changed", "what", "key"),
     [
@@ -103,7 +103,7 @@ def test_wrong_object_is_detected(factory: Any, changed: str, what: str, key: st
     assert any(changed in one.changed and (one.what, one.key) == (what, key) for one in found), found
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_command_line_accepts_the_class(tmp_path: Path) -> None:
     def run(*arguments: str, **more: Any) -> subprocess.CompletedProcess[str]:
         return subprocess.run(
@@ -126,7 +126,7 @@ def test_command_line_accepts_the_class(tmp_path: Path) -> None:
     assert wrong.returncode == 1
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_simulated_cluster_runs_the_object() -> None:
     for seed in range(1, 4):
         Simulation(seed, seconds=5.0, app_factory=Right, commands=make_up(Right).commands).run()

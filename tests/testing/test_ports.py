@@ -39,7 +39,7 @@ def test_ports_are_free_and_not_repeated_soon(monkeypatch: pytest.MonkeyPatch) -
         assert taken not in [free_addresses(1)[0] for _ in range(PORTS_OF_A_PROCESS)]
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_another_process_gets_ports_of_another_range() -> None:
     def range_of(address: str) -> int:
         return int(address.rpartition(":")[2]) // PORTS_OF_A_PROCESS
@@ -55,7 +55,7 @@ def test_request_for_too_many_ports_is_an_error(monkeypatch: pytest.MonkeyPatch)
         free_addresses(1)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_cluster_takes_other_addresses_if_another_socket_took_one(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, 1)
     taken = cluster.address("n1")

@@ -58,7 +58,7 @@ def test_pytest_finds_it() -> None:
     assert setup["options.entry_points"]["pytest11"].strip() == f"geraft = {PLUGIN}"
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_correct_app_passes_and_wrong_one_is_reported(tmp_path: Path) -> None:
     done = run_pytest(
         tmp_path,
@@ -77,7 +77,7 @@ def test_broken(simulated_cluster):
     assert "the app is not deterministic: entry" in done.stdout
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_an_app_without_commands_is_refused(tmp_path: Path) -> None:
     done = run_pytest(
         tmp_path,
@@ -94,7 +94,7 @@ def test_it(simulated_cluster):
     assert done.returncode == 0, done.stdout
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_unused_plugin_imports_almost_nothing(tmp_path: Path) -> None:
     test = """
 import sys
@@ -107,7 +107,7 @@ def test_it():
     assert loaded == ["geraft", "geraft.common", "geraft.common.lazy", "geraft.testing", PLUGIN]
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_real_processes_of_the_size_given_by_the_marker(tmp_path: Path) -> None:
     done = run_pytest(
         tmp_path,

@@ -6,8 +6,6 @@ import random
 import threading
 from pathlib import Path
 
-import pytest
-
 from geraft.errors import GeraftError
 from geraft.testing.cluster import Cluster, wait_until
 from geraft.testing.linearizability import Recorder, assert_linearizable
@@ -20,8 +18,6 @@ def any_input(rng: random.Random, value: bytes) -> KeyValueInput:
     return rng.choice([Get(key), Get(key), Get(key), *others])
 
 
-@pytest.mark.essential
-@pytest.mark.slow
 def test_answers_are_linearizable_while_leaders_are_killed(tmp_path: Path) -> None:
     recorder = Recorder()
     ending = threading.Event()

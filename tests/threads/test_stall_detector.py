@@ -59,7 +59,7 @@ def slow_down_counts(detector: StallDetector, monkeypatch: pytest.MonkeyPatch) -
     return counts
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_blocked_hub_is_reported_once_with_its_cause(hub: HubThread, caplog: pytest.LogCaptureFixture) -> None:
     stalls: list[Stall] = []
     detector, watched = StallDetector(), WatchedHub(hub.call(native_ident), stalls.append)
@@ -87,7 +87,7 @@ def test_hub_without_cpu_time_is_reported_without_a_cause(hub: HubThread) -> Non
     assert [(stall.what, stall.stack) for stall in stalls] == [("hub", "")]
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_thread_that_held_the_interpreter_lock_is_reported(hub: HubThread) -> None:
     """A long computation in one C call: no other thread runs meanwhile, including the detector's."""
     stalls: list[Stall] = []
@@ -104,7 +104,7 @@ def test_thread_that_held_the_interpreter_lock_is_reported(hub: HubThread) -> No
     assert "test_thread_that_held" in reported[0].stack
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_stall_is_reported_if_it_begins_while_cpu_times_are_read(
     hub: HubThread, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -127,7 +127,7 @@ def test_stall_is_reported_if_it_begins_while_cpu_times_are_read(
     assert "test_stall_is_reported" in stall.stack
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_stall_is_reported_if_it_begins_with_the_detector(hub: HubThread, monkeypatch: pytest.MonkeyPatch) -> None:
     length = length_that_keeps_it(3 * stall_module.STALL_SECONDS)
     stalls: list[Stall] = []
@@ -143,7 +143,7 @@ def test_stall_is_reported_if_it_begins_with_the_detector(hub: HubThread, monkey
         detector.discard(watched)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_stall_is_reported_if_it_begins_during_another_report(hub: HubThread) -> None:
     length = length_that_keeps_it(3 * stall_module.STALL_SECONDS)
     reported, stalls = threading.Event(), list[Stall]()
@@ -164,7 +164,7 @@ def test_stall_is_reported_if_it_begins_during_another_report(hub: HubThread) ->
         detector.discard(watched)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_cpu_times_and_stacks_are_read_without_releasing_the_interpreter_lock() -> None:
     """Beside a thread that computes, each release would delay the detector, which would report the delay as a stall."""
     program = """
@@ -190,7 +190,7 @@ def test_cpu_times_and_stacks_are_read_without_releasing_the_interpreter_lock() 
     subprocess.run([sys.executable, "-c", textwrap.dedent(program)], check=True, timeout=120)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_no_stack_is_reported_if_a_thread_unknown_to_threading_was_busiest() -> None:
     def compute() -> None:
         while time.thread_time() < 0.3:
@@ -231,7 +231,7 @@ def test_stopped_process_is_distinguished_from_a_held_interpreter_lock() -> None
     assert stall_module._find_cause(2.0, 300, CpuTime(0.0, {}), 0).what == "interpreter"
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_user_hub_of_a_monkey_patched_process_is_watched() -> None:
     """There the app runs in the user hub, which a view may block."""
     program = """

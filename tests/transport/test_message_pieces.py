@@ -213,8 +213,6 @@ def result(call: Call) -> bytes:
     return answer
 
 
-@pytest.mark.essential
-@pytest.mark.slow
 def test_small_calls_overtake_large_commands_and_answers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(liveness, "SILENCES_MAX", 100)  # the way stands still between two steps of the test
     with Peer("n1") as node, over_a_narrow_way(node) as (stream, way):

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.slow  # starts and ends real processes for each case, which takes minutes in total
+pytestmark = pytest.mark.extended  # starts and ends real processes for each case, which takes minutes in total
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 
@@ -26,7 +26,7 @@ FILES = (
 def test_the_transport_tests_pass_in_a_patched_process() -> None:
     patched = [sys.executable, "-m", "gevent.monkey", "--module", "pytest"]
     done = subprocess.run(
-        [*patched, "-q", "-p", "no:cacheprovider", "-m", "not slow", *FILES],
+        [*patched, "-q", "-p", "no:cacheprovider", "-m", "not (slow or extended or long)", *FILES],
         cwd=ROOT,
         env={**os.environ, "PYTHONPATH": str(ROOT)},
         capture_output=True,

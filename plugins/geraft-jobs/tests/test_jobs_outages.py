@@ -90,7 +90,7 @@ def runs(processes: Processes) -> Counter[str]:
     return Counter((processes.folder / "ran").read_text().split())
 
 
-@pytest.mark.slow  # starts processes
+@pytest.mark.extended  # starts processes
 @pytest.mark.parametrize(
     "pool", ["prefork", pytest.param("threads", marks=pytest.mark.long), pytest.param("gevent", marks=pytest.mark.long)]
 )

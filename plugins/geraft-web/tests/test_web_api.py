@@ -581,7 +581,7 @@ def test_rules_for_keys_apply_to_visitors(tmp_path: Path) -> None:
             page.close()
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_one_command_starts_three_nodes_and_shows_them(tmp_path: Path) -> None:
     """After the installation, no other step is needed to see the page."""
     environment = {**os.environ, "TMPDIR": str(tmp_path), "GERAFT_PLUGINS_OFF": "audit,otel,prometheus"}

@@ -24,7 +24,7 @@ from geraft.structures import Structures
 from geraft.testing.cluster import wait_until
 from geraft.testing.ports import free_addresses
 
-pytestmark = pytest.mark.slow  # starts a browser
+pytestmark = pytest.mark.extended  # starts a browser
 
 FITS = """
     document.documentElement.scrollWidth <= innerWidth
