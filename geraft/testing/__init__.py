@@ -8,6 +8,7 @@ scenarios.py        scenarios of a cluster as text, with the effects that they m
 virtual.py          one server on virtual time, with a disk that writes on request
 simulation/         Simulation: a whole cluster on virtual time, with faults that a single seed determines
 cluster.py          Cluster: real `geraft serve` processes to kill, pause and restart; LinkedCluster: to partition, too
+idle.py             wait_until_idle: wait until nodes of this process have done their background work
 fork_server.py      starts programs by forking a process that has already loaded their modules
 patched.py          patches the standard library, for processes that must do so before other imports
 certificates.py     Certificates: credentials of members and clients, created on first use

@@ -194,6 +194,11 @@ def flush_logs(timeout_seconds: float) -> None:
     _queue.flush(timeout_seconds)
 
 
+def has_queued_records() -> bool:
+    """Return whether a record waits for the handlers, or is being written."""
+    return bool(_queue._waiting or _queue._dropped)
+
+
 def _reset_after_fork() -> None:
     """In a forked child: drop the queued records, because the parent writes them."""
     global _queue

@@ -45,6 +45,8 @@ class WorkerThread:
         self.queue: SimpleQueue[Any] | CooperativeQueue | SerialQueue = (
             SimpleQueue() if pool is None else SerialQueue(pool, self._process_queue)
         )
+        self.taken_count = 0
+        """Number of items that the worker has begun, by which tests see that it is idle. For its own thread only."""
         self._pool = pool
         self._threads: ThreadBackend = NATIVE_THREADS
         self._on_crash = on_crash
@@ -210,6 +212,7 @@ class WorkerThread:
 
     def _take(self, item: Any) -> bool:
         """Process one item; return whether it was END."""
+        self.taken_count += 1
         if item is END:
             return True
         if callable(item):

@@ -342,10 +342,11 @@ class Applier(WorkerThread):
         while self._postponed and not was_last:
             was_last = super()._take(self._postponed.popleft())
         self._write_behind.count_item()
-        self._write_files()
+        self.write_files()
         return was_last
 
-    def _write_files(self) -> None:
+    def write_files(self) -> None:
+        """Let the app make its postponed writes, if they are due. On the applier's thread."""
         try:
             self._write_behind.write_if_due(self._progress.applied_index)
         except Stopped:
@@ -410,7 +411,7 @@ class Applier(WorkerThread):
             for proposal in work.proposals:
                 answer_calls(proposal, replies, work.first_index, some_failed=self.batches.some_failed)
         else:
-            self._write_files()  # on a follower, it is reads that wait for these entries
+            self.write_files()  # on a follower, it is reads that wait for these entries
         self.outcomes.report()
         if self.batches.deadlines.wants_time:
             self.batches.deadlines.report_if_changed(self.time)

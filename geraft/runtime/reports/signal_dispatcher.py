@@ -189,6 +189,16 @@ class SignalDispatcher:
         """Whether a receiver is running, which could delay other receivers. Any thread."""
         return self._thread.running is not None
 
+    @property
+    def thread(self) -> WorkerThread:
+        """The thread that now serves all receivers but the slow ones. Any thread."""
+        return self._thread
+
+    @property
+    def has_slow_receiver(self) -> bool:
+        """Whether a receiver runs on a thread of its own. Any thread."""
+        return bool(self._slow)
+
     def replace_blocked_thread(self) -> None:
         """Replace the thread if a receiver blocks it. To be called regularly, on any thread; never blocks."""
         thread = self._thread
