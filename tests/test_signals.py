@@ -21,6 +21,7 @@ from geraft.errors import SnapshotFailed, StorageFailed
 from geraft.kv import KeyValueApp, commands
 from geraft.runtime.reports import node_signals
 from geraft.testing.cluster import free_addresses, wait_until
+from geraft.testing.idle import wait_until_idle
 
 DOCS = Path(__file__).resolve().parent.parent / "docs"
 
@@ -121,7 +122,8 @@ def test_node_sends_the_documented_signals(received: list[tuple[str, object, dic
         with pytest.raises(SnapshotFailed, match="no room"):
             node.take_snapshot(timeout_seconds=30.0)
         assert node.take_snapshot(timeout_seconds=30.0) == last_index
-    wait_until("the signals have arrived", lambda: received[-1][0] == "node_stopped")
+    wait_until_idle(node)
+    assert received[-1][0] == "node_stopped"
 
     promised = promised_arguments()
     # No node sends it: tests/structures/test_locks.py.
@@ -175,7 +177,8 @@ def test_members_send_signals_about_each_other(received: list[tuple[str, object,
         for _ in range(2):
             leader.apply(commands.put("a", b"1" * 10_000), timeout_seconds=30.0)
             leader.take_snapshot(timeout_seconds=30.0)
-        wait_until("the log is compacted", lambda: signals_from(received, "log_compacted", leader))
+        wait_until_idle(leader)
+        assert signals_from(received, "log_compacted", leader)
         late = nodes["n3"]
         late.start()
         running.callback(late.stop)
@@ -183,9 +186,10 @@ def test_members_send_signals_about_each_other(received: list[tuple[str, object,
         def peers(name: str) -> list[str]:
             return [sent["peer"] for sent in signals_from(received, name, leader)]
 
-        wait_until("n3 has caught up", lambda: "n3" in peers("peer_caught_up"))
+        wait_until_idle(*nodes.values())
+        assert "n3" in peers("peer_caught_up")
         assert "n3" in peers("peer_connected")
-        wait_until("n3 sends its signals", lambda: signals_from(received, "snapshot_installed", late))
+        assert signals_from(received, "snapshot_installed", late)
         fetched = signals_from(received, "snapshot_fetch", late)[-1]
         assert fetched["fetched_bytes"] == fetched["size_bytes"] > 10_000 and fetched["leader_id"] == leader.id
         late.stop()
@@ -194,10 +198,8 @@ def test_members_send_signals_about_each_other(received: list[tuple[str, object,
         new_leader = next(id for id in ("n1", "n2") if id != leader.id)
         leader.transfer_leadership(new_leader, timeout_seconds=30.0)
         assert leader.lease_seconds() == 0.0
-        wait_until(
-            "transfer_ended is sent",
-            lambda: {"target": new_leader, "error": ""} in signals_from(received, "transfer_ended", leader),
-        )
+        wait_until_idle(leader)
+        assert {"target": new_leader, "error": ""} in signals_from(received, "transfer_ended", leader)
         (*_, lost) = signals_from(
             received, "leader_lost", leader
         )  # earlier, the leader may have had too little time itself
@@ -255,6 +257,7 @@ def test_signals_of_stalls_are_sent_while_the_stall_lasts(
         finally:
             is_reported.set()
         node.apply(commands.put("a", b"4"), timeout_seconds=30.0)
+        wait_until_idle(node)
         assert node.status().hub_stalls >= 1
     promised = promised_arguments()
     sent = {name: arguments for name, _, arguments in received}

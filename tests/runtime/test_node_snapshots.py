@@ -42,6 +42,7 @@ from geraft.runtime.applying import watchdog
 from geraft.runtime.snapshots.snapshot_manager import DeleteWork
 from geraft.simple import to_raft_app
 from geraft.testing.cluster import free_addresses
+from geraft.testing.idle import wait_until_idle
 from geraft.threads.native import monotonic
 
 
@@ -134,8 +135,9 @@ def cut_log(leader: RaftNode, *followers: RaftNode) -> int:
     nodes, indexes = (leader, *followers), []
     for word in (b"nearly!", b"enough!"):
         indexes.append(int(leader.apply(word)))
-        wait_until(lambda: all(node.status().snapshot_index == indexes[-1] for node in nodes))
-    wait_until(lambda: all(node.status().log_base_index == indexes[0] for node in nodes))
+        wait_until_idle(*nodes)
+    for node in nodes:
+        assert [node.status().log_base_index, node.status().snapshot_index] == indexes
     return indexes[1]
 
 
@@ -158,8 +160,9 @@ def test_node_that_lags_too_far_installs_the_leaders_snapshot(members: dict[str,
         index = cut_log(leader)
         leader.apply(b"after")
         node = late.start()
-        wait_until(lambda: late.app.words == one.app.words and late.app.words[-1:] == [b"after"])
-        wait_until(lambda: ("installed", late.id, index) in heard and ("created", late.id, index) in heard)
+        wait_until_idle(one.node, other.node, node)
+    assert late.app.words == one.app.words and late.app.words[-1:] == [b"after"]
+    assert ("installed", late.id, index) in heard and ("created", late.id, index) in heard
     status = node.status()
     assert (status.snapshot_index, status.log_base_index, status.fetching_from) == (index, index, "")
     assert late.repository.indexes() == [index]
@@ -195,14 +198,16 @@ def test_fetched_snapshot_is_kept_until_outdated_whatever_was_deleted_or_failed_
 
     monkeypatch.setattr(late.repository, "save", save_at_the_second_attempt)
     node = late.start()
-    wait_until(lambda: node.status().snapshot_index == index)
+    wait_until_idle(leader, node)
+    assert node.status().snapshot_index == index
     assert attempts == [index, index]
     assert late.repository.indexes() == [index]
     monkeypatch.undo()
     for word in (b"b!", b"c!"):
         newest = int(leader.apply(word))
-        wait_until(lambda newest=newest: node.status().snapshot_index == newest)
-    wait_until(lambda: len(late.repository.indexes()) == 2)
+        wait_until_idle(leader, node)
+        assert node.status().snapshot_index == newest
+    assert len(late.repository.indexes()) == 2
     assert index not in late.repository.indexes()
 
 
@@ -210,7 +215,7 @@ def test_fold_leads_to_the_same_state_as_the_log(alone: Member) -> None:
     node = alone.start()
     for word in (b"a", b"b", b"c?"):
         node.apply(word)
-    wait_until(lambda: node.status().snapshot_index > 0)
+    wait_until_idle(node)
     first = node.status().snapshot_index
     assert b"".join(alone.repository.open(first)) == b"a b c?"
     node.apply(b"d")
@@ -219,7 +224,8 @@ def test_fold_leads_to_the_same_state_as_the_log(alone: Member) -> None:
     assert b"".join(alone.repository.open(second)) == b"a b c? d"
     node.apply(b"e")
     third = node.take_snapshot()
-    wait_until(lambda: alone.repository.indexes() == [second, third])
+    wait_until_idle(node)
+    assert alone.repository.indexes() == [second, third]
     alone.stop()
     node = alone.start()
     assert alone.app.words == [b"a", b"b", b"c?", b"d", b"e"]
@@ -229,6 +235,7 @@ def test_fold_leads_to_the_same_state_as_the_log(alone: Member) -> None:
 def test_periodic_folds_are_made_only_if_configured(alone: Member) -> None:
     node = alone.start()
     node.apply(b"a")
+    wait_until_idle(node)
     assert node.status().snapshot_index == 0
     node.tune(compaction_interval_seconds=0.05)
     wait_until(lambda: node.status().snapshot_index > 0)
@@ -243,11 +250,13 @@ def test_copied_snapshots_are_not_folded_without_a_request(alone: Member, monkey
     node = alone.start()
     for number in range(20):
         index = int(node.apply(b"%d!" % number))
-    wait_until(lambda: node.status().snapshot_index == index)
-    wait_until(lambda: len(alone.repository.indexes()) <= 2)
+    wait_until_idle(node)
+    assert node.status().snapshot_index == index
+    assert len(alone.repository.indexes()) <= 2
     assert folded == []
     node.apply(b"one that asks for it?")
-    wait_until(lambda: len(folded) == 1)
+    wait_until_idle(node)
+    assert len(folded) == 1
 
 
 def test_app_without_snapshots_reports_that_to_the_caller(alone: Member, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -282,13 +291,15 @@ def test_write_whose_snapshot_finds_a_full_disk_is_applied_once(alone: Member, m
     node = alone.start()
     with signals.snapshot_failed.connected_to(failed):
         index = int(node.apply(b"a!"))
-        wait_until(lambda: reported == [(index, "no space left")])
+        wait_until_idle(node)
+        assert reported == [(index, "no space left")]
     assert "no space left" in node.status().snapshot_error
     assert "no space left" in node.status().explanation
     assert node.read(b"") == b"a!"
     monkeypatch.undo()
     index = int(node.apply(b"b!"))
-    wait_until(lambda: node.status().snapshot_index == index)
+    wait_until_idle(node)
+    assert node.status().snapshot_index == index
     assert (node.status().snapshot_error, node.read(b"")) == ("", b"a! b!")
     assert "no space left" not in node.status().explanation
 
@@ -307,7 +318,8 @@ def test_hanging_snapshot_ends_with_the_callers_timeout(alone: Member, monkeypat
 def test_unrecorded_snapshots_are_deleted_at_the_start(alone: Member) -> None:
     node = alone.start()
     index = int(node.apply(b"a!"))
-    wait_until(lambda: node.status().snapshot_index == index)
+    wait_until_idle(node)
+    assert node.status().snapshot_index == index
     alone.stop()
     alone.repository.save(index - 1, [b"of a crash between making and recording"])
     alone.repository.save(index + 5, [b"of a fetch that was never installed"])
@@ -339,8 +351,8 @@ def test_previous_snapshot_replaces_a_damaged_one(alone: Member) -> None:
         index = int(node.apply(word))
         if word.endswith(b"!"):
             indexes.append(index)
-            wait_until(lambda: node.status().snapshot_index == indexes[-1])
-    wait_until(lambda: node.status().log_base_index == indexes[0])
+        wait_until_idle(node)
+    assert [node.status().log_base_index, node.status().snapshot_index] == indexes
     alone.stop()
     alone.repository.save(indexes[-1], [b"a b damaged"])
     reported: list[int] = []
@@ -350,13 +362,12 @@ def test_previous_snapshot_replaces_a_damaged_one(alone: Member) -> None:
 
     with signals.snapshot_failed.connected_to(failed):
         node = alone.start()
-        wait_until(lambda: reported == [indexes[-1]])
-    assert (
-        node.status().snapshot_index == indexes[0] or node.status().snapshot_error == ""
-    )  # otherwise it may have been replaced by now
-    wait_until(lambda: alone.app.words == [b"a!", b"b", b"c!"])
+        node.wait_for_leader(20)
+        wait_until_idle(node)
+    assert reported == [indexes[-1]]
+    assert alone.app.words == [b"a!", b"b", b"c!"]
     # Applied again, the write asks for its copy again.
-    wait_until(lambda: node.status().snapshot_index == indexes[-1])
+    assert (node.status().snapshot_index, node.status().snapshot_error) == (indexes[-1], "")
     assert b"".join(alone.repository.open(indexes[-1])) == b"a! b c!"
 
 
@@ -376,10 +387,10 @@ def test_snapshot_damaged_at_run_time_is_reported_and_replaced(members: dict[str
 
     with signals.snapshot_failed.connected_to(failed):
         node = late.start()
-        wait_until(lambda: late.app.words == leading.app.words)
-        wait_until(lambda: reported)
+        wait_until_idle(leader, node)
+    assert late.app.words == leading.app.words
     assert reported == [(leader.id, index)]
-    wait_until(lambda: node.status().snapshot_index > 0)
+    assert node.status().snapshot_index > 0
     wait_until(lambda: not leader.status().snapshot_error)
     newest = leader.status().snapshot_index
     assert newest >= index
@@ -437,7 +448,9 @@ def test_log_is_compacted_automatically_and_leads_to_the_same_state(alone: Membe
     alone.stop()
     node = alone.start()
     assert node.status().snapshot_index > 0
-    wait_until(lambda: alone.app.words == words)
+    node.wait_for_leader(20)
+    wait_until_idle(node)
+    assert alone.app.words == words
 
 
 def test_compacted_log_without_a_readable_snapshot_is_rejected(alone: Member) -> None:
@@ -518,12 +531,14 @@ def test_repeated_write_gets_its_first_answer_from_a_restored_snapshot(members: 
         names.append(name)
         assert again(leader, command, name) == answers[-1]
     index = int(answers[-1])
-    wait_until(lambda: leader.status().snapshot_index >= index and leader.status().log_base_index > 0)
+    wait_until_idle(one.node, other.node)
+    assert leader.status().snapshot_index >= index and leader.status().log_base_index > 0
     held = [b"a", b"b", b"c", b"d", word]
-    wait_until(lambda: one.app.words == other.app.words == held)
+    assert one.app.words == other.app.words == held
 
     node = late.start()
-    wait_until(lambda: late.app.words == held)
+    wait_until_idle(leader, node)
+    assert late.app.words == held
 
     def handed_over() -> bool:
         try:
@@ -549,17 +564,20 @@ def test_node_restored_from_a_snapshot_knows_earlier_session_writes(alone: Membe
         session.apply(command, 20)
     name = SessionWrite(session._session.name, 3, 3)
     assert again(node, b"c", name)
-    wait_until(lambda: node.status().snapshot_index > 0)
+    wait_until_idle(node)
+    assert node.status().snapshot_index > 0
     # A fold over a fold: the repeated write lies between the two.
     session.apply(b"d?", 20)
     name = SessionWrite(session._session.name, 4, 4)
     answer = again(node, b"d?", name)
-    wait_until(lambda: node.status().snapshot_index >= int(answer))
+    wait_until_idle(node)
+    assert node.status().snapshot_index >= int(answer)
     alone.stop()
     node = alone.start()
     node.wait_for_leader(20)
     assert again(node, b"d?", name) == answer
-    wait_until(lambda: alone.app.words == [b"a", b"b?", b"c", b"d?"])
+    wait_until_idle(node)
+    assert alone.app.words == [b"a", b"b?", b"c", b"d?"]
 
 
 def test_backup_of_the_leader_has_all_acknowledged_writes(
