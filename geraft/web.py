@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from geraft.calls.web_requests import may_have_committed
 from geraft.common.logs import Logger
+from geraft.common.time_limits import CALL_SECONDS, call_limit
 from geraft.errors import (
     CommandTooLarge,
     FeatureLevelTooLow,
@@ -423,11 +424,12 @@ class _TrackedNode:
         self,
         request: bytes,
         consistency: Consistency | str | None = None,
-        timeout_seconds: float = 5.0,
+        timeout_seconds: float = CALL_SECONDS,
         *,
         min_index: int = 0,
         **freshness: float,
     ) -> bytes:
+        timeout_seconds = call_limit(timeout_seconds)
         visit = self._present.get()
         answer: bytes
         if visit is not None and consistency == "stale" and not min_index:

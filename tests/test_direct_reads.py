@@ -19,6 +19,7 @@ import pytest
 import geraft
 from geraft import OpenedNode, SimpleRaftApp, tracing
 from geraft.calls.requests import Consistency
+from geraft.common.time_limits import time_limits
 from geraft.errors import ReadFailed, ReadTimeout
 from geraft.node.attached_routes import DirectoryRoute
 from geraft.pb import geraft_pb2 as pb
@@ -69,9 +70,9 @@ class Probe(SimpleRaftApp):
 @pytest.fixture(autouse=True)
 def patient(monkeypatch: pytest.MonkeyPatch) -> None:
     """A busy machine must not turn a direct read into one over the stream."""
-    monkeypatch.setattr(direct_reads, "HELLO_SECONDS", LIMIT_SECONDS)
-    monkeypatch.setattr(direct_reads, "ANSWER_SECONDS", LIMIT_SECONDS)
-    monkeypatch.setattr(direct_reads_server, "SEND_SECONDS", LIMIT_SECONDS)
+    monkeypatch.setattr(time_limits, "client_direct_hello_seconds", LIMIT_SECONDS)
+    monkeypatch.setattr(time_limits, "client_direct_answer_seconds", LIMIT_SECONDS)
+    monkeypatch.setattr(time_limits, "connection_direct_send_seconds", LIMIT_SECONDS)
     monkeypatch.setattr("geraft.runtime.reads.inline_reads.SOON_SECONDS", LIMIT_SECONDS)
 
 
@@ -160,15 +161,15 @@ def test_slow_read_gets_its_direct_answer_if_the_stream_has_none_in_time(
         raise ReadTimeout("the repeated read had too little time")
 
     assert read(node) == DIRECT
-    monkeypatch.setattr(direct_reads, "ANSWER_SECONDS", 0.0)
+    monkeypatch.setattr(time_limits, "client_direct_answer_seconds", 0.0)
     monkeypatch.setattr(DirectoryRoute, "ask", time_out)
     assert read(node, b"hold", "linearizable") == b"held"
 
 
 def test_stale_read_waits_for_a_silent_node_only_once(node: OpenedNode, monkeypatch: pytest.MonkeyPatch) -> None:
     assert read(node) == DIRECT
-    monkeypatch.setattr(direct_reads, "ANSWER_SECONDS", 0.05)
-    monkeypatch.setattr("geraft.node.attached_routes.HOME_READ_SECONDS", 0.04)
+    monkeypatch.setattr(time_limits, "client_direct_answer_seconds", 0.05)
+    monkeypatch.setattr(time_limits, "client_home_read_seconds", 0.04)
     monkeypatch.setattr(DirectoryRoute, "_ask_home", lambda *arguments: b"home again")
     monkeypatch.setattr(DirectoryRoute, "ask", lambda *arguments: b"any member")
     assert read(node, b"hold") == b"any member"
@@ -319,7 +320,7 @@ import os, sys, gevent, geraft
 from geraft.threads.user_hub import own_greenlet_name
 from geraft.transport.clients import direct_reads
 
-direct_reads.HELLO_SECONDS = direct_reads.ANSWER_SECONDS = 60.0
+time_limits.client_direct_hello_seconds = time_limits.client_direct_answer_seconds = 60.0
 
 class Echo(geraft.ReplicatedObject):
     @geraft.query

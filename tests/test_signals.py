@@ -17,9 +17,9 @@ from typing import Any
 import pytest
 
 from geraft import Config, MakeSnapshot, MemoryRepository, MemoryStorage, RaftNode, signals, to_raft_app
+from geraft.common.time_limits import time_limits
 from geraft.errors import SnapshotFailed, StorageFailed
 from geraft.kv import KeyValueApp, commands
-from geraft.runtime.reports import node_signals
 from geraft.testing.cluster import free_addresses, wait_until
 from geraft.testing.idle import wait_until_idle
 
@@ -234,8 +234,8 @@ class SlowApp(KeyValueApp):
 def test_signals_of_stalls_are_sent_while_the_stall_lasts(
     received: list[tuple[str, object, dict[str, Any]]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(node_signals, "APP_SLOW_SECONDS", 0.3)
-    monkeypatch.setattr(node_signals, "DISK_SLOW_SECONDS", 0.3)
+    monkeypatch.setattr(time_limits, "slow_app_seconds", 0.3)
+    monkeypatch.setattr(time_limits, "slow_disk_seconds", 0.3)
     (address,) = free_addresses(1)
     app, storage = SlowApp(), SlowStorage()
     node = RaftNode(to_raft_app(app, MemoryRepository()), storage, id="n1", bootstrap={"n1": address})

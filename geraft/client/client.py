@@ -15,9 +15,10 @@ from geraft.client.backups import Backup, keep_connection, request_backup, reque
 from geraft.client.binding import Binding, FirstCluster
 from geraft.client.cluster_methods import ClusterMethods, Session, check_read_from
 from geraft.client.gateway import Gateway, Seeds, parse_seeds
-from geraft.client.remote_route import FEED_GRACE_SECONDS, RemoteRoute
+from geraft.client.remote_route import RemoteRoute
 from geraft.client.rights import RightsCalls
 from geraft.client.route import RouteSlot
+from geraft.common.time_limits import CALL_SECONDS, time_limits
 from geraft.config import MIB, Setting
 from geraft.errors import ConfigError, NodeStopped, NothingHappened
 from geraft.feeds.items import FeedPage, FeedRequest, FeedSource
@@ -96,7 +97,7 @@ class Client(ClusterMethods, RightsCalls):
     def __init__(
         self,
         seeds: Seeds | Callable[[], Seeds],
-        timeout_seconds: float = 5.0,
+        timeout_seconds: float = CALL_SECONDS,
         *,
         exactly_once: bool = False,
         group: str = "",
@@ -292,7 +293,7 @@ class Client(ClusterMethods, RightsCalls):
     def ask_signals(self, after: int, wait_seconds: float, address: str) -> pb.ReadSignalsRep:
         """Return the signals with a number above `after` from the node at the address. Used by
         geraft.node.signal_listener."""
-        deadline = monotonic() + wait_seconds + FEED_GRACE_SECONDS
+        deadline = monotonic() + wait_seconds + time_limits.client_feed_grace_seconds
         request = pb.ReadSignalsReq(after=after, timeout_ms=timeout_in_ms(wait_seconds))
         answer: pb.ReadSignalsRep = self._gateway.requests.ask(
             address, "ReadSignals", request, pb.ReadSignalsRep, deadline

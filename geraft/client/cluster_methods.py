@@ -23,6 +23,7 @@ from geraft.client.remote_route import RemoteRoute
 from geraft.client.route import RouteSlot
 from geraft.client.session import WriteSession
 from geraft.client.write_batches import check_command, split_into_batches
+from geraft.common.time_limits import CALL_SECONDS, DefaultSeconds, call_limit
 from geraft.core.membership import MembershipChange
 from geraft.errors import ConfigError, GeraftError, NodeStopped, NoLeader
 from geraft.feeds.feed import Feed, drop_request
@@ -34,8 +35,8 @@ from geraft.threads.native import monotonic
 from geraft.threads.per_process import ProcessBound, ProcessLocal
 from geraft.threads.waiters import check_timeout
 
-CALL_SECONDS = 5.0
-"""Default time limit of a call."""
+ELECTION_SECONDS = DefaultSeconds(10.0)
+"""Default time limit of wait_for_leader."""
 
 
 class ClusterMethods(MembershipMethods, ProcessBound):
@@ -52,7 +53,7 @@ class ClusterMethods(MembershipMethods, ProcessBound):
     """Whether the object represents one node of the cluster, as RaftNode and OpenedNode do."""
 
     def __init__(self, timeout_seconds: float = CALL_SECONDS) -> None:
-        self._timeout_seconds = timeout_seconds
+        self._timeout_seconds = call_limit(timeout_seconds)
         self._slots: ProcessLocal[RouteSlot] = ProcessLocal()
         self._fresh_reads = FreshReads()
 
@@ -352,13 +353,13 @@ class ClusterMethods(MembershipMethods, ProcessBound):
         seconds = self._seconds(timeout_seconds)
         return self._slot().call(lambda route: route.cluster_info(seconds))
 
-    def wait_for_leader(self, timeout_seconds: float = 10.0) -> str:
+    def wait_for_leader(self, timeout_seconds: float = ELECTION_SECONDS) -> str:
         """Block until a leader is known, and return its id.
 
         After the timeout, raises NoLeader with the reason, or another NothingHappened error.
         """
         check_timeout(timeout_seconds)
-        return self._slot().call(lambda route: route.wait_for_leader(timeout_seconds))
+        return self._slot().call(lambda route: route.wait_for_leader(call_limit(timeout_seconds)))
 
     def _take_snapshot(self, address: str, timeout_seconds: float) -> int:
         check_timeout(timeout_seconds)
@@ -366,7 +367,7 @@ class ClusterMethods(MembershipMethods, ProcessBound):
             return self._remote().take_snapshot_at(checked_address(address), timeout_seconds)
         return self._slot().call(lambda route: route.take_snapshot(timeout_seconds))
 
-    def transfer_leadership(self, target: str = "", timeout_seconds: float = 5.0) -> None:
+    def transfer_leadership(self, target: str = "", timeout_seconds: float = CALL_SECONDS) -> None:
         """Transfer leadership to a voter, by default the one with the longest log (Raft dissertation 3.10).
 
         A follower forwards the call once, to the leader that it knows. Blocks until a new term begins, or the attempt
@@ -377,7 +378,7 @@ class ClusterMethods(MembershipMethods, ProcessBound):
         if the target may have taken over or may still do so.
         """
         check_timeout(timeout_seconds)
-        deadline = monotonic() + timeout_seconds
+        deadline = monotonic() + call_limit(timeout_seconds)
         target = check_id(target) if target else ""
         self._slot().call(lambda route: route.administer(TransferRequest(target, deadline, forwarded=False)))
 

@@ -13,6 +13,7 @@ from geraft.client.binding import CheckedServers, OtherIncarnation, OwnAddressTa
 from geraft.client.cluster_view import ClusterView
 from geraft.client.server_connections import ServerConnections
 from geraft.client.single_requests import RequestSender
+from geraft.common.time_limits import time_limits
 from geraft.errors import (
     AccessDenied,
     GeraftError,
@@ -27,14 +28,12 @@ from geraft.threads.waiters import Waiter, finish
 from geraft.transport.clients.seeds import shows_leader
 from geraft.transport.protocol.dialer import TURN_SECONDS
 
-PROBE_SECONDS = 1.0
-"""Time that a probe waits for answers. Neither this limit nor those below include the TLS handshake."""
 FIRST_PROBE_SECONDS = 0.1
 """Time for which a new client waits for all seeds although one has named a leader. Another seed may answer with a later
 generation of the cluster."""
-LOST_SECONDS = 3 * PROBE_SECONDS
-"""Time after which an unfinished probe or request for the leader counts as lost. A request gets lost if a signal
-handler interrupts the sending thread."""
+LOST_PROBES = 3
+"""Multiple of a probe's time limit after which an unfinished probe or request for the leader counts as lost. A
+request gets lost if a signal handler interrupts the sending thread."""
 
 
 class LeaderProbe:
@@ -130,13 +129,13 @@ class LeaderSearch:
     @property
     def question_seconds(self) -> float:
         """The time that one request for the leader may take, including a TLS handshake."""
-        return PROBE_SECONDS + self._connections.dialer.handshake_seconds
+        return time_limits.client_probe_seconds + self._connections.dialer.handshake_seconds
 
     def may_be_answered(self, sent_at: float) -> bool:
         """Return whether a request for the leader that was sent at this time may still be answered."""
         dialer = self._connections.dialer
         tls_seconds = TURN_SECONDS + dialer.handshake_seconds if dialer.encrypts else 0.0
-        return bool(monotonic() - sent_at < LOST_SECONDS + tls_seconds)
+        return bool(monotonic() - sent_at < LOST_PROBES * time_limits.client_probe_seconds + tls_seconds)
 
     def is_asking(self, address: str) -> bool:
         """Return whether a probe has sent a request to the server that may still be answered."""
@@ -165,7 +164,8 @@ class LeaderSearch:
         try:
             with self._lock:
                 probe = self._probe
-                if probe is None or probe.waiters is None or monotonic() - probe.began_at >= LOST_SECONDS:
+                lost_seconds = LOST_PROBES * time_limits.client_probe_seconds
+                if probe is None or probe.waiters is None or monotonic() - probe.began_at >= lost_seconds:
                     is_first = self._checked.takes_first_cluster and not view.has_found_leader
                     mine = LeaderProbe(view.servers, list(view.unreachable_since), is_first=is_first)
                     probe = self._probe = mine
@@ -184,8 +184,8 @@ class LeaderSearch:
             if view.leader:
                 self._end_probe(probe)
         if not waiter.done:
-            waiter.wait(min(PROBE_SECONDS + 0.5, max(deadline - monotonic(), 0)))
-        if monotonic() - probe.began_at >= PROBE_SECONDS + 0.5:
+            waiter.wait(min(time_limits.client_probe_seconds + 0.5, max(deadline - monotonic(), 0)))
+        if monotonic() - probe.began_at >= time_limits.client_probe_seconds + 0.5:
             self._end_probe(probe)  # a slow handshake must not keep the next probe from asking the other servers again
         return probe
 
@@ -230,7 +230,7 @@ class LeaderSearch:
             if has_ended:
                 self._end_probe(probe)
 
-        self._sender.ask_who_leads(address, PROBE_SECONDS, answered)
+        self._sender.ask_who_leads(address, time_limits.client_probe_seconds, answered)
 
     def _follow_restored(self, probe: LeaderProbe) -> None:
         """Switch to a restored or recovered copy of the cluster, if the probe found no server of the cluster itself.

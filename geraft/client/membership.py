@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from geraft.calls.requests import AdminRequest, MembershipRequest, TransferRequest
 from geraft.client.retry import exponential_pause
+from geraft.common.time_limits import time_limits
 from geraft.core.membership import RemoveServer
 from geraft.errors import (
     GeraftError,
@@ -37,9 +38,6 @@ time."""
 PENDING_SECONDS = 0.2
 """Pause before a request is repeated that failed because another change is pending. The request is repeated because
 the pending change may be the caller's own."""
-ANSWER_SECONDS = 0.1
-"""Extra time that the client waits after the request's timeout, so that it receives the server's answer with the
-reason for the timeout."""
 
 
 class AdminSender:
@@ -70,7 +68,7 @@ class AdminSender:
                     method,
                     record,
                     kind,
-                    admin_request.deadline + ANSWER_SECONDS,
+                    admin_request.deadline + time_limits.client_change_grace_seconds,
                     changes_something=True,
                     metadata=self._metadata,
                 )

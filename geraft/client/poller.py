@@ -1,6 +1,6 @@
 """Poller: checks in the background whether the leader is alive, and whether unreachable servers are back.
 
-It polls every second while there are calls. A server that does not answer a poll within POLL_PATIENCE_SECONDS counts as
+It polls every second while there are calls. A server that does not answer a poll within its time limit counts as
 unreachable. Status and admin requests go to another server after that time, or after half of their timeout.
 """
 
@@ -13,6 +13,7 @@ from geraft.client.cluster_view import ClusterView
 from geraft.client.leader_search import LeaderSearch
 from geraft.client.server_connections import ServerConnections
 from geraft.client.single_requests import RequestSender
+from geraft.common.time_limits import time_limits
 from geraft.errors import (
     GeraftError,
     NodeFull,
@@ -22,8 +23,6 @@ from geraft.threads.waiters import sleep
 
 POLL_SECONDS = 1.0
 """Interval at which the leader is polled for the cluster information, while there are calls."""
-POLL_PATIENCE_SECONDS = 2.0
-"""Time limit for the answer to a poll. A server that takes longer counts as unreachable."""
 POLL_IDLE_SECONDS = 5.0
 """Time without a call after which polling stops."""
 POLL_LOST_MAX = 3
@@ -34,7 +33,7 @@ def patience_until(deadline: float) -> float:
     """Return an earlier deadline for the first server's answer, so that time remains to ask other servers before
     `deadline`."""
     now: float = monotonic()
-    return now + min((deadline - now) / 2, POLL_PATIENCE_SECONDS)
+    return now + min((deadline - now) / 2, time_limits.client_poll_seconds)
 
 
 class Poller:
@@ -127,7 +126,7 @@ class Poller:
                 if (connection := self._connections.by_address.get(address)) is not None:
                     connection.abandon_grpc_streams()
 
-        self._sender.ask_who_leads(address, POLL_PATIENCE_SECONDS, answered)
+        self._sender.ask_who_leads(address, time_limits.client_poll_seconds, answered)
 
     def _needs_poll(self, address: str) -> bool:
         """Return False while a request or a connection attempt is under way. This keeps handshakes from piling up."""

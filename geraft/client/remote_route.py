@@ -30,6 +30,7 @@ from geraft.client.route import Route
 from geraft.client.server_connections import ServerConnection
 from geraft.client.session import WriteSession
 from geraft.client.write_batches import collect_answers
+from geraft.common.time_limits import time_limits
 from geraft.core.membership import Member
 from geraft.errors import (
     DiskFull,
@@ -59,14 +60,9 @@ from geraft.transport.serving.limits import SLOWEST_BYTES
 
 T = TypeVar("T")
 
-FEED_GRACE_SECONDS = 2.0
-"""Time that a node has to answer a feed request, in addition to the wait time in the request."""
 ROUTE_SECONDS = 0.1
 """Time limit for finding the leader before a WAIT call (wait_for_topics) is sent. If no leader is found, the caller
 falls back to polling."""
-QUESTION_SECONDS = 0.5
-"""Minimum timeout of each attempt of a repeated request, so that the last attempt fails with the real reason instead of
-a timeout."""
 
 
 class RemoteRoute(Route):
@@ -378,7 +374,7 @@ class RemoteRoute(Route):
             ask = ask._replace(client=self._caller.client)
         gateway = self.gateway
         gateway.poller.note_call()
-        deadline = monotonic() + (ask.wait_seconds or self.timeout_seconds) + FEED_GRACE_SECONDS
+        deadline = monotonic() + (ask.wait_seconds or self.timeout_seconds) + time_limits.client_feed_grace_seconds
         address = address or self.choose_server(deadline)
         deadline += ask.bytes_max / SLOWEST_BYTES  # the page's time on a slow link; pings notice a silent server
 
@@ -483,7 +479,9 @@ class RemoteRoute(Route):
         """Call `ask` with the remaining seconds until it succeeds, and return its result. Only errors that allow a
         retry are retried."""
         deadline = monotonic() + timeout_seconds
-        return retry_until(deadline, lambda: ask(max(deadline - monotonic(), QUESTION_SECONDS)), self.may_retry)
+        return retry_until(
+            deadline, lambda: ask(max(deadline - monotonic(), time_limits.client_last_attempt_seconds)), self.may_retry
+        )
 
     def take_snapshot(self, timeout_seconds: float) -> int:
         return self.take_snapshot_at(self.choose_server(monotonic() + timeout_seconds), timeout_seconds)

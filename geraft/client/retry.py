@@ -8,6 +8,7 @@ from typing import TypeVar
 
 import tenacity
 
+from geraft.common.time_limits import time_limits
 from geraft.errors import (
     AccessDenied,
     CommandTooLarge,
@@ -29,8 +30,6 @@ LEADER_PAUSE_FRACTION = 1 / 8
 
 So the client notices the end of an election with a delay of at most this fraction of the election's duration.
 """
-ATTEMPT_SECONDS = 2.0
-"""Time limit of the first attempt of a call that is safe to repeat; it doubles with each attempt."""
 NOT_APPLIED_ERRORS = (NothingHappened, AccessDenied, CommandTooLarge)
 """Errors which mean that this attempt changed nothing. Earlier attempts may still have taken effect."""
 
@@ -99,7 +98,7 @@ class AttemptTime:
 
     def __init__(self, deadline: float) -> None:
         self._deadline = deadline
-        self._seconds = ATTEMPT_SECONDS
+        self._seconds = time_limits.client_attempt_seconds
 
     def next(self) -> float:
         """Return the deadline of the next attempt. If little time would remain afterwards, this attempt gets all

@@ -7,7 +7,8 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from geraft.calls.requests import Call, CallKind, SessionWrite
-from geraft.client.retry import ATTEMPT_SECONDS, RETRY_SECONDS_MAX, AttemptTime, retry_until
+from geraft.client.retry import RETRY_SECONDS_MAX, AttemptTime, retry_until
+from geraft.common.time_limits import time_limits
 from geraft.errors import GeraftError, NodeStopped, OutcomeUnknown, ProposalDropped, SessionExpired
 from geraft.pb import geraft_pb2 as pb
 from geraft.threads.native import monotonic, native_lock
@@ -116,7 +117,7 @@ class WriteSession:
         SessionExpired at once if the session expired after an attempt that may have been applied.
         """
         now = monotonic()
-        until = now + ATTEMPT_SECONDS if deadline - now > ATTEMPT_SECONDS + RETRY_SECONDS_MAX else deadline
+        until = _end_of_first_attempt(now, deadline)
         held = _RunningCall(deadline)
         name = None
         with self._lock:
@@ -151,7 +152,7 @@ class WriteSession:
                 answers.append(_result_or_error(self.write, kind, left[0], deadline))
                 continue
             now = monotonic()
-            until = now + ATTEMPT_SECONDS if deadline - now > ATTEMPT_SECONDS + RETRY_SECONDS_MAX else deadline
+            until = _end_of_first_attempt(now, deadline)
             calls = [
                 Call(kind, command, deadline=until, session=SessionWrite(name.session, name.number, answered_below))
                 for command, name in zip(left, names, strict=True)
@@ -353,3 +354,9 @@ def _result_or_error(write: Callable[..., Any], *arguments: Any) -> Any:
         return write(*arguments)
     except GeraftError as error:
         return error
+
+
+def _end_of_first_attempt(now: float, deadline: float) -> float:
+    """Return the deadline of a first attempt. It gets all the time if too little would remain for a second one."""
+    seconds = time_limits.client_attempt_seconds
+    return now + seconds if deadline - now > seconds + RETRY_SECONDS_MAX else deadline

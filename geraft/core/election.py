@@ -31,6 +31,8 @@ def tick(raft: RaftState) -> None:
     if raft.campaign.at_seconds is None:
         if raft.role is Role.FOLLOWER and (raft.withholds_votes or not raft.watch.detector.suspects(raft.now)):
             return
+        if raft.leader_id and raft.now < raft.watch.patient_until_seconds:
+            return
         settings = raft.settings
         gone = raft.watch.detector.has_exited
         pause = settings.heartbeat_interval_seconds if gone else settings.election_timeout_seconds / 2
@@ -164,6 +166,7 @@ def answer_vote_request(raft: RaftState, request: RequestVote) -> None:
     Source: Raft dissertation 3.4 (one vote per term), 3.6.1 (election restriction), 4.2.3 (a server that hears a leader
     neither votes nor adopts the term), 9.6 (a pre-vote changes nothing).
     """
+    raft.watch.patient_until_seconds = 0.0
     members = raft.configuration.members
     # We may already have adopted the candidate's term from the leader that requested the election.
     is_next = request.term == raft.term + 1 or (request.term == raft.term and not raft.leader_id)

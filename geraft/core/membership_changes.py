@@ -229,7 +229,7 @@ def tick(raft: RaftState, leader: Leadership) -> None:
             progress = leader.progress.get(id)
             if catch_up.done or progress is None:
                 continue
-            if progress.heard_at_seconds < silent_since:
+            if progress.heard_at_seconds + raft.patience_with(id) < silent_since:
                 verb = "stopped answering" if progress.match_index else "never answered"
                 _roll_back(
                     raft, leader, change, f"{_named(raft, id)} {verb}: start it there, or correct the address", id

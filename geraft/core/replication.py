@@ -92,7 +92,9 @@ def recently_heard(raft: RaftState, leader: Leadership, patience_seconds: float 
     Members whose stores have lost acknowledged data are excluded.
     """
     oldest = raft.now - raft.settings.election_timeout_seconds - patience_seconds
-    heard = {id for id, progress in leader.progress.items() if progress.heard_at_seconds >= oldest}
+    heard = {
+        id for id, progress in leader.progress.items() if progress.heard_at_seconds + raft.patience_with(id) >= oldest
+    }
     heard.add(raft.id)
     return heard - raft.peers.with_lost_data
 

@@ -90,4 +90,5 @@ def hear_leader(raft: RaftState, leader_id: str) -> None:
     else:
         follow(raft, leader_id)
     raft.watch.heard(raft.now, raft.settings.election_timeout_seconds)
+    raft.watch.patient_until_seconds = raft.now + raft.settings.patience_seconds
     raft.campaign.at_seconds = None

@@ -7,10 +7,12 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Settings:
-    """Times and limits, with the names and meanings of a node's Config. Only simulations change the last two.
+    """Times and limits, with the names and meanings of a node's Config. Only tests change the last three.
 
     read_lease_wanted_seconds: how long after its last lease read a server keeps asking for a read lease.
     read_leases_unused_seconds: how long after the last such request the leader switches read leases off.
+    patience_seconds: for how much longer a server waits for a silent member whose connection is open. It delays
+        elections, the leader's step down and the abort of a transfer or a change, so no safety rule depends on it.
     """
 
     heartbeat_interval_seconds: float = 0.1
@@ -31,6 +33,7 @@ class Settings:
     state_check_entries: int = 0
     read_lease_wanted_seconds: float = 60.0
     read_leases_unused_seconds: float = 600.0
+    patience_seconds: float = 0.0
 
     @property
     def detector(self) -> dict[str, float]:

@@ -224,6 +224,10 @@ class RaftState:
         """The longest normal time between two ticks. A longer one counts as a pause of this process."""
         return min(self.settings.acceptable_pause_seconds, self.settings.election_timeout_seconds / 2)
 
+    def patience_with(self, peer: str) -> float:
+        """Return the time that is added to each limit for an answer of this peer."""
+        return self.settings.patience_seconds if peer in self.peers.connected else 0.0
+
     @property
     def lost_data(self) -> bool:
         """Whether our store has lost votes or entries that it had acknowledged.

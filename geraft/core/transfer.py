@@ -117,7 +117,7 @@ def tick(raft: RaftState, leader: Leadership) -> None:
             _start_new_term(raft)
         elif not _hand_over_unreachable(raft, leader):
             _hand_over_to_preferred(raft, leader)
-    elif raft.now >= transfer.deadline_seconds:
+    elif raft.now >= transfer.deadline_seconds + raft.patience_with(transfer.target):
         leader.transfer = None
         _report(raft, transfer, RefusalReason.UNANSWERED if transfer.asked else RefusalReason.TIMED_OUT)
         if raft.id not in raft.configuration.voter_ids:

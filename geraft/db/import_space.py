@@ -12,14 +12,13 @@ import os
 import tempfile
 from typing import NamedTuple
 
+from geraft.common.time_limits import time_limits
 from geraft.db.errors import Full
-from geraft.db.link import CALL_SECONDS, DatabaseLink, translating_errors
+from geraft.db.link import DatabaseLink, translating_errors
 from geraft.db.spill import MEMORY_BYTES_MAX
 from geraft.errors import GeraftError
 from geraft.files import DiskSpace, disk_space
 
-STATUS_SECONDS = 2.0
-"""Time limit for the status of another member."""
 COPIES = 2
 """How often a node stores a new page until the commit: in its log, and in its page store. Full snapshots take up
 to two more copies. They do not count, because an import may end before one is due."""
@@ -92,7 +91,7 @@ def check_space(link: DatabaseLink, directory: str, old_bytes: int, *, copy_byte
 
 def _disks_of_voters(link: DatabaseLink, local: _Disk, stored_bytes: int, reserve_share: float) -> list[_Disk]:
     with translating_errors():
-        status = link.node.status(timeout_seconds=CALL_SECONDS)
+        status = link.node.status(timeout_seconds=time_limits.call_database_seconds)
     disks = []
     if status.membership == "voter":
         # The free space in the status may be a second old, and count the temporary files of an earlier import.
@@ -107,7 +106,7 @@ def _disks_of_voters(link: DatabaseLink, local: _Disk, stored_bytes: int, reserv
 def _space_at(link: DatabaseLink, address: str) -> DiskSpace:
     """Return the disk space of another member; unknown if it does not answer."""
     try:
-        status = link.node.status(address, STATUS_SECONDS)
+        status = link.node.status(address, time_limits.client_import_status_seconds)
     except GeraftError:
         return DiskSpace()
     return DiskSpace(status.disk_free_bytes, status.disk_reserve_bytes)

@@ -13,8 +13,9 @@ from typing import Any, Literal, NamedTuple
 from geraft.calls.requests import CallKind, SessionWrite
 from geraft.calls.web_requests import present_request
 from geraft.client.outages import wait_out_outage
-from geraft.client.retry import ATTEMPT_SECONDS, retry_until
+from geraft.client.retry import retry_until
 from geraft.client.session import WriteSession
+from geraft.common.time_limits import time_limits
 from geraft.db.errors import CommitUnknown, Full, Locked, TransactionAborted, Unavailable
 from geraft.db.keeper import Keeper
 from geraft.db.kept_lease import KeptLease
@@ -74,9 +75,6 @@ from geraft.threads.signal_handlers import raise_interrupt
 from geraft.threads.waiters import Waiter
 from geraft.watches.notifications import wait_for
 
-CALL_SECONDS = 10.0
-"""Time limit of a call that carries no pages. It is long enough to wait out an election, a takeover of the node by
-another process, or the commit of a large transaction."""
 COMMIT_SECONDS = 30.0
 """Time limit of the commit of a small transaction."""
 LARGE_SECONDS = 120.0
@@ -175,9 +173,9 @@ class DatabaseLink:
     @cached_property
     def structures(self) -> Structures:
         """The structures of the cluster. A call names the class of the nodes, so a placeholder takes that name."""
-        name = self.node.status(timeout_seconds=CALL_SECONDS).app.removeprefix("object ")
+        name = self.node.status(timeout_seconds=time_limits.call_database_seconds).app.removeprefix("object ")
         kind: type[Structures] = type(name, (Structures,), {})
-        return kind.over(self.node).with_options(timeout_seconds=CALL_SECONDS)
+        return kind.over(self.node).with_options(timeout_seconds=time_limits.call_database_seconds)
 
     # Reading
 
@@ -208,7 +206,8 @@ class DatabaseLink:
         """Return whether this is the newest version that this process has learnt of."""
         return (head.version, head.entry_index) == self._seen[1:]
 
-    def _query(self, token: bytes = NO_TOKEN, seconds: float = CALL_SECONDS, **options: Any) -> Reply:
+    def _query(self, token: bytes = NO_TOKEN, seconds: float | None = None, **options: Any) -> Reply:
+        seconds = seconds or time_limits.call_database_seconds
         try:
             answer = self.node.read(encode_request(Kind.QUERY, self.name, token), timeout_seconds=seconds, **options)
             return self._take(answer)
@@ -245,7 +244,7 @@ class DatabaseLink:
         generation, version, entry_index = self._seen
         attempts = 0
         while not file.begin(version, commits):
-            if monotonic() > began_at + CALL_SECONDS:
+            if monotonic() > began_at + time_limits.call_database_seconds:
                 raise self._too_late(version)
             if attempts:
                 Waiter().wait(min(POLL_SECONDS * attempts**2, CATCH_UP_SECONDS / 4))
@@ -278,10 +277,11 @@ class DatabaseLink:
     def _may_retry(self, error: BaseException) -> bool:
         return self._slot.may_retry(error)
 
-    def _write(self, kind: Kind, lease: WriteLease, body: bytes = b"", seconds: float = CALL_SECONDS) -> Reply:
+    def _write(self, kind: Kind, lease: WriteLease, body: bytes = b"", seconds: float | None = None) -> Reply:
         command = encode_request(kind, self.name, lease.token, body)
         self._slot.route.check_message(command)
-        return self._take(self._session.write(CallKind.APPLY, command, monotonic() + seconds))
+        deadline = monotonic() + (seconds or time_limits.call_database_seconds)
+        return self._take(self._session.write(CallKind.APPLY, command, deadline))
 
     def _encode(self, lease: WriteLease, action: pb.LeaseAction.ValueType, **fields: Any) -> bytes:
         return pb.LeaseReq(
@@ -321,7 +321,7 @@ class DatabaseLink:
 
     def _wait_in_queue(self, lease: WriteLease, timeout_seconds: float, read_version: int | None) -> pb.LeaseRep:
         began_at = monotonic()
-        deadline, until = began_at + timeout_seconds, began_at + CALL_SECONDS
+        deadline, until = began_at + timeout_seconds, began_at + time_limits.call_database_seconds
 
         def ask() -> pb.LeaseRep:
             now = monotonic()
@@ -329,7 +329,7 @@ class DatabaseLink:
             message = self._encode(
                 lease, pb.LEASE_ACTION_ACQUIRE, waited_seconds=now - began_at, patience_seconds=seconds
             )
-            limit = now + seconds + ATTEMPT_SECONDS
+            limit = now + seconds + time_limits.client_attempt_seconds
             # Without the node of its machine, a writer could not read the pages, and would hold up all others.
             answer = self._slot.call(lambda route: route.attempt_at_home(CallKind.LEASE, message, None, limit))
             return pb.LeaseRep.FromString(answer)
@@ -347,7 +347,7 @@ class DatabaseLink:
                     f"database is locked: this transaction has waited {timeout_seconds:g} s for the write lease, which"
                     f" process {process} on {host} has held for {reply.held_seconds:.1f} s"
                 )
-            until = max(deadline, monotonic() + CALL_SECONDS)
+            until = max(deadline, monotonic() + time_limits.call_database_seconds)
 
     def _acquire_in_log(self, lease: WriteLease, timeout_seconds: float, read_version: int | None = None) -> Reply:
         """Wait like `acquire`, in the queue that is a part of the replicated state."""
@@ -382,7 +382,7 @@ class DatabaseLink:
         Without this check, a cluster that runs another app might mistake database commands for its own.
         """
         with translating_errors():
-            wait_out_outage(self._slot, CALL_SECONDS)
+            wait_out_outage(self._slot, time_limits.call_database_seconds)
         deadline = monotonic() + FIRST_LEVEL_SECONDS
         while self._feature_level < DATABASES_LEVEL:
             with translating_errors():

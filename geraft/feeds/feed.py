@@ -11,6 +11,7 @@ from typing import Self
 
 from geraft.calls.requests import check_index
 from geraft.common.logs import Logger
+from geraft.common.time_limits import CALL_SECONDS, call_limit
 from geraft.errors import FeedTaken, NodeForked, NothingHappened, OutcomeUnknown
 from geraft.feeds.items import Compacted, FeedItem, FeedPage, FeedRequest, FeedSource
 from geraft.names import check_id
@@ -133,7 +134,7 @@ class Feed(Iterator[FeedItem | Compacted]):
                 raise
             yield batch
 
-    def acknowledge(self, timeout_seconds: float = 5.0) -> None:
+    def acknowledge(self, timeout_seconds: float = CALL_SECONDS) -> None:
         """Confirm all items returned so far, and block until the position is committed.
 
         Raises FeedTaken, a subclass of NothingHappened, or OutcomeUnknown. After an error the last items may be
@@ -141,7 +142,7 @@ class Feed(Iterator[FeedItem | Compacted]):
         """
         self._mark_given_done()
         if self._reader and self._has_unsaved_position:
-            self._save(timeout_seconds)
+            self._save(call_limit(timeout_seconds))
 
     def close(self) -> None:
         """End the feed, also for a thread that waits in it, and write the position. Blocks for at most a second."""

@@ -12,6 +12,7 @@ from geraft.client.client import Client
 from geraft.client.outages import ELECTION_SECONDS
 from geraft.client.remote_route import RemoteRoute
 from geraft.client.retry import RETRY_SECONDS, AttemptTime, retry_until
+from geraft.common.time_limits import time_limits
 from geraft.errors import GeraftError, NodeFull, NodeStopped, NothingHappened, OutcomeUnknown, ReadTimeout, Unreachable
 from geraft.node.candidates import why_none_runs
 from geraft.storage.lease_file import LeaseFileReader
@@ -26,10 +27,6 @@ if TYPE_CHECKING:
     from geraft.runtime.startup.lifecycle import Lifecycle
     from geraft.storage.disk import DiskStorage
 
-HOME_READ_SECONDS = 1.0
-"""How long a stale read waits for the process that runs the node, before it asks another member."""
-LEADER_QUESTION_SECONDS = 0.25
-"""How long a web request waits for the node to report its time without a leader."""
 LEADER_ANSWER_SECONDS = 0.01
 """Shortest time for which that answer is reused, which limits the node's load during an outage."""
 
@@ -112,7 +109,9 @@ class AttachedRoute(RemoteRoute):
     def attempt_from_home(self, kind: CallKind, command: bytes, session: SessionWrite | None, deadline: float) -> Any:
         now = monotonic()
         try:
-            return self.attempt_at_home(kind, command, session, now + min((deadline - now) / 2, HOME_READ_SECONDS))
+            return self.attempt_at_home(
+                kind, command, session, now + min((deadline - now) / 2, time_limits.client_home_read_seconds)
+            )
         except (NodeStopped, ReadTimeout, Unreachable):
             return self.attempt(kind, command, session, deadline)
         except OutcomeUnknown:
@@ -125,7 +124,9 @@ class AttachedRoute(RemoteRoute):
         now = monotonic()
         if now >= self._ask_for_leader_at:
             try:
-                seconds = self.gateway.who_leads(self.find_home(), now + LEADER_QUESTION_SECONDS).leaderless_seconds
+                seconds = self.gateway.who_leads(
+                    self.find_home(), now + time_limits.client_home_leader_seconds
+                ).leaderless_seconds
             except GeraftError:
                 seconds = 0.0  # other members may answer the call
             self._leaderless_seconds = seconds
@@ -220,7 +221,8 @@ class DirectoryRoute(AttachedRoute):
         wait_for_leader: bool,
     ) -> bytes:
         deadline = began_at + timeout_seconds
-        home_seconds = began_at + HOME_READ_SECONDS - monotonic()  # the direct read has waited for the same process
+        # The direct read has waited for the same process.
+        home_seconds = began_at + time_limits.client_home_read_seconds - monotonic()
         if (
             consistency in LOCAL_CONSISTENCIES
             and home_seconds > 0

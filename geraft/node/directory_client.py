@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 from geraft.client.binding import Binding
 from geraft.client.client import Client
 from geraft.client.remote_route import RemoteRoute
+from geraft.common.time_limits import CALL_SECONDS
 from geraft.config import Config
 from geraft.errors import NodeStopped, NoFitProcess, StorageLocked, Unreachable
 from geraft.node.candidates import why_none_runs
@@ -37,7 +38,7 @@ def directory_client(
     exactly_once: bool,
     message_bytes_max: int,
     tls: Tls | None,
-    timeout_seconds: float = 5.0,
+    timeout_seconds: float = CALL_SECONDS,
     id: str = "",
 ) -> Client:
     """Return a client of the store's node. The client finds the node again when another process takes it over.

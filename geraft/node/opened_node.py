@@ -18,6 +18,7 @@ from geraft.client.client import Client
 from geraft.client.cluster_methods import Session
 from geraft.client.route import RouteSlot
 from geraft.common.logs import Logger
+from geraft.common.time_limits import time_limits
 from geraft.core.events import ProcessStopping
 from geraft.errors import (
     AddressInUse,
@@ -29,7 +30,7 @@ from geraft.errors import (
     StorageLocked,
     StoreOutdated,
 )
-from geraft.node.attached_routes import HOME_READ_SECONDS, DirectoryRoute
+from geraft.node.attached_routes import DirectoryRoute
 from geraft.node.backup_process import BackupProcess
 from geraft.node.candidates import Candidacy
 from geraft.node.directory_client import directory_client, seeds_of
@@ -63,8 +64,6 @@ GRACE_SECONDS = 0.1
 """Time that calls in progress have to finish before a process stops the node for a hand-over."""
 IDLE_SECONDS = 1.0
 """Time without a write after which a command counts as idle. A busy one keeps the node, as a move may fail writes."""
-HAND_OVER_SECONDS = 5.0
-"""How long geraft.open waits for a less suitable process to hand the node over."""
 
 
 class AppUsed(ConfigError):
@@ -347,7 +346,7 @@ class OpenedNode(NodeMethods):
         if not address:
             return  # the node is starting
         try:
-            found = client.status(address, HOME_READ_SECONDS)
+            found = client.status(address, time_limits.client_home_read_seconds)
         except GeraftError:
             return  # the node is stopping, or overloaded
         path = self._storage.path
@@ -572,7 +571,7 @@ class _NodeAccess(RouteSlot):
             self._listener = SignalListener(self._opened, partial(_ask_signals, route), self._is_attached, threads)
             if self._unstarted_node is not None:
                 self._become_candidate()
-                self.candidacy.ask_if_preferred(min(HAND_OVER_SECONDS, self._opened.timeout_seconds))
+                self.candidacy.ask_if_preferred(min(time_limits.local_hand_over_seconds, self._opened.timeout_seconds))
         return self
 
     def _is_attached(self) -> bool:

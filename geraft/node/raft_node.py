@@ -13,6 +13,7 @@ from geraft.client.client import Client
 from geraft.client.cluster_methods import Session
 from geraft.client.route import Route, RouteSlot
 from geraft.common.logs import Logger
+from geraft.common.time_limits import CALL_SECONDS, call_limit
 from geraft.config import Config
 from geraft.errors import ConfigError, OutcomeUnknown, StorageLocked
 from geraft.names import (
@@ -264,7 +265,7 @@ class RaftNode(NodeMethods):
         """The present settings: those given at the start, with the changes made by tune."""
         return self._runtime.tuner.config
 
-    def tune(self, timeout_seconds: float = 5.0, **changes: float) -> Config:
+    def tune(self, timeout_seconds: float = CALL_SECONDS, **changes: float) -> Config:
         """Change settings of this node while it runs. Blocks until they are in effect, and returns all settings.
 
             node.tune(heartbeat_interval_seconds=0.2, election_timeout_seconds=2.0)
@@ -277,6 +278,7 @@ class RaftNode(NodeMethods):
         the node did not apply the change in time.
         """
         check_timeout(timeout_seconds)
+        timeout_seconds = call_limit(timeout_seconds)
         tuning = self._runtime.tuner.tuning(changes)
         self._runtime.put(tuning)
         config: Config = tuning.result(

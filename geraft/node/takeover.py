@@ -16,6 +16,7 @@ from weakref import ref
 
 from geraft.client.retry import exponential_pause
 from geraft.common.logs import Logger
+from geraft.common.time_limits import time_limits
 from geraft.storage.store_lock import FileLock, wait_for_lock
 from geraft.threads.backends import ThreadBackend
 from geraft.threads.native import fork_lock, native_lock, start_native_thread
@@ -23,9 +24,6 @@ from geraft.threads.waiters import sleep
 
 log = Logger(__name__)
 
-BEGIN_SECONDS = 1.0
-"""Time limit for this process's gevent hub to start the takeover greenlet. After it, the lock is released for
-another process."""
 RETRY_SECONDS = 0.1
 RETRY_SECONDS_MAX = 30.0
 """Longest pause after a failed start of the node. The pause doubles after each failure."""
@@ -163,7 +161,7 @@ def _offer(lock: FileLock, successor: Successor) -> OfferResult:
             ended.release()
 
     successor.threads.start(run, name="geraft takeover")
-    if not begun.acquire(True, BEGIN_SECONDS):
+    if not begun.acquire(True, time_limits.local_takeover_seconds):
         try:
             offered.pop().release()
         except IndexError:

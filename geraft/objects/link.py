@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, Self, TypeVar, cast
 from weakref import WeakSet
 
 from geraft.calls.requests import Consistency
+from geraft.common.time_limits import time_limits
 from geraft.errors import AnswerLost, ArgumentRefused, ConfigError, FeatureLevelTooLow, GeraftError, ReadFailed, Refused
 from geraft.objects.abilities import ability_for
 from geraft.objects.batch_sender import BatchSender
@@ -37,11 +38,6 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 R = TypeVar("R")
 
-MEMBER_ANSWER_SECONDS = 0.25
-"""How long the first call waits for the members to report which commands they support. A member that does not answer
-in time is assumed to support all commands."""
-DEFAULT_CALL_SECONDS = 5.0
-"""Default time limit of a background call. It equals the default of a node."""
 CONSISTENCIES = ("linearizable", "lease", "stale")
 ON_LEADER: Any = Consistency.LEADER
 """A further value for the argument `consistency`, with which geraft's own queries are answered by the leader."""
@@ -231,7 +227,7 @@ class ClusterLink:
         """The time limit of a call."""
         if self._timeout_seconds is not None:
             return self._timeout_seconds
-        seconds: float = getattr(self._shared.cluster, "_timeout_seconds", DEFAULT_CALL_SECONDS)
+        seconds: float = getattr(self._shared.cluster, "_timeout_seconds", time_limits.call_seconds)
         return seconds
 
     @property
@@ -250,7 +246,7 @@ class ClusterLink:
         with fork_lock():
             sender = self._sender
             if sender is None or sender.pid != os.getpid():
-                seconds = DEFAULT_CALL_SECONDS if self._timeout_seconds is None else self._timeout_seconds
+                seconds = time_limits.call_seconds if self._timeout_seconds is None else self._timeout_seconds
                 sender = self._sender = BatchSender(self._apply, seconds)
                 self._shared.senders.add(sender)
         return sender.send(call, confirm)
@@ -292,10 +288,10 @@ class ClusterLink:
             return self._choose_by_level(method, method.count_given(args, kwargs))
         if self._has_chosen:  # after the first call, only commands that some members lack get here
             return self._choose(method)
-        seconds = DEFAULT_CALL_SECONDS if self._timeout_seconds is None else self._timeout_seconds
+        seconds = time_limits.call_seconds if self._timeout_seconds is None else self._timeout_seconds
         chosen: list[Method[..., Any]] = []
         if not self._choosing.run(
-            lambda: chosen.append(self._choose(method)), min(2 * MEMBER_ANSWER_SECONDS, seconds / 10)
+            lambda: chosen.append(self._choose(method)), min(2 * time_limits.client_commands_seconds, seconds / 10)
         ):
             return method if self.seal(method) in self.known else self._choose(method)
         self._has_chosen = True
@@ -393,7 +389,7 @@ class ClusterLink:
         """Ask the members whether they can run the methods, and return two dicts from method to reason.
 
         The first dict has the reasons why the leader can't run a method, the second the reasons why another member
-        can't. The reason is "" if the method can be run. Members that do not answer within MEMBER_ANSWER_SECONDS are
+        can't. The reason is "" if the method can be run. Members that do not answer in time are
         ignored.
         """
         request = pack_method_check([self.seal(one) for one in methods])
@@ -402,7 +398,9 @@ class ClusterLink:
         except (TypeError, ValueError) as error:
             raise self._wrong_app_error(error) from None
         reasons = [
-            read_answer(one) for one in self._ask_members(request, MEMBER_ANSWER_SECONDS).values() if type(one) is bytes
+            read_answer(one)
+            for one in self._ask_members(request, time_limits.client_commands_seconds).values()
+            if type(one) is bytes
         ]
         return of_leader, {one: max((each[place] for each in reasons), default="") for place, one in enumerate(methods)}
 

@@ -21,5 +21,6 @@ models.py           models for the checker: register, key-value store, counter, 
 determinism.py      assert_deterministic: check that the same log gives the same state everywhere
 objects.py          calls of a replicated object as bytes, for determinism.py and Simulation
 memory.py           MemoryCluster: a replicated object without nodes, on a clock that the test advances
-pytest_plugin.py    fixtures: a Cluster, and a Simulation with your app in it
+patience.py         makes geraft's short time limits patient, for slow machines
+pytest_plugin.py    fixtures: a Cluster, a Simulation with your app in it, and patient limits
 """

@@ -26,6 +26,7 @@ from typing import IO, Self, TypeVar
 import geraft
 from geraft.client import Client
 from geraft.common.platform import stands_still
+from geraft.common.time_limits import DefaultSeconds, call_limit, time_limits
 from geraft.errors import GeraftError
 from geraft.kv import put
 from geraft.runtime.reports.status import NodeStatus
@@ -49,14 +50,19 @@ Leadership transfers, membership changes and votes still use the election timeou
 START_TIMEOUT_SECONDS = 60.0
 STOP_TIMEOUT_SECONDS = 60.0
 STATUS_TIMEOUT_SECONDS = 2.0
-"""Timeout of one status request."""
+"""Least timeout of one status request."""
+WAIT_SECONDS = DefaultSeconds(30.0)
+STATUS_SECONDS = DefaultSeconds(15.0)
+CLIENT_SECONDS = DefaultSeconds(10.0)
+"""Defaults of timeout_seconds. The fixture patient_limits makes these three patient too."""
 
 
-def wait_until(what: str, condition: Callable[[], T], timeout_seconds: float = 30.0) -> T:
+def wait_until(what: str, condition: Callable[[], T], timeout_seconds: float = WAIT_SECONDS) -> T:
     """Block until condition() is true, and return its result. Raises AssertionError with `what` on timeout.
 
     A GeraftError raised by the condition counts as "not yet".
     """
+    timeout_seconds = call_limit(timeout_seconds)
     deadline = time.monotonic() + timeout_seconds
     last: object = None
     pause = 0.001
@@ -73,11 +79,11 @@ def wait_until(what: str, condition: Callable[[], T], timeout_seconds: float = 3
         pause = min(2 * pause, 0.1)  # leave processor time to the process that is waited for
 
 
-def write_surely(client: Client, key: str, value: bytes, timeout_seconds: float = 30.0) -> None:
+def write_surely(client: Client, key: str, value: bytes, timeout_seconds: float = WAIT_SECONDS) -> None:
     """Write the value under the key, and retry while the outcome is unknown. Writing it twice does no harm."""
 
     def written() -> bool:
-        client.apply(put(key, value), timeout_seconds=timeout_seconds)
+        client.apply(put(key, value), timeout_seconds=call_limit(timeout_seconds))
         return True
 
     wait_until(f"{key} to be written", written, timeout_seconds)
@@ -437,18 +443,18 @@ class Cluster:
 
     # Clients and status
 
-    def client(self, timeout_seconds: float = 10.0) -> Client:
+    def client(self, timeout_seconds: float = CLIENT_SECONDS) -> Client:
         """Return a client of the cluster; the caller closes it."""
         return Client(
             [self.address(node) for node in self.members], timeout_seconds, secret=self._secret, tls=self.credentials
         )
 
-    def status(self, node: str, timeout_seconds: float = 15.0) -> NodeStatus:
+    def status(self, node: str, timeout_seconds: float = STATUS_SECONDS) -> NodeStatus:
         """Return the node's status. Raises Unreachable or ReadTimeout.
 
         Repeats a failed request while the node runs, as the node may stall for a while on a slow machine.
         """
-        deadline = time.monotonic() + timeout_seconds
+        deadline = time.monotonic() + call_limit(timeout_seconds)
         while True:
             try:
                 return self._ask(node)
@@ -472,9 +478,9 @@ class Cluster:
     def _ask(self, node: str) -> NodeStatus:
         if self._observer is None:
             self._observer = self.client()
-        return self._observer.status(self.address(node), STATUS_TIMEOUT_SECONDS)
+        return self._observer.status(self.address(node), max(STATUS_TIMEOUT_SECONDS, time_limits.client_poll_seconds))
 
-    def leader(self, timeout_seconds: float = 30.0, *, other_than: str = "") -> str:
+    def leader(self, timeout_seconds: float = WAIT_SECONDS, *, other_than: str = "") -> str:
         """Block until the node that leads in the latest term answers calls, and return its id."""
 
         def leading() -> str:

@@ -31,6 +31,8 @@ from pathlib import Path
 from select import select as wait_for_any
 from typing import IO
 
+from geraft.common.time_limits import time_limits
+
 MODULES = (
     *("geraft.cli.serve", "geraft.node.raft_node", "geraft.kv.app", "geraft.objects"),
     *("geraft.storage.sqlite", "geraft.storage.file", "geraft.storage.memory"),
@@ -315,6 +317,7 @@ def _set_up_child(program: str, environment: dict[str, str], directory: str, des
     os.environ.clear()
     os.environ.update(environment)
     time.tzset()
+    time_limits.read_environment()
     os.chdir(directory)
     home = os.path.dirname(os.path.abspath(program)) if program.endswith(".py") else directory
     first = [home, *environment.get("PYTHONPATH", "").split(os.pathsep)]

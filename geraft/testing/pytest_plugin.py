@@ -1,4 +1,5 @@
-"""The pytest plugin of geraft: fixtures raft_cluster (real processes) and simulated_cluster (virtual time).
+"""The pytest plugin of geraft: fixtures raft_cluster (real processes), simulated_cluster (virtual time) and
+patient_limits (for slow machines).
 
 pytest loads this module in every run where geraft is installed. So the module defers its imports until a test requests
 a fixture, by which time each conftest.py has done its monkey-patching and other early setup. docs/testing.md shows how
@@ -10,6 +11,7 @@ from __future__ import annotations
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any, Protocol
 
 import pytest
@@ -50,6 +52,54 @@ def pytest_configure(config: pytest.Config) -> None:
         "raft_cluster(size=3, options=(), linked=False, patched=0): what the fixture raft_cluster starts; linked: with"
         " links that can be cut and slowed",
     )
+    config.addinivalue_line(
+        "markers",
+        "real_limits(*names, **seconds): the time limits of geraft, or groups of them, that the fixture patient_limits"
+        " must leave as they are in this test, or set to these seconds; without arguments, all limits",
+    )
+
+
+_IS_PATIENT = pytest.StashKey[bool]()
+
+
+@pytest.fixture(scope="session")
+def patient_limits(pytestconfig: pytest.Config) -> Iterator[None]:
+    """Make geraft's short time limits patient for the rest of the run, also in child processes.
+
+    A test that needs one of these limits to expire names it in the marker real_limits.
+    """
+    from geraft.testing.patience import patient_except, using_limits
+
+    pytestconfig.stash[_IS_PATIENT] = True
+    with using_limits(patient_except()):
+        yield
+
+
+def _limits_of(node: Any) -> AbstractContextManager[None]:
+    """Return a context with the limits that the markers of a test or a file ask for."""
+    markers = list(node.iter_markers("real_limits"))
+    if not markers or not node.config.stash.get(_IS_PATIENT, False):
+        return nullcontext()
+    from geraft.testing.patience import patient_except, using_limits
+
+    if any(not marker.args and not marker.kwargs for marker in markers):
+        return using_limits({})
+    names = [name for marker in markers for name in marker.args]
+    seconds = {name: value for marker in reversed(markers) for name, value in marker.kwargs.items()}
+    return using_limits(patient_except(*names, **seconds))
+
+
+@pytest.fixture(autouse=True, scope="module")
+def _geraft_limits_of_the_file(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Apply the file's marker real_limits to the clusters that its tests share."""
+    with _limits_of(request.node):
+        yield
+
+
+@pytest.fixture(autouse=True)
+def _geraft_limits_of_the_test(request: pytest.FixtureRequest) -> Iterator[None]:
+    with _limits_of(request.node):
+        yield
 
 
 LOG_SECONDS = 10.0

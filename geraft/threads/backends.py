@@ -15,6 +15,7 @@ import gevent
 from gevent import monkey
 
 from geraft.common.logs import Logger
+from geraft.common.time_limits import time_limits
 from geraft.errors import ConfigError
 from geraft.threads.forked_greenlets import bound_to_process
 from geraft.threads.gunicorn import keep_hub_of_master_running
@@ -79,9 +80,6 @@ class NativeThreads:
 
 NATIVE_THREADS = NativeThreads()
 
-HUB_STALLED_SECONDS = 1.0
-"""Time without progress after which a hub counts as stalled."""
-
 
 class UserHubGreenlets:
     """A backend that runs work in greenlets of the user hub. It uses raw greenlets, because some programs kill all
@@ -125,7 +123,7 @@ class UserHubGreenlets:
 
     @property
     def stall_reason(self) -> str:
-        if self._mailbox.silent_seconds < HUB_STALLED_SECONDS:
+        if self._mailbox.silent_seconds < time_limits.local_hub_seconds:
             return ""
         return (
             "the hub in which the node was started stands still: a greenlet there computes or blocks, or it has ended"

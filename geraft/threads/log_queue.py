@@ -29,6 +29,7 @@ import gevent
 from gevent import monkey
 
 from geraft.common.logs import Logger, PendingRecord
+from geraft.common.time_limits import time_limits
 from geraft.errors import NodeStopped
 from geraft.threads.forked_greenlets import bound_to_process, leave_descendants_unbound
 from geraft.threads.native import existing_hub, monotonic, native_lock, own_thread_name, start_native_thread
@@ -39,9 +40,6 @@ log = Logger(__name__)
 WAITING_BYTES_MAX = 4 * 1024 * 1024
 """Size limit for all queued records. Above the limit new records are dropped, until the queue has shrunk to half of
 the limit."""
-STUCK_SECONDS = 3.0
-"""Longest wait for the queue at exit. A flush also stops waiting once the writer has spent this time on a single
-record."""
 POLL_SECONDS = 0.005
 
 _select = monkey.get_original("select", "select")
@@ -147,7 +145,9 @@ class LogQueue:
         if existing_hub() is gevent.getcurrent():
             return  # a callback of a hub can't wait
         deadline = monotonic() + timeout_seconds
-        while not last.is_written and monotonic() < min(deadline, self._progress_at + STUCK_SECONDS):
+        while not last.is_written and monotonic() < min(
+            deadline, self._progress_at + time_limits.local_log_record_seconds
+        ):
             _pause(POLL_SECONDS)
 
     def close(self) -> None:
@@ -208,7 +208,7 @@ def _reset_after_fork() -> None:
 def _flush_at_exit() -> None:
     """Flush the queue at exit. Runs after the exit handlers of nodes and hubs, and before the exit handler of
     `logging`."""
-    _queue.flush(STUCK_SECONDS)
+    _queue.flush(time_limits.local_log_record_seconds)
     _queue.close()
     _queue.free_handlers()
 

@@ -15,6 +15,7 @@ from gevent._hub_local import get_hub_if_exists
 from geraft.common import platform
 from geraft.common.logs import Logger
 from geraft.common.platform import LISTS_THREADS, thread_exists
+from geraft.common.time_limits import time_limits
 from geraft.errors import NodeStopped
 
 log = Logger(__name__)
@@ -50,8 +51,6 @@ _ending: set[int] = set()
 ENDING_COUNT_MAX = 256
 """Size of _ending above which the ids of threads that no longer exist are removed from it."""
 
-ENDING_SECONDS_MAX = 0.5
-"""Longest time for which a fork waits for ending threads."""
 
 _sleep = monkey.get_original("time", "sleep")
 
@@ -70,7 +69,7 @@ def _let_threads_end() -> None:
             _ending.clear()
             _sleep(ENDING_SECONDS)
         return
-    deadline = monotonic() + ENDING_SECONDS_MAX
+    deadline = monotonic() + time_limits.local_ending_threads_seconds
     for id in list(_ending):
         while thread_exists(id) and monotonic() < deadline:
             _sleep(0.0005)

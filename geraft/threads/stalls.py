@@ -21,6 +21,7 @@ from gevent import monkey
 
 from geraft.common.logs import Logger
 from geraft.common.platform import context_switches, cpu_seconds_of_thread
+from geraft.common.time_limits import time_limits
 from geraft.errors import NodeStopped
 from geraft.threads.backends import NATIVE_THREADS, ThreadBackend
 from geraft.threads.native import (
@@ -36,8 +37,6 @@ from geraft.threads.stacks import stack_of
 log = Logger(__name__)
 
 CHECK_SECONDS = 0.25
-STALL_SECONDS = 0.5
-"""Shortest time without progress that is reported."""
 SWITCHES_MIN = 5
 """Number of voluntary context switches from which the detector concludes that its own thread was waiting for the
 interpreter lock.
@@ -82,7 +81,7 @@ class WatchedHub:
     thread: ident of the hub's thread.
     stalled: a function that is called once per stall, in the detector's thread.
     app_threads: the backend on which the app runs.
-    pause_seconds: longest pause that does not count as a stall; at least STALL_SECONDS.
+    pause_seconds: longest pause that does not count as a stall; at least time_limits.slow_process_seconds.
     """
 
     def __init__(
@@ -90,7 +89,7 @@ class WatchedHub:
         thread: int,
         stalled: Callable[[Stall], None],
         app_threads: ThreadBackend = NATIVE_THREADS,
-        pause_seconds: float = STALL_SECONDS,
+        pause_seconds: float = 0.0,
     ) -> None:
         self.thread = thread
         self.stalled = stalled
@@ -101,7 +100,7 @@ class WatchedHub:
 
     def allow_pause(self, pause_seconds: float) -> None:
         """Set the longest pause that does not count as a stall. Safe in any thread."""
-        self.stall_seconds = max(pause_seconds, STALL_SECONDS)
+        self.stall_seconds = max(pause_seconds, time_limits.slow_process_seconds)
 
     def beat(self, again_seconds: float) -> None:
         """Record that the hub is running, and that it will call this method again within the given time. Call this only
@@ -167,14 +166,15 @@ class StallDetector:
                     self._running = False
                     return
             late_seconds = now - due
-            if late_seconds >= STALL_SECONDS:
+            if late_seconds >= time_limits.slow_process_seconds:
                 stall = _find_cause(late_seconds, switches - switches_before, counted, _main_thread(hubs))
                 _report(stall, [hub for hub in hubs if late_seconds >= hub.stall_seconds])
             elif hubs_had_cpu_time:
                 for hub in hubs:
                     for stall in _new_stalls(hub, now):
                         _report(stall, [hub])
-            hubs_had_cpu_time = late_seconds < STALL_SECONDS  # after a stall of the process, give the hubs time to run
+            # After a stall of the process, the hubs get time to run.
+            hubs_had_cpu_time = late_seconds < time_limits.slow_process_seconds
 
 
 def _new_stalls(hub: WatchedHub, now: float) -> list[Stall]:

@@ -8,6 +8,7 @@ import gevent
 
 from geraft.calls.requests import AdminRequest, Call, CallKind
 from geraft.common.logs import Logger
+from geraft.common.time_limits import time_limits
 from geraft.config import Config
 from geraft.core.entries import EntryId
 from geraft.core.messages import AppendEntriesReply, HeartbeatReply, PeerMessage, RequestVoteReply
@@ -47,9 +48,6 @@ LINGER_SECONDS = 0.1
 
 If a stream ended without an answer, the outcome of its writes would be unknown to the caller.
 """
-
-GONE_SECONDS = 2.0
-"""Longest time for which the link to a removed member stays open for forwarded calls."""
 
 
 class Transport:
@@ -239,7 +237,7 @@ class Transport:
 
     def _close_when_idle(self, link: PeerLink) -> None:
         """Close the link after a short delay, in which a removed leader may still answer forwarded calls."""
-        deadline = monotonic() + GONE_SECONDS
+        deadline = monotonic() + time_limits.member_removed_seconds
         while link.busy and monotonic() < deadline and not self._stopped:
             sleep(0.05)
         link.close()

@@ -17,6 +17,7 @@ from collections.abc import Hashable
 from functools import partial
 from typing import Any
 
+from geraft.common.time_limits import time_limits
 from geraft.errors import GeraftError, Rejected
 from geraft.threads.native import fork_generation, fork_lock, monotonic
 from geraft.watches.applied import AppliedEntryListener
@@ -28,9 +29,6 @@ REQUEST_SECONDS_MAX = 20.0
 LINGER_SECONDS = 5.0
 """Time by which a request to the leader outlasts its caller's wait, so that one request can serve a series of short
 waits."""
-LOST_SECONDS = 2.0
-"""Grace period after a request's time limit. A request that is still unanswered then counts as lost, and is sent
-again."""
 REQUESTS_MAX = 2000
 """Maximum number of open requests to the leader. Beyond this limit, callers have to poll.
 
@@ -83,7 +81,7 @@ class TopicListener:
         except ValueError:
             return False
         seconds = min(seconds + LINGER_SECONDS, REQUEST_SECONDS_MAX)
-        lost_at = now + seconds + LOST_SECONDS
+        lost_at = now + seconds + time_limits.client_watch_grace_seconds
         answered = partial(self._answered, topics, lost_at)
         try:
             self._requests[topics] = lost_at, after

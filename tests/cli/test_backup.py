@@ -17,7 +17,8 @@ from cli_processes import Command, ForkedCluster, assert_one_line, run_here
 
 from geraft import MemoryStorage, RaftNode, to_raft_app
 from geraft.cli.backup_files import HEAD, MAGIC
-from geraft.client import Client, leader_search
+from geraft.client import Client
+from geraft.common.time_limits import time_limits
 from geraft.core.entries import EntryId
 from geraft.core.membership import initial_cluster_id, is_founded_by
 from geraft.kv import KeyValueApp, decode_pairs, decode_value, get, list_pairs, put
@@ -32,7 +33,7 @@ pytestmark = pytest.mark.slow  # real nodes
 @pytest.fixture
 def geraft(monkeypatch: pytest.MonkeyPatch) -> Command:
     """The command in this process. It waits longer for nodes that are suspended on a busy machine."""
-    monkeypatch.setattr(leader_search, "PROBE_SECONDS", 20.0)
+    monkeypatch.setattr(time_limits, "client_probe_seconds", 20.0)
     return run_here
 
 

@@ -7,7 +7,8 @@ from collections.abc import Iterator
 import pytest
 from stub_clusters import StubCluster
 
-from geraft.client import gateway, leader_search, poller, retry, session
+from geraft.client import gateway, poller, session
+from geraft.common.time_limits import time_limits
 from geraft.security.tls import Tls
 from geraft.transport.protocol.dialer import Dialer, channel_options
 
@@ -38,7 +39,6 @@ def patient(monkeypatch: pytest.MonkeyPatch) -> None:
     """
     monkeypatch.setattr(gateway, "Dialer", PatientDialer)
     monkeypatch.setattr(poller, "POLL_SECONDS", 60.0)
-    monkeypatch.setattr(leader_search, "PROBE_SECONDS", LATE_MS / 1000)
-    monkeypatch.setattr(retry, "ATTEMPT_SECONDS", LATE_MS / 1000)
-    monkeypatch.setattr(session, "ATTEMPT_SECONDS", LATE_MS / 1000)
+    monkeypatch.setattr(time_limits, "client_probe_seconds", LATE_MS / 1000)
+    monkeypatch.setattr(time_limits, "client_attempt_seconds", LATE_MS / 1000)
     monkeypatch.setattr(session, "CLOSE_SECONDS", LATE_MS / 1000)

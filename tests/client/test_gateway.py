@@ -12,7 +12,8 @@ import pytest
 from stub_clusters import StubCluster, assert_fails, free_address
 from transport_harness import CLUSTER, Peer, wait_until
 
-from geraft.client import Client, cluster_view, gateway, leader_search, poller
+from geraft.client import Client, cluster_view, gateway, poller
+from geraft.common.time_limits import time_limits
 from geraft.errors import ConfigError, GeraftError, NodeFull, NoLeader, NothingHappened, OutcomeUnknown, Unreachable
 from geraft.testing.cluster import free_addresses
 from geraft.transport.clients.call_server_frames import FramedCallService
@@ -191,10 +192,10 @@ def test_unresponsive_leader_delays_a_call_for_a_bounded_time(
             began = time.monotonic()
             assert client.apply(b"around") == b"echo around"  # through a member that reaches the leader
             took = time.monotonic() - began
-            assert took < gateway.DETOUR_SECONDS + 3 * leader_search.PROBE_SECONDS + 5.0
+            assert took < gateway.DETOUR_SECONDS + 3 * time_limits.client_probe_seconds + 5.0
             began = time.monotonic()
             assert client.apply(b"again") == b"echo again"
-            assert time.monotonic() - began < 2 * leader_search.PROBE_SECONDS + 5.0 < gateway.DETOUR_SECONDS
+            assert time.monotonic() - began < 2 * time_limits.client_probe_seconds + 5.0 < gateway.DETOUR_SECONDS
 
 
 @pytest.mark.slow

@@ -14,6 +14,7 @@ import pytest
 from geraft import Client, MemoryRepository, MemoryStorage, RaftNode, to_raft_app
 from geraft.client import leader_search
 from geraft.client.gateway import Gateway
+from geraft.common.time_limits import time_limits
 from geraft.errors import Unreachable
 from geraft.kv import KeyValueApp
 from geraft.pb import geraft_pb2 as pb
@@ -48,7 +49,7 @@ class TwoServers(Gateway):
 
 @pytest.fixture
 def gateway(monkeypatch: pytest.MonkeyPatch) -> Iterator[TwoServers]:
-    monkeypatch.setattr(leader_search, "LOST_SECONDS", 1000.0)
+    monkeypatch.setattr(leader_search, "LOST_PROBES", 1000)
     made = TwoServers()
     yield made
     made.close()
@@ -69,7 +70,7 @@ def test_lost_question_is_asked_again(gateway: TwoServers, monkeypatch: pytest.M
     gateway.view.note_unreachable(FAST)  # so the probe waits for both servers
     first = gateway.search.probe(monotonic())
     assert gateway.search.probe(monotonic()) is first
-    monkeypatch.setattr(leader_search, "LOST_SECONDS", 0.0)
+    monkeypatch.setattr(leader_search, "LOST_PROBES", 0)
     assert gateway.search.probe(monotonic()) is not first
     assert gateway.asked[SLOW] == 2
 
@@ -101,8 +102,8 @@ def test_tls_handshakes_take_turns_and_do_not_count_for_the_limit_of_a_question(
         shake_hands(sock, hub)
 
     monkeypatch.setattr(TlsSocket, "shake_hands", slowly)
-    monkeypatch.setattr(leader_search, "PROBE_SECONDS", 0.5)
-    monkeypatch.setattr(dialer, "GREETING_SECONDS", 15.0)  # for a busy machine
+    monkeypatch.setattr(time_limits, "client_probe_seconds", 0.5)
+    monkeypatch.setattr(time_limits, "connection_handshake_seconds", 15.0)  # for a busy machine
     monkeypatch.setattr(dialer, "HANDSHAKES_MAX", 2)
     app, tls = to_raft_app(KeyValueApp(), MemoryRepository()), certificates.client("admin")
     with ExitStack() as stack:

@@ -24,7 +24,7 @@ from geraft.db.uploads import Uploads
 from geraft.node import attached_routes
 from geraft.structures import Structures
 
-attached_routes.LEADER_QUESTION_SECONDS = 2.0  # after a late answer of a busy node, a request would not fail early
+time_limits.client_home_leader_seconds = 2.0  # after a late answer of a busy node, a request would not fail early
 store = geraft.open(sys.argv[1], Structures, id=sys.argv[1], members=json.loads(sys.argv[2]))
 pool = ThreadPoolExecutor()
 

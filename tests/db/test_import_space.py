@@ -15,6 +15,7 @@ from click.testing import CliRunner
 import geraft
 import geraft.db
 from geraft.cli import main
+from geraft.common.time_limits import time_limits
 from geraft.db import Full, import_file, import_space
 from geraft.files import DiskSpace
 from geraft.runtime import disk_reserve
@@ -50,7 +51,7 @@ def disks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Disks:
     (tmp_path / "temporary").mkdir()
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "temporary"))
     monkeypatch.setattr(import_space, "disk_space", disks.measure)
-    monkeypatch.setattr(import_space, "STATUS_SECONDS", 60.0)
+    monkeypatch.setattr(time_limits, "client_import_status_seconds", 60.0)
     monkeypatch.setattr(disk_reserve, "disk_space", disks.measure)
     monkeypatch.setattr(disk_reserve, "MEASURE_SECONDS", 0.02)
     return disks
@@ -184,7 +185,7 @@ def test_majority_and_this_machine_need_room(stores: list[Any], disks: Disks, tm
 def test_unreachable_member_does_not_prevent_an_import(
     stores: list[Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(import_space, "STATUS_SECONDS", 0.2)
+    monkeypatch.setattr(time_limits, "client_import_status_seconds", 0.2)
     stores[2].node.stop()
     file = make_file(tmp_path / "db")
     assert import_file(stores[0], file) == file.stat().st_size

@@ -24,6 +24,7 @@ from geraft.calls.requests import Call, CallKind
 from geraft.cli import main, run_for_site
 from geraft.cli.restore import restore
 from geraft.client import Client, checked_requests, leader_search, poller
+from geraft.common.time_limits import time_limits
 from geraft.errors import ConfigError, GeraftError, WrongCluster
 from geraft.node.opened_node import OpenedNode
 from geraft.opening import storage_in
@@ -194,7 +195,7 @@ def test_rule_22_new_client_takes_the_later_of_two_generations(
 
 
 def test_new_client_does_not_wait_for_a_silent_seed(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(leader_search, "PROBE_SECONDS", 60.0)
+    monkeypatch.setattr(time_limits, "client_probe_seconds", 60.0)
     machine.run("n1")
     with socket.create_server(("127.0.0.1", 0)) as silent:
         began = monotonic()

@@ -14,10 +14,10 @@ import pytest
 from restarts import EXPIRY, FEE, FIX, LARGE, RESULT, STRUCTURES, Machine, bank_class, source_with, use
 
 import geraft
+from geraft.common.time_limits import time_limits
 from geraft.errors import ClassEdited, CommandFailed, NodeStopped, OutcomeUnknown, Refused, StorageFailed
 from geraft.objects.replay_check import VARIABLE
 from geraft.runtime.snapshots import idle_snapshots
-from geraft.runtime.startup import replay
 from geraft.storage import outcome_record
 from geraft.testing.cluster import free_addresses, wait_until
 
@@ -213,7 +213,7 @@ def test_long_replay_continues_after_the_start_and_stops_the_node(
 ) -> None:
     with machine.run_and_crash() as bank:
         bank.deposit("bob", 5)
-    monkeypatch.setattr(replay, "WAIT_SECONDS_MAX", 0.01)
+    monkeypatch.setattr(time_limits, "local_replay_seconds", 0.01)
     kind = bank_class(
         FEE, ("LIMIT = ", "go = __import__('threading').Event()\nLIMIT = "), ("if cents", "if go.wait() and cents")
     )

@@ -92,8 +92,8 @@ class Slow(ReplicatedObject):
 @pytest.mark.slow
 def test_status_names_the_entry_at_which_an_app_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
     """If all nodes hang at it, also after a restart, this is how an operator learns its name."""
-    for limit in ("APP_SLOW_SECONDS", "STUCK_SECONDS"):
-        monkeypatch.setattr(f"geraft.runtime.applying.watchdog.{limit}", 0.1)
+    monkeypatch.setattr("geraft.common.time_limits.time_limits.slow_app_seconds", 0.1)
+    monkeypatch.setattr("geraft.runtime.applying.watchdog.STUCK_SECONDS", 0.1)
     app = ObjectApp(Slow)
     with RaftNode(to_raft_app(app), MemoryStorage(), id="n1", bootstrap={"n1": free_addresses(1)[0]}) as node:
         request = pack([seal_method("Slow", Slow._geraft_methods["wait"])])
@@ -163,8 +163,8 @@ class SlowClock(ReplicatedObject):
 @pytest.mark.slow
 def test_status_names_no_applied_entry_while_the_app_hangs_outside_a_command(monkeypatch: pytest.MonkeyPatch) -> None:
     """An operator who left that entry out would lose an acknowledged write."""
-    for limit in ("APP_SLOW_SECONDS", "STUCK_SECONDS"):
-        monkeypatch.setattr(f"geraft.runtime.applying.watchdog.{limit}", 0.1)
+    monkeypatch.setattr("geraft.common.time_limits.time_limits.slow_app_seconds", 0.1)
+    monkeypatch.setattr("geraft.runtime.applying.watchdog.STUCK_SECONDS", 0.1)
     app = to_raft_app(ObjectApp(SlowClock))
     with RaftNode(app, MemoryStorage(), id="n1", bootstrap={"n1": free_addresses(1)[0]}) as node:
         request = pack([seal_method("SlowClock", SlowClock._geraft_methods["touch"])])

@@ -15,6 +15,7 @@ import pytest
 from runtime_parts import QUICK, wait_until
 
 from geraft import FileRepository, MemoryStorage, RaftNode, RaftStorage, SqliteStorage, kv, to_raft_app
+from geraft.common.time_limits import time_limits
 from geraft.core.entries import Ballot
 from geraft.errors import BootstrapRefused, ConfigError, NodeStopped, NoLeader
 from geraft.security.secret import new_secret
@@ -302,7 +303,7 @@ def test_two_machines_with_their_own_data_that_start_together_do_not_both_run(
     machines.start("n2", bootstrap={"n2": machines.listed["n2"]})
     machines.write("n2")
     machines.stop("n2")
-    monkeypatch.setattr("geraft.runtime.startup.standing_watch.ANSWER_SECONDS", 5.0)  # for a busy machine
+    monkeypatch.setattr(time_limits, "member_standing_seconds", 5.0)  # for a busy machine
     together, start = threading.Barrier(2, timeout=30), Transport.start
     monkeypatch.setattr(Transport, "start", lambda transport: (together.wait(), start(transport)))
     with ThreadPoolExecutor(2) as pool:

@@ -251,7 +251,7 @@ def test_node_with_a_stalled_hub_reports_it_and_stops_in_time_from_a_signal_hand
 import signal
 from gevent import monkey
 from geraft.runtime.applying import watchdog
-watchdog.APP_SLOW_SECONDS = 1.0
+time_limits.slow_app_seconds = 1.0
 reported = []
 def ask_natively():
     node.commit(b"x")  # from here, or the hub might apply the entry before it stands still

@@ -17,9 +17,9 @@ from grpc_health.v1 import health_pb2
 from grpc_health.v1.health_pb2_grpc import HealthStub
 
 from geraft import Config, MemoryStorage, RaftNode, to_raft_app
+from geraft.common.time_limits import time_limits
 from geraft.kv import KeyValueApp, put
 from geraft.names import split_address
-from geraft.runtime.applying import watchdog
 from geraft.runtime.reports import readiness as checks
 from geraft.testing.cluster import free_addresses, wait_until
 from geraft.testing.links import Links
@@ -157,7 +157,7 @@ def test_learner_is_not_ready_without_heartbeats_or_after_its_removal(start: Sta
 
 
 def test_node_with_a_stuck_app_is_not_ready(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(watchdog, "APP_SLOW_SECONDS", 0.2)
+    monkeypatch.setattr(time_limits, "slow_app_seconds", 0.2)
     go_on = threading.Event()
 
     class Hangs(KeyValueApp):

@@ -13,8 +13,8 @@ from runtime_parts import QUICK, Journal, lone_node, run_script, wait_until
 
 import geraft
 from geraft import Client, MemoryStorage, OpenedNode, RaftNode
-from geraft.client import leader_search, poller
 from geraft.client.cluster_methods import ClusterMethods
+from geraft.common.time_limits import time_limits
 from geraft.errors import CommandTooLarge, ConfigError, NodeStopped, NoLeader, OutcomeUnknown, Unreachable
 from geraft.node import attached_routes
 from geraft.storage.store_lock import holder_of
@@ -188,7 +188,7 @@ def test_attached_process_reads_the_lock_file_only_after_a_failure(
         return holder_of(path)
 
     monkeypatch.setattr(attached_routes, "holder_of", look)
-    monkeypatch.setattr(attached_routes, "HOME_READ_SECONDS", SECONDS)
+    monkeypatch.setattr(time_limits, "client_home_read_seconds", SECONDS)
     route._home = free_addresses(1)[0]  # as after the node has moved
     node.wait_until_applied(1, SECONDS)
     assert looked
@@ -238,14 +238,14 @@ def test_forked_child_never_uses_the_session_of_its_parent() -> None:
 
 @pytest.mark.slow
 def test_other_members_answer_for_a_frozen_leader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(leader_search, "PROBE_SECONDS", SECONDS / 2)  # for a busy machine
+    monkeypatch.setattr(time_limits, "client_probe_seconds", SECONDS / 2)  # for a busy machine
     with Cluster(tmp_path) as cluster, ExitStack() as stack:
         leader = cluster.leader()
         clients = [stack.enter_context(cluster.client(SECONDS)) for _ in range(3)]
         for client in clients:
             client.status()  # the client learns the leader, and does not poll it without reads or writes
             client._gateway.checked._checked.clear()  # as after a pause of some seconds
-        monkeypatch.setattr(poller, "POLL_PATIENCE_SECONDS", 0.1)
+        monkeypatch.setattr(time_limits, "client_poll_seconds", 0.1)
         cluster.pause(leader)
         stack.callback(cluster.resume, leader)
         assert len(clients[0].cluster_info().members) == 3

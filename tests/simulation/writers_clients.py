@@ -14,7 +14,8 @@ from typing import TYPE_CHECKING, Any
 from writers_nodes import NAME, PAGE_COUNT, DatabaseServer
 
 from geraft.calls.requests import ANSWER_GRACE_SECONDS, CallKind, RemoteCall, RemoteCaller, SessionWrite
-from geraft.client.retry import ATTEMPT_SECONDS, RETRY_SECONDS, RETRY_SECONDS_MAX
+from geraft.client.retry import RETRY_SECONDS, RETRY_SECONDS_MAX
+from geraft.common.time_limits import TimeLimits
 from geraft.db import keeper, link
 from geraft.db.overlay import Overlay
 from geraft.errors import NothingHappened, OutcomeUnknown, SessionExpired, Unreachable
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
 
 Steps = Generator[Any, Any, Any]
 POLL_SECONDS = 0.03
+REAL_LIMITS = TimeLimits()
 UNAVAILABLE = (NothingHappened, OutcomeUnknown)
 
 
@@ -124,7 +126,7 @@ class Writer:
             raise error
         return value
 
-    def _retry(self, attempt: Callable[[], Steps], seconds: float = link.CALL_SECONDS) -> Steps:
+    def _retry(self, attempt: Callable[[], Steps], seconds: float = REAL_LIMITS.call_database_seconds) -> Steps:
         deadline, pause = self.world.now + seconds, RETRY_SECONDS
         while True:
             try:
@@ -135,16 +137,26 @@ class Writer:
             yield pause
             pause = min(2 * pause, RETRY_SECONDS_MAX)
 
-    def _command(self, kind: Kind, token: bytes, body: bytes = b"", seconds: float = link.CALL_SECONDS) -> Steps:
+    def _command(
+        self, kind: Kind, token: bytes, body: bytes = b"", seconds: float = REAL_LIMITS.call_database_seconds
+    ) -> Steps:
         """Return the Reply to a query, or to a command in the writer's session."""
         session, call_kind = None, CallKind.READ
         if kind is not Kind.QUERY:
             if not self.session:
-                opening = partial(self._attempt, CallKind.OPEN_SESSION, b"", ATTEMPT_SECONDS, SessionWrite(0, 0, 0))
+                opening = partial(
+                    self._attempt, CallKind.OPEN_SESSION, b"", REAL_LIMITS.client_attempt_seconds, SessionWrite(0, 0, 0)
+                )
                 self.session, self.number = pb.OpenSessionRep.FromString((yield from self._retry(opening))).session, 0
             self.number += 1
             session, call_kind = SessionWrite(self.session, self.number, self.number), CallKind.APPLY
-        attempt = partial(self._attempt, call_kind, encode_request(kind, NAME, token, body), ATTEMPT_SECONDS, session)
+        attempt = partial(
+            self._attempt,
+            call_kind,
+            encode_request(kind, NAME, token, body),
+            REAL_LIMITS.client_attempt_seconds,
+            session,
+        )
         try:
             reply = Reply.decode((yield from self._retry(attempt, seconds)))
         except SessionExpired:
@@ -158,7 +170,7 @@ class Writer:
         request.idle_seconds, seconds = self.world.idle_seconds, link.RELEASE_SECONDS
         if action == pb.LEASE_ACTION_ACQUIRE:
             request.waited_seconds, request.patience_seconds = self.world.now - one.asked_at, link.PATIENCE_SECONDS
-            seconds = link.PATIENCE_SECONDS + ATTEMPT_SECONDS
+            seconds = link.PATIENCE_SECONDS + REAL_LIMITS.client_attempt_seconds
             if self.home.raft is None:
                 raise Unreachable("a writer asks for the lease at its own node only")
         return pb.LeaseRep.FromString((yield from self._attempt(CallKind.LEASE, request.SerializeToString(), seconds)))
@@ -248,7 +260,9 @@ class Writer:
         body = COMMIT_HEAD.pack(one.base.version, one.base.token, PAGE_COUNT, is_large)
         body += b"" if is_large else encode_difference(number, old, new)
         if world.mode == "faults" and self.session and rng.random() < 0.05:  # as if other sessions had displaced it
-            closing = self._attempt(CallKind.CLOSE_SESSION, b"", ATTEMPT_SECONDS, SessionWrite(self.session, 0, 0))
+            closing = self._attempt(
+                CallKind.CLOSE_SESSION, b"", REAL_LIMITS.client_attempt_seconds, SessionWrite(self.session, 0, 0)
+            )
             self.resume(_quietly(closing), self.caller)
         reply = yield from self._command(Kind.COMMIT, one.token, body, link.COMMIT_SECONDS)
         one.has_ended = True

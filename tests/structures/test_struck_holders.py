@@ -11,6 +11,7 @@ from datetime import timedelta
 import pytest
 from interruptions import Interrupted, interrupted_at
 
+from geraft.common.time_limits import time_limits
 from geraft.errors import GeraftError
 from geraft.structures import Structures, Worker
 from geraft.structures.coordination.lease_renewer import renewer_of
@@ -162,7 +163,7 @@ def test_claims_of_an_interrupted_caller_are_released(
 
 def test_interruption_during_a_command_leaves_nothing_held(apart: Apart, monkeypatch: pytest.MonkeyPatch) -> None:
     """The command is applied nevertheless, after the exception and before commands of others."""
-    monkeypatch.setattr("geraft.structures.coordination.lease_renewer.INTERRUPTED_WAIT_SECONDS", 60.0)
+    monkeypatch.setattr(time_limits, "local_interrupt_seconds", 60.0)
     store, others = apart.object(), apart.object()
     others.queue("q").put("order")
     assert others.lock("l").acquire(blocking=False)

@@ -119,7 +119,7 @@ from geraft.kv import KeyValueApp, put
 from geraft.threads import log_queue
 
 log = Logger("geraft.site")
-log_queue.STUCK_SECONDS = 0.3
+time_limits.local_log_record_seconds = 0.3
 
 class App(KeyValueApp):
     def process_write(self, *args):
@@ -178,7 +178,7 @@ class Slow(logging.Handler):
             time.sleep(0.05)  # the handler is slow
             os.write(1, f"{record.getMessage()}\\n".encode())
 logging.getLogger().addHandler(Slow())
-log_queue.STUCK_SECONDS = 20
+time_limits.local_log_record_seconds = 20
 def log_twice(node, name):
     for number in range(2):
         node._runtime.hub.call(log.info, "%s %d", name, number)

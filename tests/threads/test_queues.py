@@ -9,6 +9,7 @@ from collections import Counter
 import gevent
 import pytest
 
+from geraft.common.time_limits import time_limits
 from geraft.threads.backends import UserHubGreenlets
 from geraft.threads.native import start_native_thread
 from geraft.threads.queues import CooperativeLock, CooperativeQueue
@@ -82,10 +83,10 @@ def test_user_hub_counts_as_stalled_only_while_work_waits(monkeypatch: pytest.Mo
     callbacks = HubCallbacks(gevent.get_hub(), ref=False)
     threads = UserHubGreenlets(callbacks)
     callbacks.post(lambda: None)
-    monkeypatch.setattr("geraft.threads.backends.HUB_STALLED_SECONDS", 60.0)
+    monkeypatch.setattr(time_limits, "local_hub_seconds", 60.0)
     assert threads.stall_reason == ""  # a busy hub always has posted functions
     time.sleep(0.1)
-    monkeypatch.setattr("geraft.threads.backends.HUB_STALLED_SECONDS", 0.1)
+    monkeypatch.setattr(time_limits, "local_hub_seconds", 0.1)
     assert "stands still" in threads.stall_reason
     gevent.sleep(0.01)
     assert threads.stall_reason == ""

@@ -16,6 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 import gevent
 import pytest
 
+from geraft.common.time_limits import time_limits
 from geraft.testing.cluster import wait_until
 from geraft.threads import stalls as stall_module
 from geraft.threads.hub import HubThread
@@ -73,7 +74,7 @@ def test_blocked_hub_is_reported_once_with_its_cause(hub: HubThread, caplog: pyt
 
     hub.call(compute_in_the_hub, timeout_seconds=60)
     (stall,) = [stall for stall in stalls if stall.what == "hub"]
-    assert stall.seconds >= stall_module.STALL_SECONDS
+    assert stall.seconds >= time_limits.slow_process_seconds
     assert "compute_in_the_hub" in stall.stack
     assert f"held by\n{stall.stack}" in caplog.text, "the stack keeps its line breaks"
     detector.discard(watched)
@@ -95,12 +96,12 @@ def test_thread_that_held_the_interpreter_lock_is_reported(hub: HubThread) -> No
     hub.spawn(beat, watched)
     detector.add(watched)
     try:
-        keep_the_interpreter(length_that_keeps_it(3 * stall_module.STALL_SECONDS))
+        keep_the_interpreter(length_that_keeps_it(3 * time_limits.slow_process_seconds))
         wait_until("it is reported", lambda: any(stall.what == "interpreter" for stall in stalls))
     finally:
         detector.discard(watched)
     reported = [stall for stall in stalls if stall.what == "interpreter"]
-    assert reported and reported[0].seconds >= stall_module.STALL_SECONDS
+    assert reported and reported[0].seconds >= time_limits.slow_process_seconds
     assert "test_thread_that_held" in reported[0].stack
 
 
@@ -108,7 +109,7 @@ def test_thread_that_held_the_interpreter_lock_is_reported(hub: HubThread) -> No
 def test_stall_is_reported_if_it_begins_while_cpu_times_are_read(
     hub: HubThread, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    length = length_that_keeps_it(3 * stall_module.STALL_SECONDS)
+    length = length_that_keeps_it(3 * time_limits.slow_process_seconds)
     stalls: list[Stall] = []
     detector, watched = StallDetector(), WatchedHub(hub.call(native_ident), stalls.append)
     counts = slow_down_counts(detector, monkeypatch)
@@ -129,7 +130,7 @@ def test_stall_is_reported_if_it_begins_while_cpu_times_are_read(
 
 @pytest.mark.extended
 def test_stall_is_reported_if_it_begins_with_the_detector(hub: HubThread, monkeypatch: pytest.MonkeyPatch) -> None:
-    length = length_that_keeps_it(3 * stall_module.STALL_SECONDS)
+    length = length_that_keeps_it(3 * time_limits.slow_process_seconds)
     stalls: list[Stall] = []
     detector, watched = StallDetector(), WatchedHub(hub.call(native_ident), stalls.append)
     begins = slow_down_counts(detector, monkeypatch)
@@ -145,7 +146,7 @@ def test_stall_is_reported_if_it_begins_with_the_detector(hub: HubThread, monkey
 
 @pytest.mark.extended
 def test_stall_is_reported_if_it_begins_during_another_report(hub: HubThread) -> None:
-    length = length_that_keeps_it(3 * stall_module.STALL_SECONDS)
+    length = length_that_keeps_it(3 * time_limits.slow_process_seconds)
     reported, stalls = threading.Event(), list[Stall]()
 
     def note(stall: Stall) -> None:

@@ -7,6 +7,7 @@ import pytest
 from transport_harness import MEMBERS, Peer, wait_until
 
 from geraft.calls.requests import AdminRequest, MembershipRequest, TransferRequest
+from geraft.common.time_limits import time_limits
 from geraft.core.membership import (
     AddServer,
     DemoteServer,
@@ -20,7 +21,6 @@ from geraft.errors import CatchUpFailed, GeraftError, MembershipPending, Members
 from geraft.pb import geraft_pb2 as pb
 from geraft.threads.native import monotonic
 from geraft.threads.waiters import finish
-from geraft.transport import transport
 from geraft.transport.clients.admin_requests import encode_admin_request
 from geraft.transport.protocol import failures
 
@@ -89,7 +89,7 @@ def test_a_request_to_a_former_leader_waits_for_the_next_leader() -> None:
 
 def test_a_removed_leader_still_answers_the_request_that_removed_it(monkeypatch: pytest.MonkeyPatch) -> None:
     """The admin request that it answers removes it."""
-    monkeypatch.setattr(transport, "GONE_SECONDS", 30.0)  # the steps below may take long on a busy machine
+    monkeypatch.setattr(time_limits, "member_removed_seconds", 30.0)  # the steps below may take long on a busy machine
     with Peer("n1") as leader, Peer("n2") as follower:
         leader.answer_calls = False
         admin_request = MembershipRequest(RemoveServer(id="n1"), monotonic() + 60)

@@ -9,7 +9,11 @@ from typing import Any
 import pytest
 
 from geraft.transport.members import liveness
-from geraft.transport.members.liveness import LISTEN_SECONDS, SILENCES_MAX, KeepaliveTimeout
+from geraft.transport.members.liveness import LISTEN_SECONDS, KeepaliveTimeout
+
+pytestmark = pytest.mark.real_limits("connection")
+
+SILENCES_MAX = 3
 
 
 class Timer:

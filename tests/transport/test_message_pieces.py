@@ -16,7 +16,8 @@ from transport_harness import MESSAGE_BYTES_MAX, Peer, Process, batch, wait_unti
 
 from geraft import Client
 from geraft.calls.requests import Call, CallKind
-from geraft.client import retry, server_connections
+from geraft.client import server_connections
+from geraft.common.time_limits import time_limits
 from geraft.core.messages import AppendEntries
 from geraft.pb import geraft_pb2 as pb
 from geraft.threads.hub import HubThread, acquire_hub, release_hub
@@ -24,7 +25,6 @@ from geraft.threads.native import monotonic
 from geraft.transport.clients import call_client_frames, call_server_frames
 from geraft.transport.clients.call_client import CallStream
 from geraft.transport.clients.call_client_frames import FramedCallStream
-from geraft.transport.members import liveness
 from geraft.transport.protocol.dialer import Dialer
 from geraft.transport.protocol.frames import HEAD, LAST, PIECE, PREFACE, UNHEARD_SECONDS, frame
 from geraft.transport.protocol.wire import BadMessage
@@ -214,7 +214,6 @@ def result(call: Call) -> bytes:
 
 
 def test_small_calls_overtake_large_commands_and_answers(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(liveness, "SILENCES_MAX", 100)  # the way stands still between two steps of the test
     with Peer("n1") as node, over_a_narrow_way(node) as (stream, way):
         way.let_through(MIB)
         begun = way.passed_bytes
@@ -236,7 +235,6 @@ def test_small_calls_overtake_large_commands_and_answers(monkeypatch: pytest.Mon
 
 @pytest.mark.slow
 def test_a_slowly_arriving_large_command_keeps_its_connection(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(liveness, "SILENCES_MAX", 100)
     monkeypatch.setattr(call_server_frames, "ARRIVING_SECONDS", 60.0)
     with Peer("n1") as node, over_a_narrow_way(node) as (stream, way):
         way.let_through(MIB)
@@ -253,8 +251,7 @@ def test_a_slowly_arriving_large_command_keeps_its_connection(monkeypatch: pytes
 
 @pytest.mark.parametrize("up", [True, False])
 def test_a_large_read_longer_than_an_attempt_is_sent_once(monkeypatch: pytest.MonkeyPatch, up: bool) -> None:
-    monkeypatch.setattr(retry, "ATTEMPT_SECONDS", 0.1)
-    monkeypatch.setattr(liveness, "SILENCES_MAX", 100)
+    monkeypatch.setattr(time_limits, "client_attempt_seconds", 0.1)
     for module in (server_connections, call_client_frames):
         monkeypatch.setattr(module, "RECEIVING_SECONDS", 60.0)
     with Peer("n1") as node:

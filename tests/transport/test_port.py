@@ -23,6 +23,7 @@ from wire_messages import Messages
 
 from geraft.calls.requests import Call, CallKind
 from geraft.common import forks
+from geraft.common.time_limits import time_limits
 from geraft.core.entries import EntryId
 from geraft.core.messages import AppendEntries, Heartbeat, HeartbeatReply, RequestVote, RequestVoteReply
 from geraft.errors import AddressInUse
@@ -245,7 +246,7 @@ def test_connections_with_garbage_are_closed(stranger: Stranger, message: bytes)
 def test_unidentified_connections_expire_and_block_no_other(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(port, "OWN", True)
     monkeypatch.setattr(port, "UNKNOWN_MAX", 5)
-    monkeypatch.setattr(port, "FIRST_SECONDS", 2.0)
+    monkeypatch.setattr(time_limits, "connection_first_bytes_seconds", 2.0)
     with Peer("n1") as node:
         began = time.monotonic()
         silent = [Stranger(node) for _ in range(12)]
@@ -273,7 +274,7 @@ def ask_for_cluster(stranger: Stranger, group: str = "") -> tuple[int, bytes]:
 
 
 def test_a_separate_connection_can_ask_who_leads(node: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(port, "FIRST_SECONDS", 0.5)
+    monkeypatch.setattr(time_limits, "connection_first_bytes_seconds", 0.5)
     with Stranger(node) as caller:
         kind, encoded = ask_for_cluster(caller)
         assert (kind, pb.ClusterInfoRep.FromString(encoded).cluster_id) == (pb.ITEM_KIND_CLUSTER_INFO_REP, CLUSTER)
@@ -312,7 +313,7 @@ def test_http_request_whose_first_byte_comes_alone_is_answered(stranger: Strange
 
 
 def test_wait_for_the_second_byte_ends(node: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(port, "FIRST_SECONDS", 0.2)
+    monkeypatch.setattr(time_limits, "connection_first_bytes_seconds", 0.2)
     with Stranger(node) as stranger:
         stranger.send(b"P")
         assert stranger.ended()
@@ -575,7 +576,7 @@ def test_a_member_that_does_not_read_replies_is_disconnected(node: Peer, monkeyp
 def test_a_member_without_frames_is_reached_over_grpc_until_it_supports_them(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peer_streams_frames, "GRPC_SECONDS", 0.1)
     monkeypatch.setattr(peer_streams_frames, "UNSURE_SECONDS", 0.5)
-    monkeypatch.setattr(peer_streams_frames, "VOTE_SECONDS", 20.0)  # detection may take this long on a busy machine
+    monkeypatch.setattr(time_limits, "member_vote_seconds", 20.0)  # detection may take this long on a busy machine
     monkeypatch.setattr(port, "OWN", False)
     vote = RequestVote(sender="n1", sender_store="store-n1", term=7, last_entry=EntryId(0, 0))
     with Peer("n2") as earlier, Peer("n1") as n1:

@@ -24,6 +24,7 @@ from wire_messages import Messages
 
 from geraft.calls.requests import READ_KINDS
 from geraft.client import Client
+from geraft.common.time_limits import time_limits
 from geraft.core.messages import AppendEntries, HeartbeatReply
 from geraft.errors import AccessDenied, ConfigError, Unreachable
 from geraft.names import split_address
@@ -400,7 +401,7 @@ def test_a_rejected_grpc_connection_stays_open_until_the_time_limit(
     node: Peer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """gRPC may drop the reason if the connection ends directly after it."""
-    monkeypatch.setattr(port, "FIRST_SECONDS", 2.0)
+    monkeypatch.setattr(time_limits, "connection_first_bytes_seconds", 2.0)
     began = time.monotonic()
     with socket.create_connection(split_address(node.address), 20) as sock:
         sock.sendall(HTTP2_BEGINNING + HTTP2_CALL)

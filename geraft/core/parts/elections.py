@@ -23,7 +23,7 @@ class LeaderWatch:
     may_have_had_leader: whether this server may have heard a leader just before it restarted.
     """
 
-    __slots__ = ("_recent_exits", "alive_until_seconds", "detector", "last_leader_id")
+    __slots__ = ("_recent_exits", "alive_until_seconds", "detector", "last_leader_id", "patient_until_seconds")
 
     def __init__(self, settings: Settings, now_seconds: float, *, may_have_had_leader: bool) -> None:
         self.detector = FailureDetector(**settings.detector, now_seconds=now_seconds)  # decides when we campaign
@@ -31,6 +31,8 @@ class LeaderWatch:
         # may be shortened. The safety of reads depends on GrantedLease.
         self.alive_until_seconds = now_seconds + (settings.election_timeout_seconds if may_have_had_leader else 0)
         self.last_leader_id = ""  # the last known leader; "" once we have voted for another server
+        # We don't campaign before this time. Any sign that the leader is gone ends that patience.
+        self.patient_until_seconds = 0.0
         self._recent_exits: deque[tuple[str, float]] = deque(maxlen=EXITS_MAX)  # (server, time of its exit)
 
     def heard(self, now_seconds: float, timeout_seconds: float) -> None:
@@ -51,6 +53,7 @@ class LeaderWatch:
         """
         if peer != self.last_leader_id or self.detector.has_exited:
             return False
+        self.patient_until_seconds = 0.0
         since = now_seconds - 10 * timeout_seconds
         if sum(id == peer and at > since for id, at in self._recent_exits) >= EXITS_MAX:
             return False

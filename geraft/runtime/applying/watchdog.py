@@ -6,6 +6,7 @@ from collections import deque
 
 from geraft.calls.requests import TransferRequest
 from geraft.common.logs import Logger
+from geraft.common.time_limits import time_limits
 from geraft.core.effects import Role
 from geraft.core.events import TransferRequested
 from geraft.core.progress import ReplicationState
@@ -20,8 +21,6 @@ log = Logger(__name__)
 SNAPSHOT_AGAIN_SECONDS = 5.0
 """Interval at which the app is asked for a new snapshot while the newest is unreadable. Doubles with each failure."""
 SNAPSHOT_AGAIN_SECONDS_MAX = 300.0
-APP_SLOW_SECONDS = 5.0
-"""Time that an app may work on one entry before it is reported as hanging."""
 
 STUCK_SECONDS = 60.0
 """Time for which the app must be stuck at an entry before the status gives advice on an entry that no node can
@@ -61,7 +60,7 @@ class Watchdog:
     def apply_error(self) -> str:
         """Why the app makes no progress, "" if it does. Any thread."""
         error, silent_seconds = self._applier.apply_error, self.app_silent_seconds
-        if not error and silent_seconds >= APP_SLOW_SECONDS:
+        if not error and silent_seconds >= time_limits.slow_app_seconds:
             error = f"the app has been working on entry {self._applier.position} for {silent_seconds:.0f} s"
             if why := self._applier.stall_reason:
                 error += f": {why}"

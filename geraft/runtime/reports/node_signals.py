@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable
 
 from geraft import signals
 from geraft.common.logs import Logger
+from geraft.common.time_limits import time_limits
 from geraft.core.effects import (
     Alarm,
     ConfigurationChanged,
@@ -22,7 +23,7 @@ from geraft.core.lease_holders import LeaseHolder
 from geraft.core.membership import Member
 from geraft.core.progress import FollowerProgress, ReplicationState
 from geraft.runtime.applying.applier import Applier
-from geraft.runtime.applying.watchdog import APP_SLOW_SECONDS, StallHistory, Watchdog
+from geraft.runtime.applying.watchdog import StallHistory, Watchdog
 from geraft.runtime.disk_reserve import DiskReserve
 from geraft.runtime.log_io import LogWriter
 from geraft.runtime.loop.raft_driver import RaftDriver
@@ -165,8 +166,6 @@ class AlarmLog:
             log.error("%s: further alarms are not logged for up to %.0f s", self._label, self._until - now)
 
 
-DISK_SLOW_SECONDS = 1.0
-"""Duration of a write to the log store above which the signal disk_slow is sent."""
 TICK_PAUSE_SECONDS_MAX = 0.5
 """Longest normal gap between two ticks. A longer gap counts as a pause of this process, not as a slow disk."""
 
@@ -301,7 +300,7 @@ class ConditionMonitor:
 
     def _check_app(self) -> None:
         seconds = self._watchdog.app_silent_seconds
-        if seconds < APP_SLOW_SECONDS:
+        if seconds < time_limits.slow_app_seconds:
             self._stuck = False
         elif not self._stuck:
             self._stuck = True
@@ -316,6 +315,6 @@ class ConditionMonitor:
             return
         before = self._write_seconds
         self._write_seconds += min(passed_seconds, TICK_PAUSE_SECONDS_MAX)
-        if before < DISK_SLOW_SECONDS <= self._write_seconds:
+        if before < time_limits.slow_disk_seconds <= self._write_seconds:
             size_bytes = self._log_writer.writes_bytes
             self._dispatcher.send(signals.disk_slow, seconds=self._write_seconds, size_bytes=size_bytes)

@@ -20,6 +20,7 @@ from blinker import NamedSignal, Signal
 
 from geraft import signals
 from geraft.common.logs import Logger
+from geraft.common.time_limits import time_limits
 from geraft.errors import NodeStopped
 from geraft.pb import geraft_pb2 as pb
 from geraft.runtime.reports.receiver_names import receiver_names
@@ -38,8 +39,6 @@ QUEUE_MAX = 10_000
 """Maximum number of queued signals. Beyond it the oldest are dropped. The queue fills up if no receiver can run."""
 RECEIVER_QUEUE_MAX = 1_000
 """Maximum number of signals queued for a slow receiver; beyond it the oldest are dropped, as the newest matter most."""
-PATIENCE_SECONDS = 0.1
-"""Time for which one receiver may delay the other receivers before it counts as slow."""
 RECEIVER_ERRORS_MAX = 100
 """Maximum number of receivers whose errors are counted."""
 COALESCED = frozenset({signals.committed, signals.applied, signals.snapshot_fetch, signals.log_compacted})
@@ -203,7 +202,7 @@ class SignalDispatcher:
         """Replace the thread if a receiver blocks it. To be called regularly, on any thread; never blocks."""
         thread = self._thread
         running = thread.running
-        if running is None or monotonic() - running[1] < PATIENCE_SECONDS:
+        if running is None or monotonic() - running[1] < time_limits.slow_receiver_seconds:
             return
         successor = _DispatcherThread(self, self._on_crash, self._pool)
         try:
@@ -267,7 +266,9 @@ class SignalDispatcher:
         """Wait after end_soon, and return True once all signals are sent. A hanging receiver does not delay the
         others."""
         deadline = monotonic() + timeout_seconds
-        while not self._thread.wait_until_ended(min(max(deadline - monotonic(), 0.0), PATIENCE_SECONDS)):
+        while not self._thread.wait_until_ended(
+            min(max(deadline - monotonic(), 0.0), time_limits.slow_receiver_seconds)
+        ):
             if monotonic() >= deadline:
                 return False
             self.replace_blocked_thread()

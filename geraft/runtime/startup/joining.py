@@ -8,6 +8,7 @@ from dataclasses import replace
 
 from geraft.calls.requests import MembershipRequest
 from geraft.common.logs import Logger
+from geraft.common.time_limits import time_limits
 from geraft.core.effects import Role
 from geraft.core.founding import UNNAMED
 from geraft.core.membership import AddServer, Member
@@ -35,9 +36,6 @@ log = Logger(__name__)
 
 SEED_PAUSE_SECONDS = 0.25
 """Pause between two requests to the seeds."""
-MEMBER_PROBE_SECONDS = 0.5
-"""How long a restarted member waits for the seeds (the addresses in `join`), to check that they belong to its
-cluster."""
 ADD_SECONDS = 5.0
 """Time limit for one request to add this node to the cluster."""
 SETTLE_SECONDS = 300.0
@@ -122,7 +120,7 @@ class ClusterJoin:
     def _refuse_foreign_seeds(self, identity: Identity, seeds: SeedClient) -> None:
         """Raise JoinRefused if this node is a member of one cluster, but its seeds belong to another. Waits only
         briefly."""
-        answers, _ = seeds.cluster_infos(self._spec.join, MEMBER_PROBE_SECONDS)
+        answers, _ = seeds.cluster_infos(self._spec.join, time_limits.member_seed_check_seconds)
         for answer in answers:
             if answer.cluster_id != identity.cluster_id and not answer.undecided:
                 raise _foreign(identity, answer.cluster_id)

@@ -31,6 +31,7 @@ from gevent.event import Event as GeventEvent
 from geraft import signals
 from geraft.calls.requests import TransferRequest
 from geraft.common.logs import Logger
+from geraft.common.time_limits import time_limits
 from geraft.core import leaving, read_leases
 from geraft.core.effects import Role
 from geraft.core.events import HeartbeatRequested, ProcessStopping, ReadLeaseGivenUp
@@ -50,8 +51,6 @@ LEAVE_SECONDS = 2.0
 """Time limit for a failing node to end its loop, answer its callers and leave the network (steps 2 to 4 above)."""
 TEAR_DOWN_SECONDS = 5.0
 """Time limit for releasing everything after a start that has failed or was stopped."""
-LOG_SECONDS = 1.0
-"""Longest time for which `stop` waits until the logging handlers have written the node's last log records."""
 SETTLE_POLL_SECONDS = 0.002
 HANG_MESSAGES = {
     "applier": "process_write hangs; its thread is abandoned",
@@ -441,7 +440,9 @@ class Lifecycle:
         transfer = TransferRequest("")
         try:
             self.put(transfer)
-            transfer.wait(min(timeout_seconds, 2 * raft.settings.election_timeout_seconds))
+            transfer.wait(
+                min(timeout_seconds, 2 * raft.settings.election_timeout_seconds + raft.settings.patience_seconds)
+            )
         except GeraftError:
             pass  # the node is ending already; without a transfer the other members elect a leader after a timeout
 
@@ -487,7 +488,7 @@ class Lifecycle:
         if hub is not None:
             self.hub = None
             self.release(left(1.0))
-        flush_logs(min(left(1.0), LOG_SECONDS))
+        flush_logs(min(left(1.0), time_limits.local_last_records_seconds))
 
     def _leave_hub(self, timeout_seconds: float) -> None:
         """End this node's work on the hub. Runs on the hub."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from geraft.common.time_limits import time_limits
 from geraft.core.events import AppCodeEdited, CommitReported
 from geraft.runtime.snapshots.idle_snapshots import IdleSnapshots
 from geraft.runtime.startup.lifecycle import Lifecycle, Phase, StartDeadline
@@ -16,9 +17,6 @@ from geraft.storage.outcome_record import OutcomeRecord
 from geraft.threads.native import monotonic
 from geraft.threads.waiters import Waiter, finish
 
-WAIT_SECONDS_MAX = 5.0
-"""Time limit for the start's wait for the replay. A longer replay continues while the node runs, as web servers end a
-worker that takes long to start."""
 POLL_SECONDS = 0.01
 
 
@@ -57,7 +55,7 @@ def replay_recorded_entries(life: Lifecycle, start: StartDeadline) -> list[Calla
         finish([replayed], [None])
 
     idle = hub.call(begin, timeout_seconds=start.left())
-    deadline = monotonic() + min(WAIT_SECONDS_MAX, start.left() / 2)
+    deadline = monotonic() + min(time_limits.local_replay_seconds, start.left() / 2)
     while not replayed.wait(POLL_SECONDS) and not applier.apply_error and monotonic() < deadline:
         if life.phase is not Phase.STARTING or life.stop_wanted:
             break

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, fields
 from typing import Any
 
 from geraft.common.logs import Logger
+from geraft.common.time_limits import time_limits
 from geraft.common.versions import allowed_level
 from geraft.config import Config, is_same_on_all
 from geraft.core.settings import Settings
@@ -96,7 +97,9 @@ def component_settings(config: Config) -> ComponentSettings:
 def core_settings(config: Config) -> Settings:
     """Return the settings of the core, copied from the fields of Config with the same names."""
     names = {field.name for field in fields(Settings)} & {field.name for field in fields(Config)}
-    return Settings(**{name: getattr(config, name) for name in names})
+    return Settings(
+        **{name: getattr(config, name) for name in names}, patience_seconds=time_limits.member_patience_seconds
+    )
 
 
 def session_limits(config: Config) -> sessions.SessionLimits:

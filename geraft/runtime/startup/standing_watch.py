@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
+from geraft.common.time_limits import time_limits
 from geraft.core import standing
 from geraft.core.events import RivalMet
 from geraft.core.founding import Wait
@@ -21,8 +22,6 @@ from geraft.transport.clients.seeds import SeedClient
 
 PAUSE_SECONDS = 1.0
 """Pause between two rounds of queries."""
-ANSWER_SECONDS = 0.5
-"""Time limit for a server's answer. It is short, because the start of a node may wait for the answers."""
 ORIGINAL_SECONDS = 15.0
 """How long a node with the store of another member waits for that member, whose machine may be starting too."""
 
@@ -115,7 +114,9 @@ class StandingWatch:
         return BootstrapRefused(objection.reason) if isinstance(objection, Conflict) else None
 
     def _ask(self, addresses: Iterable[str]) -> dict[str, Standing]:
-        answers = self._seeds().standings(sorted(addresses), self._spec.has_other_name, ANSWER_SECONDS)
+        answers = self._seeds().standings(
+            sorted(addresses), self._spec.has_other_name, time_limits.member_standing_seconds
+        )
         return {address: answer for address, answer in answers.items() if isinstance(answer, Standing)}
 
     def _outdated(self, reason: str, removal: str) -> StoreOutdated:

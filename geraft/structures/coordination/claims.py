@@ -11,6 +11,7 @@ import gevent
 
 from geraft.client.outages import LongWithoutLeader
 from geraft.client.retry import retry_until
+from geraft.common.time_limits import time_limits
 from geraft.errors import DiskFull, LeaseLost, NodeStopped, NothingHappened, OutcomeUnknown
 from geraft.objects.link import ON_LEADER
 from geraft.structures.base.handle import StructureHandle, call_store, checked_seconds, without_stale_reads
@@ -27,8 +28,6 @@ Commands = TypeVar("Commands", bound=StructureState)
 
 LEASE_SECONDS = 15.0
 """How long the claims of a process remain held after its death."""
-CALL_SECONDS = 5.0
-"""Default time limit of a call."""
 LOOK_SECONDS = 1.0
 """Time limit of each query that a waiting caller sends. The limit is short so that the caller's own timeout is also
 respected while the cluster has no leader."""
@@ -296,13 +295,17 @@ def answer_deadline(store: StructureState, deadline: float | None) -> float:
 def call_seconds(store: StructureState) -> float:
     """Return the time limit of the store's calls."""
     link = store._geraft_link_or_none()
-    return CALL_SECONDS if link is None else link.call_seconds
+    return time_limits.call_seconds if link is None else link.call_seconds
 
 
 def with_deadline(store: Commands, deadline: float | None) -> Commands:
     """Return the store with a shorter time limit for its calls, if the deadline is near."""
-    left_seconds = CALL_SECONDS if not deadline else deadline - monotonic()
-    return store if left_seconds >= CALL_SECONDS else store.with_options(timeout_seconds=max(left_seconds, 0.01))
+    left_seconds = time_limits.call_seconds if not deadline else deadline - monotonic()
+    return (
+        store
+        if left_seconds >= time_limits.call_seconds
+        else store.with_options(timeout_seconds=max(left_seconds, 0.01))
+    )
 
 
 def deadline_after(timeout_seconds: float | None) -> float | None:

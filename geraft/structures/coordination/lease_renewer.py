@@ -15,6 +15,7 @@ import gevent
 from geraft import signals
 from geraft.common.logs import Logger
 from geraft.common.moved_modules import keep_earlier_class_paths
+from geraft.common.time_limits import time_limits
 from geraft.errors import ConfigError, GeraftError, LeaseLost, NodeForked, NodeStopped, NothingHappened, OutcomeUnknown
 from geraft.structures.coordination.lease_state import BROKEN, GONE, WAITING, ClaimStatus, LeaseCommands
 from geraft.structures.queueing.queue_state import QueueState
@@ -39,11 +40,6 @@ ATTEMPT_SECONDS = 2.0
 """Time limit of one attempt to renew."""
 END_AGAIN_SECONDS = 0.5
 """Pause before a retry, after an attempt to end the leases of queue messages has failed."""
-INTERRUPTED_WAIT_SECONDS = 1.0
-"""Maximum time for which an exception from a signal handler is held back.
-
-During this time the cluster ends the claims that the interrupted call may have acquired.
-"""
 
 
 class Token(NamedTuple):
@@ -223,7 +219,7 @@ class LeaseRenewer:
         self._inbox.put(ended)
         self._run_thread()
         if ended is not None:
-            ended.wait(INTERRUPTED_WAIT_SECONDS)
+            ended.wait(time_limits.local_interrupt_seconds)
 
     def of(self, kind: str, name: str, exclusive: bool) -> list[Lease]:
         """Return the leases that this process holds under the name, the latest first."""

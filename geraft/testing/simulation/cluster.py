@@ -29,6 +29,7 @@ from geraft.core.raft import Raft
 from geraft.core.settings import Settings
 from geraft.errors import ConfigError, NodeStopped, NoLeader, NotLeader, OutcomeUnknown, StorageFailed, Unreachable
 from geraft.replicated.sessions import SessionLimits
+from geraft.testing.patience import using_limits
 from geraft.testing.scenarios import show_effect, show_message, show_persist
 from geraft.testing.simulation.agenda import Agenda
 from geraft.testing.simulation.app_under_test import AppFactory, Commands, Comparison, can_fold, simple_app_of
@@ -285,7 +286,8 @@ class Simulation(World):
         level = logger.level
         logger.setLevel(logging.CRITICAL + 1)  # or injected faults would be logged as errors
         try:
-            self._play()
+            with using_limits({}):  # virtual time needs no patience, and the seed alone must determine the run
+                self._play()
         except Exception as error:
             reason = str(error) if isinstance(error, AssertionError) else f"{type(error).__name__}: {error}"
             trace = self._replayed() if replay and not self.tracing else []
@@ -324,7 +326,8 @@ class Simulation(World):
             clock_jumps=self.clock_jumps,
         )
         try:
-            again._play()
+            with using_limits({}):
+                again._play()
         except Exception:
             pass
         return list(lines)

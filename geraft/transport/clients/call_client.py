@@ -21,6 +21,7 @@ from geraft.calls.requests import (
     timeout_in_ms,
 )
 from geraft.common.logs import Logger
+from geraft.common.time_limits import time_limits
 from geraft.config import ENVELOPE_BYTES
 from geraft.core.entries import Pieces
 from geraft.errors import (
@@ -402,8 +403,6 @@ class CallStream(ABC):
 
 _CALL = "/geraft.Raft/Call"
 _CLUSTER_INFO = "/geraft.Raft/RequestClusterInfo"
-ANSWER_SECONDS = 3.0
-"""Time limit for each answer of the server while a connection is being set up, before the first call is sent."""
 
 
 class GrpcCallStream(CallStream):
@@ -501,7 +500,7 @@ class GrpcCallStream(CallStream):
         if self._check_server is not None:
             try:
                 ask = channel.unary_unary(_CLUSTER_INFO)
-                encoded = ask(b"", timeout=ANSWER_SECONDS, metadata=group_metadata(self._group))
+                encoded = ask(b"", timeout=time_limits.client_hello_seconds, metadata=group_metadata(self._group))
                 self._check_server(wire.parse_answer(pb.ClusterInfoRep.FromString, encoded))
             except BaseException:
                 self._rpc.cancel()

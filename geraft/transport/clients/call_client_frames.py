@@ -19,13 +19,14 @@ import gevent
 
 from geraft.calls.requests import Call
 from geraft.common.logs import Logger
+from geraft.common.time_limits import time_limits
 from geraft.config import ENVELOPE_BYTES
 from geraft.errors import AccessDenied, GeraftError, Rejected, Unreachable
 from geraft.pb import geraft_pb2 as pb
 from geraft.security.tls import tls_error_reason
 from geraft.threads.hub import HubThread
 from geraft.threads.native import existing_hub, monotonic, native_lock
-from geraft.transport.clients.call_client import ANSWER_SECONDS, CallStream, ReturnUnexecuted
+from geraft.transport.clients.call_client import CallStream, ReturnUnexecuted
 from geraft.transport.clients.crowd import Crowd
 from geraft.transport.members import liveness
 from geraft.transport.members.liveness import KeepaliveTimeout
@@ -160,8 +161,6 @@ def _cluster_info_in(kind: int, encoded: bytes) -> pb.ClusterInfoRep:
     return wire.parse(pb.ClusterInfoRep.FromString, encoded)
 
 
-CONNECT_SECONDS = 2.0
-"""Time limit for establishing a connection."""
 LOOK_SECONDS = 0.5
 """Interval at which the hub checks for queued calls that no thread is sending."""
 RECEIVING_SECONDS = 1.0
@@ -372,7 +371,7 @@ class FramedCallStream(CallStream):
         connection: FrameConnection | None = None
         try:
             with self._dialer.turn(self._hub, self._address, "calls"):
-                sock = self._dialer.connect(self._hub, self._address, self._id, CONNECT_SECONDS)
+                sock = self._dialer.connect(self._hub, self._address, self._id, time_limits.client_connect_seconds)
             connection = frame_connection(self._hub, sock, self._dialer.message_bytes_max, self._frames)
             error, taken = self._exchange_frames(connection)
         except Exception as failed:
@@ -389,7 +388,7 @@ class FramedCallStream(CallStream):
         Returns the reason for the end, and the number of calls that the server received (None if not reported). Raises
         OSError, BadMessage and GeraftError.
         """
-        with gevent.Timeout(ANSWER_SECONDS, TimeoutError(errno.ETIMEDOUT, "no answer to the hello")):
+        with gevent.Timeout(time_limits.client_hello_seconds, TimeoutError(errno.ETIMEDOUT, "no answer to the hello")):
             hello = self._hello.SerializeToString()
             frames, _, encoded = exchange_hello(connection, self._peer, pb.ITEM_KIND_CALLER_HELLO_REQ, hello)
         up = wire.parse(pb.HelloRep.FromString, encoded)
@@ -437,7 +436,7 @@ class FramedCallStream(CallStream):
     def _ask_first(self, frames: Frames) -> pb.ClusterInfoRep:
         """Request the cluster information before any call is sent. Raises the errors of _exchange_frames."""
         self._frames.put((pb.ITEM_KIND_CLUSTER_INFO_REQ, b""))
-        with _time_limit(ANSWER_SECONDS):
+        with _time_limit(time_limits.client_hello_seconds):
             kind, encoded = next(one for one in frames if one[0] != pb.ITEM_KIND_KEEPALIVE_REP)
         if kind == pb.ITEM_KIND_FAILURE:
             raise self._failure_in(encoded)[0]
@@ -456,7 +455,7 @@ class FramedCallStream(CallStream):
         return error, failure.taken if failure.HasField("taken") else None
 
     def _end_unresponsive(self) -> None:
-        self._break(Unreachable(f"{self._peer}: {liveness.SILENCE_REASON}"))
+        self._break(Unreachable(f"{self._peer}: {liveness.silence_reason()}"))
         self._frames.close()
 
 

@@ -7,7 +7,7 @@ A process has one direct connection, for one read at a time. It is only a shortc
 whenever the node does not answer over it, the caller uses its stream of calls (call_client.py), which batches reads.
 
 A node declines a read that needs another thread, more than one round trip to other members, or a wait of more than 0.1
-s. A query that takes longer than ANSWER_SECONDS runs twice, because the caller repeats it over the stream. If the
+s. A query that exceeds its time limit runs twice, because the caller repeats it over the stream. If the
 second run does not end within the caller's timeout, the caller uses the answer of the first run.
 """
 
@@ -20,6 +20,7 @@ from struct import Struct
 
 from geraft import tracing
 from geraft.calls.requests import Consistency
+from geraft.common.time_limits import time_limits
 from geraft.pb import geraft_pb2 as pb
 from geraft.threads.native import monotonic
 from geraft.transport.protocol import failures, wire
@@ -34,14 +35,6 @@ REQUEST_BYTES_MAX = 64 * 1024
 """Size limit for a direct read. A larger request is sent over the stream of calls."""
 IDLE_SECONDS = 60.0
 """Time without a request after which a node closes a direct connection. A caller reconnects after half of this time."""
-HELLO_SECONDS = 0.25
-ANSWER_SECONDS = 1.0
-"""Time limit for the answer to a direct read. HELLO_SECONDS is the limit for the answer to the hello of a new
-connection.
-
-A direct read also uses at most half of the caller's timeout, so that time remains to repeat it over the stream of
-calls.
-"""
 PAUSE_SECONDS = 2.0
 """Time for which callers use the stream of calls instead of direct reads.
 
@@ -116,7 +109,7 @@ class DirectReads:
             self._open.add(connection)
         head = HEAD.pack(REQUEST.size + len(request), pb.ITEM_KIND_DIRECT_READ_REQ)
         encoded = head + REQUEST.pack(consistency, min_index) + request
-        deadline = now + min(timeout_seconds / 2, ANSWER_SECONDS)
+        deadline = now + min(timeout_seconds / 2, time_limits.client_direct_answer_seconds)
         if (tracer := tracing.tracer) is None or not tracer.on:
             return self._ask(connection, encoded, consistency, deadline)
         with tracer.follow("read"):
@@ -167,7 +160,7 @@ class DirectReads:
             frames = connection.frames = BlockingFrames(connect_unix(self._path), keeps_hub=True)
             connection.file = file
             hello = pb.CallerHelloReq(message_bytes_max=self._message_bytes_max).SerializeToString()
-            deadline = min(deadline, now + HELLO_SECONDS)
+            deadline = min(deadline, now + time_limits.client_direct_hello_seconds)
             frames.send(PREFACE + frame(pb.ITEM_KIND_DIRECT_HELLO_REQ, hello), deadline)
             if frames.receive(self._message_bytes_max, deadline, PREFACE)[0] != pb.ITEM_KIND_HELLO_REP:
                 raise BadMessage("the node has too many direct connections, or its release does not support them")

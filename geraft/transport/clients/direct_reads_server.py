@@ -13,6 +13,7 @@ from functools import partial
 from gevent import monkey
 
 from geraft.calls.requests import Consistency
+from geraft.common.time_limits import time_limits
 from geraft.config import ENVELOPE_BYTES
 from geraft.errors import GeraftError, NodeFull, NothingHappened
 from geraft.pb import geraft_pb2 as pb
@@ -28,8 +29,6 @@ from geraft.transport.services import Services
 CONNECTIONS_MAX = 64
 """Maximum number of direct connections of a node. Each has its own thread. Further processes use their streams of
 calls."""
-SEND_SECONDS = 1.0
-"""Time limit for a caller to receive an answer."""
 
 _CONSISTENCIES = tuple(Consistency)
 
@@ -65,12 +64,16 @@ class DirectReadService:
 
     def _answer_all(self, frames: BlockingFrames, message_bytes_max: int, ended: Waiter) -> None:
         try:
-            frames.send(PREFACE + frame(pb.ITEM_KIND_HELLO_REP, b""), monotonic() + SEND_SECONDS)
+            frames.send(
+                PREFACE + frame(pb.ITEM_KIND_HELLO_REP, b""), monotonic() + time_limits.connection_direct_send_seconds
+            )
             while True:
                 kind, message = frames.receive(REQUEST.size + REQUEST_BYTES_MAX, monotonic() + IDLE_SECONDS)
                 if kind != pb.ITEM_KIND_DIRECT_READ_REQ or len(message) < REQUEST.size:
                     return
-                frames.send(self._answer(message, message_bytes_max), monotonic() + SEND_SECONDS)
+                frames.send(
+                    self._answer(message, message_bytes_max), monotonic() + time_limits.connection_direct_send_seconds
+                )
         except (OSError, BadMessage):
             pass  # the caller has disconnected, or was idle
         finally:

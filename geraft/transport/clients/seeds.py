@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from geraft.calls.requests import ANSWER_GRACE_SECONDS, AdminRequest, timeout_in_ms
+from geraft.common.time_limits import time_limits
 from geraft.config import Config
 from geraft.core.membership import NO_MEMBERS
 from geraft.core.standing import Standing
@@ -28,8 +29,6 @@ from geraft.transport.protocol.wire import BadMessage
 
 A = TypeVar("A")
 
-PROBE_SECONDS = 2.0
-"""Time limit for the answer of a seed."""
 CONNECT_SECONDS_MAX = 10.0
 """Upper bound for the time to connect, including the TLS handshake."""
 
@@ -53,9 +52,10 @@ class SeedClient:
         self._dialer = Dialer.of(config, dial, tls)
 
     def cluster_infos(
-        self, addresses: Iterable[str], timeout_seconds: float = PROBE_SECONDS
+        self, addresses: Iterable[str], timeout_seconds: float | None = None
     ) -> tuple[list[pb.ClusterInfoRep], list[GeraftError]]:
         """Cluster information from the servers that answer, and the errors of the others."""
+        timeout_seconds = timeout_seconds or time_limits.member_seed_seconds
         asked = [
             (address, self._begin(address, "RequestClusterInfo", pb.ClusterInfoReq(), timeout_seconds))
             for address in addresses
@@ -70,7 +70,7 @@ class SeedClient:
         return answers, reasons
 
     def ask(
-        self, addresses: Iterable[str], timeout_seconds: float = PROBE_SECONDS, *, use_dial: bool = True
+        self, addresses: Iterable[str], timeout_seconds: float | None = None, *, use_dial: bool = True
     ) -> dict[str, pb.ClusterInfoRep | GeraftError]:
         """Ask each server for its cluster information, and return the answer or the error by address.
 
@@ -79,6 +79,7 @@ class SeedClient:
         use_dial: if False, ignore this node's `dial` mapping and connect to the addresses directly, like other servers
         do.
         """
+        timeout_seconds = timeout_seconds or time_limits.member_seed_seconds
         waiters = {address: Waiter() for address in addresses}
         for address, waiter in waiters.items():
 
@@ -99,7 +100,7 @@ class SeedClient:
         return found
 
     def standings(
-        self, addresses: Iterable[str], has_other_name: Callable[[str], bool], timeout_seconds: float = PROBE_SECONDS
+        self, addresses: Iterable[str], has_other_name: Callable[[str], bool], timeout_seconds: float | None = None
     ) -> dict[str, Standing | Exception]:
         """Ask like `ask`, and return the decoded answer or the error by address.
 

@@ -19,6 +19,7 @@ from typing import Any
 
 import gevent
 
+from geraft.common.time_limits import time_limits
 from geraft.pb import geraft_pb2 as pb
 from geraft.threads.hub import HubThread
 from geraft.threads.native import monotonic
@@ -28,12 +29,13 @@ from geraft.transport.protocol.frames import FrameConnection
 LISTEN_SECONDS = 0.5
 """Interval at which a connection is checked. If nothing has arrived since the last check, the other end is asked for
 a sign of life."""
-SILENCES_MAX = 3
-"""Number of consecutive checks without received data after which the connection is closed."""
 LATE_SECONDS = 0.1
 """Maximum delay of a check. A later check is skipped, because the hub was blocked and has not yet read the data that
 arrived."""
-SILENCE_REASON = f"it gave no sign of life for {SILENCES_MAX * LISTEN_SECONDS} s"
+
+
+def silence_reason() -> str:
+    return f"it gave no sign of life for {time_limits.connection_silence_seconds} s"
 
 
 class KeepaliveTimeout:
@@ -57,7 +59,7 @@ class KeepaliveTimeout:
         if late_seconds >= LATE_SECONDS:
             return
         self._silences += 1
-        if self._silences >= SILENCES_MAX:
+        if self._silences * LISTEN_SECONDS >= time_limits.connection_silence_seconds:
             self._gone()
         elif self._silences == 1:
             self._connection.outbox.put((pb.ITEM_KIND_KEEPALIVE_REQ, b""))

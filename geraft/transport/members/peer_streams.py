@@ -13,6 +13,7 @@ from typing import Any, Protocol
 
 from geraft.calls.requests import Call
 from geraft.common.logs import Logger
+from geraft.common.time_limits import time_limits
 from geraft.config import Config
 from geraft.core.entries import Pieces
 from geraft.pb import geraft_pb2 as pb
@@ -32,9 +33,6 @@ log = Logger(__name__)
 
 OPENING_COUNT_MAX = 8
 """Maximum number of queued messages while a stream is being opened."""
-OPENING_SECONDS = 1.0
-"""Time for which a stream queues messages while it is being opened. If it is still not open afterwards, further
-messages are dropped."""
 WAITING_COUNT_MAX = 4096
 """Maximum number of queued messages on an open stream."""
 WANTED_SECONDS = 3.0
@@ -239,7 +237,10 @@ class ReconnectingStream(ABC):
         outbox = self._outbox
         if outbox is None or (
             not self._up
-            and (outbox.waiting_count >= self._opening_count_max or now - self._opened_at > OPENING_SECONDS)
+            and (
+                outbox.waiting_count >= self._opening_count_max
+                or now - self._opened_at > time_limits.member_opening_seconds
+            )
         ):
             return False
         waiting = outbox.waiting_count

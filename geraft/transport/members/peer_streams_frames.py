@@ -20,6 +20,7 @@ from typing import Any
 import gevent
 
 from geraft.calls.requests import Call
+from geraft.common.time_limits import time_limits
 from geraft.config import Config
 from geraft.core.entries import Pieces
 from geraft.errors import AccessDenied, GeraftError
@@ -42,10 +43,6 @@ from geraft.transport.protocol.outboxes import SendQueue
 from geraft.transport.protocol.tls_socket import frame_connection
 from geraft.transport.protocol.wire import BadMessage
 
-CONNECT_SECONDS = 1.0
-"""Time limit for establishing a connection."""
-ANSWER_SECONDS = 2.0
-"""Time limit for the answer to a hello."""
 REPLY_BYTES_MAX = 64 * 1024
 """Size limit for a member's reply."""
 UNANSWERED_MAX = 3
@@ -61,8 +58,6 @@ The lack of support is certain only if the member answers the preface in another
 Otherwise the failure may be temporary. The other end may be an earlier release that is being replaced, or a proxy that
 accepts connections while the process is down.
 """
-VOTE_SECONDS = 1.0
-"""Maximum age of a vote request that is sent again over gRPC after the member turns out not to support frames."""
 
 
 class FramedPeerConnection:
@@ -158,14 +153,14 @@ class FramedPeerConnection:
         """
         self._grpc_since, self._certainly_grpc = monotonic(), sure and self._grpc.up
         encoded, asked_at = self._vote
-        if encoded and monotonic() - asked_at < VOTE_SECONDS:
+        if encoded and monotonic() - asked_at < time_limits.member_vote_seconds:
             self._vote = b"", 0.0
             self._grpc.put(pb.ITEM_KIND_REQUEST_VOTE_REQ, encoded)
 
     def reopen(self) -> None:
         """Reopen both connections, because the member does not respond."""
         for stream in (self._appends, self._others):
-            stream.give_up(liveness.SILENCE_REASON)
+            stream.give_up(liveness.silence_reason())
 
     def forward(self, calls: list[Call], returned: ReturnUnexecuted) -> None:
         if not self.takes_frames:
@@ -285,7 +280,7 @@ class FramedPeerStream(ReconnectingStream):
         connection: FrameConnection | None = None
         try:
             streams = self._streams
-            sock = streams.dialer.connect(self._hub, streams.address, streams.peer, CONNECT_SECONDS)
+            sock = streams.dialer.connect(self._hub, streams.address, streams.peer, time_limits.member_connect_seconds)
             connection = frame_connection(self._hub, sock, REPLY_BYTES_MAX, outbox)
             return self._exchange_frames(connection, outbox)
         except AccessDenied as error:
@@ -314,7 +309,7 @@ class FramedPeerStream(ReconnectingStream):
 
         Returns the reason for the end. Raises OSError and BadMessage.
         """
-        with gevent.Timeout(ANSWER_SECONDS, TimeoutError("no answer to the hello")):
+        with gevent.Timeout(time_limits.member_hello_seconds, TimeoutError("no answer to the hello")):
             hello = pb.HelloReq(header=pb.Header.FromString(self._streams.link.header()), appends=self._appends)
             self._unanswered += 1
             connection.send_now(PREFACE + frame(pb.ITEM_KIND_HELLO_REQ, hello.SerializeToString()))

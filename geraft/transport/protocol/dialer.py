@@ -20,6 +20,7 @@ from gevent import monkey
 from gevent.lock import BoundedSemaphore
 
 from geraft.common.forks import keep_after_fork, prepare_grpc
+from geraft.common.time_limits import time_limits
 from geraft.config import Config
 from geraft.errors import AccessDenied, NodeStopped
 from geraft.names import split_address
@@ -33,8 +34,6 @@ from geraft.transport.protocol.lazy_grpc import grpc
 from geraft.transport.protocol.tls_socket import TlsSocket
 from geraft.transport.serving.unix_socket import connect_unix, reachable
 
-GREETING_SECONDS = 3.0
-"""Time limit for a TLS handshake. It needs CPU time at both ends, which may be scarce on a busy machine."""
 HANDSHAKES_MAX = 8
 """Maximum number of concurrent TLS handshakes from the clients of a process to one server, for each kind of
 connection.
@@ -109,13 +108,14 @@ def channel_options(bytes_max: int, keepalive_ms: int = 500) -> list[tuple[str, 
     fail after 2 s of silence, a snapshot or backup after 8 s (BULK_OPTIONS), and a large request after 40 s
     (PATIENT_OPTIONS).
     """
+    ping_ms = int(time_limits.connection_ping_seconds * 1000)
     return [
         ("grpc.max_send_message_length", bytes_max),
         ("grpc.max_receive_message_length", bytes_max),
         ("grpc.use_local_subchannel_pool", 1),  # without it a closed channel may leave its connection open
         ("grpc.keepalive_time_ms", keepalive_ms),
-        ("grpc.keepalive_timeout_ms", 1000),
-        ("grpc.http2.ping_timeout_ms", 1000),  # the default of 60 s overrules keepalive_timeout_ms
+        ("grpc.keepalive_timeout_ms", ping_ms),
+        ("grpc.http2.ping_timeout_ms", ping_ms),  # the default of 60 s overrules keepalive_timeout_ms
         ("grpc.keepalive_permit_without_calls", 1),
         # A window of fixed size. gRPC would measure the bandwidth with pings, whose answers wait behind the data and
         # time out on a slow link. It would also keep a grown window in memory on both sides.
@@ -124,7 +124,7 @@ def channel_options(bytes_max: int, keepalive_ms: int = 500) -> list[tuple[str, 
         ("grpc.http2.max_pings_without_data", 0),
         ("grpc.initial_reconnect_backoff_ms", 50),
         # Also the connect timeout: a stopped process accepts connections without responding.
-        ("grpc.min_reconnect_backoff_ms", 1000),
+        ("grpc.min_reconnect_backoff_ms", ping_ms),
         ("grpc.max_reconnect_backoff_ms", 200),
         # By default a changed name is resolved again only after 30 s.
         ("grpc.dns_min_time_between_resolutions_ms", 1000),
@@ -198,7 +198,7 @@ class Dialer:
     def handshake_seconds(self) -> float:
         """Return the time that a new connection may take for its TLS handshake, in addition to the timeout of its
         first request; 0 without TLS."""
-        return GREETING_SECONDS if self.encrypts else 0.0
+        return time_limits.connection_handshake_seconds if self.encrypts else 0.0
 
     @property
     def token(self) -> str:
@@ -241,7 +241,7 @@ class Dialer:
             **dict(options),
             "grpc.ssl_target_name_override": self._tls.server_name(id),
             # Also the connect timeout, as in channel_options.
-            "grpc.min_reconnect_backoff_ms": int(GREETING_SECONDS * 1000),
+            "grpc.min_reconnect_backoff_ms": int(time_limits.connection_handshake_seconds * 1000),
         }
         return SecureChannel(target, list(ours.items()), self._tls)
 
@@ -280,7 +280,9 @@ class Dialer:
             return sock
         encrypted = TlsSocket(sock, self._tls.credentials, dialled=True)
         try:
-            with gevent.Timeout(GREETING_SECONDS, TimeoutError("the TLS handshake took too long")):
+            with gevent.Timeout(
+                time_limits.connection_handshake_seconds, TimeoutError("the TLS handshake took too long")
+            ):
                 encrypted.shake_hands(hub)
             encrypted.identify(of_our_cluster=bool(id))
             if not encrypted.proven_member or encrypted.proven_member != (id or encrypted.proven_member):

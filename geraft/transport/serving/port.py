@@ -27,6 +27,7 @@ from gevent.pool import Group
 from geraft.common.forks import register_private_descriptor, unregister_private_descriptor
 from geraft.common.logs import Logger
 from geraft.common.platform import MSG_NOSIGNAL, PrivateSocket, close_when_silent
+from geraft.common.time_limits import time_limits
 from geraft.errors import NodeFull
 from geraft.pb import geraft_pb2 as pb
 from geraft.threads.hub import HubThread
@@ -54,8 +55,6 @@ log = Logger(__name__)
 OWN = True
 """Whether the node's hub owns the port and members use frames. Otherwise gRPC owns it, and all messages use gRPC."""
 
-FIRST_SECONDS = 5.0
-"""Time limit for the other end of a new connection to identify itself."""
 UNKNOWN_MAX = 256
 """Maximum number of connections that are not identified yet. A further connection evicts the oldest one."""
 LOG_SECONDS = 10.0
@@ -155,7 +154,7 @@ class Port:
         """Recognise the protocol of a connection and have it served until it ends."""
         descriptor = sock.fileno()
         register_private_descriptor(descriptor)
-        timeout = gevent.Timeout.start_new(FIRST_SECONDS)
+        timeout = gevent.Timeout.start_new(time_limits.connection_first_bytes_seconds)
         slot = self._unknown.acquire(lambda: shut(sock))
 
         def identified() -> None:
