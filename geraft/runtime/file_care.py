@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 
 from geraft.common.logs import Logger
 from geraft.errors import StorageError
@@ -11,6 +10,7 @@ from geraft.replicated.app_databases import AppDatabases, PagesDamaged
 from geraft.runtime.applying.applier import Applier
 from geraft.runtime.disk_reserve import DiskReserve
 from geraft.runtime.snapshots.snapshot_manager import SnapshotManager
+from geraft.threads.worker import Routine
 
 log = Logger(__name__)
 
@@ -38,7 +38,7 @@ class FileCare:
         """Queue a look, unless one is queued. For the node loop."""
         if not self._is_look_queued and self._databases._geraft_has_files():
             self._is_look_queued = True
-            self._applier.queue.put(self._look)
+            self._applier.queue.put(Routine(self._look))
 
     def _look(self) -> None:
         self._is_look_queued = False
@@ -54,7 +54,7 @@ class FileCare:
         self._error = ""
         if needs.verify is not None and not self._is_verifying:
             self._is_verifying = True
-            manager.run_in_background(partial(self._verify, needs.verify))
+            manager.run_in_background(Routine(self._verify, needs.verify))
         if needs.wants_snapshot:
             self._ask_for_snapshot()
 

@@ -28,7 +28,7 @@ from geraft.runtime.startup.node_components import NodeComponents
 from geraft.threads.log_queue import has_queued_records
 from geraft.threads.native import monotonic
 from geraft.threads.waiters import Waiter, check_timeout, run_and_answer, sleep
-from geraft.threads.worker import WorkerThread
+from geraft.threads.worker import Routine, WorkerThread
 
 __all__ = ["wait_until_idle"]
 
@@ -188,13 +188,12 @@ def _send_probes(node: RaftNode) -> Iterator[_Probe]:
 
 def _probe_worker(worker: WorkerThread) -> Waiter:
     answer = Waiter()
-    worker.queue.put(partial(run_and_answer, answer, _count_work, worker))
+    worker.queue.put(Routine(run_and_answer, answer, _count_work, worker))
     return answer
 
 
 def _count_work(worker: WorkerThread) -> tuple[WorkerThread, int]:
-    """Return a value that changes whenever the worker takes an item other than a probe. On the worker's thread."""
-    worker.taken_count -= 1
+    """Return a value that changes whenever the worker takes an item other than a Routine. On the worker's thread."""
     if isinstance(worker, Applier):
         # The applier postpones these writes while a probe is queued. If they need a further step, they queue an item.
         worker.write_files()

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from _queue import Empty, SimpleQueue
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import gevent
@@ -31,6 +32,10 @@ class End:
 END = End()
 
 
+class Routine(partial[None]):
+    """A function in a queue that only inspects the node, and recurs even if the node is idle."""
+
+
 class WorkerThread:
     """Processes the items of a queue in order, on one thread at a time.
 
@@ -46,7 +51,7 @@ class WorkerThread:
             SimpleQueue() if pool is None else SerialQueue(pool, self._process_queue)
         )
         self.taken_count = 0
-        """Number of items that the worker has begun, by which tests see that it is idle. For its own thread only."""
+        """Number of items begun, except for each Routine, by which tests detect an idle worker. For its thread only."""
         self._pool = pool
         self._threads: ThreadBackend = NATIVE_THREADS
         self._on_crash = on_crash
@@ -212,7 +217,8 @@ class WorkerThread:
 
     def _take(self, item: Any) -> bool:
         """Process one item; return whether it was END."""
-        self.taken_count += 1
+        if type(item) is not Routine:
+            self.taken_count += 1
         if item is END:
             return True
         if callable(item):

@@ -9,7 +9,7 @@ import dataclasses
 import logging
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -19,10 +19,13 @@ import pytest
 from runtime_parts import ALONE, PATCH, Gate, TamedStorage, in_thread, lone_node, run_script, wait_until
 
 import geraft
+import geraft.db
 from geraft import MakeSnapshot, MemoryRepository, RaftHost, RaftNode, SimpleRaftApp, signals, to_raft_app
 from geraft.calls.requests import Call, CallKind
 from geraft.errors import ConfigError, NodeStopped, StorageFailed
+from geraft.runtime.disk_reserve import DiskReserve
 from geraft.runtime.reports import signal_dispatcher
+from geraft.structures import Structures
 from geraft.testing.cluster import free_addresses
 from geraft.testing.idle import wait_until_idle
 from geraft.threads.native import monotonic
@@ -231,6 +234,18 @@ def test_worker_that_always_finds_more_work_is_not_idle(alone: Member) -> None:
     finally:
         done.set()
     wait_until_idle(alone.node)
+
+
+def test_routine_looks_at_the_disk_do_not_keep_a_node_busy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """On a slow machine a look is due in every round of the wait, as it is here."""
+    monkeypatch.setattr(DiskReserve, "is_due", lambda disk, now_seconds: True)
+    (address,) = free_addresses(1)
+    with geraft.open(tmp_path, Structures, id="n1", members={"n1": address}) as store:
+        with closing(geraft.db.connect(store)) as connection:
+            connection.executescript("CREATE TABLE t (value); INSERT INTO t VALUES (1)")
+        wait_until_idle(store)
+        status = store.node.status()
+        assert status.last_applied == status.last_log_index
 
 
 def test_followers_apply_what_their_leader_has_committed(members: list[Member]) -> None:

@@ -31,6 +31,7 @@ from geraft.runtime.loop.snapshot_handler import SnapshotHandler
 from geraft.runtime.reports.readiness import Readiness
 from geraft.runtime.reports.signal_dispatcher import SignalDispatcher
 from geraft.threads.stalls import Stall
+from geraft.threads.worker import Routine
 
 log = Logger(__name__)
 
@@ -248,7 +249,7 @@ class ConditionMonitor:
         if since is not None:
             self._check_disk(since)
         if self._disk.is_due(self._driver.clock()):
-            self._log_writer.queue.put(self._disk.measure)
+            self._log_writer.queue.put(Routine(self._disk.measure))
             for chore in self.disk_chores:
                 chore()
         self._check_process()
