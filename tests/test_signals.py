@@ -231,6 +231,7 @@ class SlowApp(KeyValueApp):
 
 
 @pytest.mark.slow
+@pytest.mark.real_limits("slow_process_seconds")
 def test_signals_of_stalls_are_sent_while_the_stall_lasts(
     received: list[tuple[str, object, dict[str, Any]]], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -22,9 +22,9 @@ import geraft
 import geraft.db
 from geraft import MakeSnapshot, MemoryRepository, RaftHost, RaftNode, SimpleRaftApp, signals, to_raft_app
 from geraft.calls.requests import Call, CallKind
+from geraft.common.time_limits import time_limits
 from geraft.errors import ConfigError, NodeStopped, StorageFailed
 from geraft.runtime.disk_reserve import DiskReserve
-from geraft.runtime.reports import signal_dispatcher
 from geraft.structures import Structures
 from geraft.testing.cluster import free_addresses
 from geraft.testing.idle import wait_until_idle
@@ -166,7 +166,7 @@ def test_wait_includes_each_step_of_a_snapshot(
 def test_wait_includes_the_receivers_of_signals(
     alone: Member, monkeypatch: pytest.MonkeyPatch, has_own_thread: bool
 ) -> None:
-    monkeypatch.setattr(signal_dispatcher, "PATIENCE_SECONDS", 0.01 if has_own_thread else 600.0)
+    monkeypatch.setattr(time_limits, "slow_receiver_seconds", 0.01 if has_own_thread else 600.0)
     gate, received = Gate(), []
 
     def receive(node: RaftNode, *, last_index: int, **_: object) -> None:
