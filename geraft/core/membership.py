@@ -191,12 +191,15 @@ class AddServer:
     learner: whether the server stays a learner.
     store_id: the id of its store, if the server itself sends the request. If an existing member sends the request with
     a new address, only its address changes.
+    must_be_member: whether the request is refused unless the server is a member. A member sets this in requests about
+    itself, because it may have been removed before the leader receives them.
     """
 
     id: str
     address: str
     store_id: str = ""
     learner: bool = False
+    must_be_member: bool = False
 
 
 @frozen_dataclass
@@ -254,6 +257,10 @@ def configuration_after(configuration: Configuration, change: MembershipChange) 
         case AddServer():
             known = configuration.members.get(change.id)
             if known is None:
+                if change.must_be_member:
+                    raise ChangeRefused(
+                        f"{change.id!r} was removed from the cluster: start it over an empty store to join again"
+                    )
                 _refuse_taken_address(configuration, change.id, change.address)
                 member = Member(change.id, change.address, change.store_id)
                 (learners if change.learner else voters)[change.id] = member

@@ -2762,6 +2762,7 @@ class AddServerReq(_message.Message):
     TIMEOUT_MS_FIELD_NUMBER: _builtins.int
     FORWARDED_FIELD_NUMBER: _builtins.int
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
+    MUST_BE_MEMBER_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     address: _builtins.str
     store_id: _builtins.str
@@ -2774,6 +2775,10 @@ class AddServerReq(_message.Message):
     """Set by a member that forwards the request: it is not forwarded again."""
     cluster_id: _builtins.str
     """The cluster that the server expects; empty for any."""
+    must_be_member: _builtins.bool
+    """Set by a member that asks for its promotion or reports a new address: the leader refuses the request if the
+    server was removed meanwhile. Releases before 0.6.0 ignore this field.
+    """
     def __init__(
         self,
         *,
@@ -2784,10 +2789,11 @@ class AddServerReq(_message.Message):
         timeout_ms: _builtins.int = ...,
         forwarded: _builtins.bool = ...,
         cluster_id: _builtins.str = ...,
+        must_be_member: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "cluster_id", b"cluster_id", "forwarded", b"forwarded", "id", b"id", "learner", b"learner", "store_id", b"store_id", "timeout_ms", b"timeout_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "cluster_id", b"cluster_id", "forwarded", b"forwarded", "id", b"id", "learner", b"learner", "must_be_member", b"must_be_member", "store_id", b"store_id", "timeout_ms", b"timeout_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

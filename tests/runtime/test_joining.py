@@ -4,13 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 from runtime_parts import Journal, wait_until
 
 from geraft import Config, MemoryStorage, RaftNode, RaftStorage, SqliteStorage
+from geraft.calls.requests import MembershipRequest
+from geraft.core.membership import AddServer
 from geraft.errors import ConfigError, JoinRefused, MembershipRefused
+from geraft.runtime.startup.joining import ClusterJoin
+from geraft.runtime.startup.lifecycle import Lifecycle
+from geraft.storage.newcomer_mark import NewcomerMark
 from geraft.testing.cluster import free_addresses
+from geraft.threads.waiters import sleep
 
 BRISK = Config(heartbeat_interval_seconds=0.05, election_timeout_seconds=0.5, acceptable_pause_seconds=2.0)
 
@@ -89,6 +96,80 @@ def test_foreign_and_old_state_are_rejected(founder: RaftNode) -> None:
     with pytest.raises(JoinRefused, match="old state of cluster"):
         node("n4", old, join=[founder.address]).start(30)
     assert voters(founder) == {"n1"}
+
+
+class HeldPromotion:
+    """Holds back the request of a joining node for its promotion, either before it is sent or once it is answered."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, held: str) -> None:
+        self.is_held = self.is_released = False
+        put, result = Lifecycle.put, MembershipRequest.result
+
+        def hold(request: object) -> None:
+            change = getattr(request, "change", None)
+            if isinstance(change, AddServer) and change.store_id and not change.learner:
+                self.is_held = True
+                while not self.is_released:
+                    sleep(0.01)
+
+        def late_put(life: Lifecycle, request: Any) -> None:
+            hold(request)
+            put(life, request)
+
+        def late_result(request: MembershipRequest, *arguments: Any) -> Any:
+            answer = result(request, *arguments)
+            hold(request)
+            return answer
+
+        if held == "request":
+            monkeypatch.setattr(Lifecycle, "put", late_put)
+        else:
+            monkeypatch.setattr(MembershipRequest, "result", late_result)
+
+
+@pytest.fixture
+def ended_joins(monkeypatch: pytest.MonkeyPatch) -> list[ClusterJoin]:
+    """One item for each node that started after this fixture, and that will request no further change of members."""
+    ended: list[ClusterJoin] = []
+    complete_membership = ClusterJoin.complete_membership
+
+    def noting(join: ClusterJoin, mark: NewcomerMark) -> None:
+        complete_membership(join, mark)
+        ended.append(join)
+
+    monkeypatch.setattr(ClusterJoin, "complete_membership", noting)
+    return ended
+
+
+def members(founder: RaftNode) -> set[str]:
+    return {member.id for member in founder.cluster_info().members}
+
+
+@pytest.mark.parametrize("held", ["request", "answer"])
+def test_node_that_is_removed_during_its_promotion_stays_removed(
+    founder: RaftNode, ended_joins: list[ClusterJoin], monkeypatch: pytest.MonkeyPatch, held: str
+) -> None:
+    promotion = HeldPromotion(monkeypatch, held)
+    with node("n2", join=[founder.address]) as n2:
+        wait_until(lambda: promotion.is_held)
+        founder.remove_server("n2")
+        wait_until(lambda: n2.status().membership == "removed")
+        promotion.is_released = True
+        wait_until(lambda: ended_joins)
+        assert members(founder) == {"n1"}
+
+
+def test_node_that_was_removed_while_it_was_down_stays_removed_at_a_new_address(
+    founder: RaftNode, ended_joins: list[ClusterJoin], caplog: pytest.LogCaptureFixture
+) -> None:
+    storage, (first, second) = MemoryStorage(), free_addresses(2)
+    with node("n2", storage, listen=first, join=[founder.address], learner=True):
+        wait_until(lambda: ended_joins and "n2" in storage.state.configurations[-1][1].members)
+    founder.remove_server("n2")
+    with node("n2", storage, listen=second, advertise=second, join=[founder.address], learner=True):
+        wait_until(lambda: len(ended_joins) == 2)
+        assert members(founder) == {"n1"}
+        wait_until(lambda: "'n2' was removed from the cluster" in caplog.text)
 
 
 @pytest.mark.slow

@@ -162,7 +162,7 @@ class ClusterJoin:
         """Report a changed address to the cluster, and request promotion if this node is meant to be a voter.
 
         Runs in its own greenlet and retries until both are done. Then it removes the mark in the store that identifies
-        the node as a newcomer.
+        the node as a newcomer. It gives up if the node was removed from the cluster.
         """
         said, patience_ends = "", monotonic() + UNSETTLED_SECONDS
         while self._life.phase is Phase.RUNNING and self._life.hub is not None:
@@ -173,11 +173,13 @@ class ClusterJoin:
                 is_current = raft.commit_index >= max(raft.log.configuration_index, raft.standing.catch_up_index)
                 if raft.standing.is_newcomer and not (raft.was_member and is_current):
                     sleep(CATCH_UP_POLL_SECONDS)
+                elif raft.is_removed:
+                    return
                 elif member is not None and self._spec.advertise not in ("", member.address):
                     self._report_address(member)
                 elif (self._spec.join or raft.standing.is_newcomer) and not self._spec.learner and not was_voter:
                     address = member.address if member is not None else self._spec.advertise or self._life.address
-                    change = AddServer(id=self._id, address=address, store_id=self._parts.identity.store_id)
+                    change = self._own_change(address, learner=False)
                     admin_request = MembershipRequest(change, monotonic() + SETTLE_SECONDS)
                     self._life.put(admin_request)
                     admin_request.result(
@@ -196,12 +198,16 @@ class ClusterJoin:
                     log.warning("%s is not a full member of the cluster yet: %s", self._spec.label, error)
                 sleep(SETTLE_PAUSE_SECONDS)
 
+    def _own_change(self, address: str, *, learner: bool) -> AddServer:
+        """Return a change of this member's address or role. It never undoes a removal, of which this node may learn
+        late or not at all."""
+        store_id = self._parts.identity.store_id
+        return AddServer(id=self._id, address=address, store_id=store_id, learner=learner, must_be_member=True)
+
     def _report_address(self, member: Member) -> None:
         """Ask the cluster to record this node's new address, as the leader can no longer reach the node at the old
         one."""
-        change = AddServer(
-            id=self._id, address=self._spec.advertise, store_id=self._parts.identity.store_id, learner=True
-        )
+        change = self._own_change(self._spec.advertise, learner=True)
         admin_request = MembershipRequest(change, monotonic() + ADD_SECONDS)
         peers = [*self.other_addresses, *self._parts.raft.peers.addresses.values(), *self._spec.join]
         if self._parts.raft.role is Role.LEADER or not peers:

@@ -39,6 +39,7 @@ def encode_admin_request(admin_request: AdminRequest, *, forwarded: bool, cluste
                 address=add.address,
                 store_id=add.store_id,
                 learner=add.learner,
+                must_be_member=add.must_be_member,
                 cluster_id=cluster_id,
                 **limits,
             )
@@ -73,6 +74,7 @@ def decode_add(record: pb.AddServerReq, deadline: float) -> MembershipRequest:
         address=_checked_address(record.address),
         store_id=_checked_name(record.store_id),
         learner=record.learner,
+        must_be_member=record.must_be_member,
     )
     return MembershipRequest(change, deadline, forwarded=record.forwarded)
 
