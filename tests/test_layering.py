@@ -66,7 +66,7 @@ MAY_IMPORT: dict[str, set[str]] = {
         *PLAIN,
     },
     "backups.settings": {"errors", "security.at_rest"},
-    "pages.space_use": {"objects.history", "pages", "replicated.space_needs"},
+    "pages.space_use": {"objects.calls", "pages", "replicated.space_needs"},
     "replicated.unknown_commands": {"common.logs", "errors"},
     "threads.per_process": {"threads"},
     "calls.fresh_reads": {"calls.requests", "errors", "threads"},

@@ -8,13 +8,12 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from geraft.errors import CommandFailed, GeraftError, ProposalDropped
-from geraft.objects.calls import pack_batch, read_answer
+from geraft.objects.calls import BATCH_CALLS_MAX, pack_batch, read_answer
 from geraft.objects.command_future import CommandFuture
 from geraft.threads.native import monotonic, native_lock, start_native_thread
 
 BATCH_BYTES = 256 * 1024
 """Maximum size of the calls that are sent as one log entry."""
-BATCH_CALLS_MAX = 1000
 WAITING_BYTES_MAX = 16 * 1024 * 1024
 """Maximum total size of the pending calls. Above this size, a caller blocks until some of the calls have been
 answered."""

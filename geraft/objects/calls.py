@@ -7,8 +7,12 @@ for its kind, followed by a value.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from itertools import islice
 from typing import Any
+
+import msgpack
 
 from geraft.errors import AnswerLost, ArgumentRefused, CommandFailed, Refused
 from geraft.objects.bounded import TooCostly, check_parts, unpack_bounded
@@ -29,6 +33,12 @@ from geraft.objects.values import (
 
 BATCH = seal("at once")
 """The marker at the start of a batch of calls. A single call has its method's identifier in this place."""
+
+BATCH_CALLS_MAX = 1000
+"""Maximum number of calls in a batch that mixes methods. A longer batch comes from `many`, and calls only one."""
+
+IDENTIFIER_BYTES_MAX = 256
+"""Size up to which peek_method_names decodes the identifier of a method. Those of structures take about 40 bytes."""
 
 CHECK_METHODS = seal("what is known")
 """Starts a read request that asks whether the node's class has the given methods."""
@@ -154,6 +164,36 @@ def method_names(command: bytes) -> str:
     except (ClassMismatch, Malformed, ValueError):
         return "the command"
     return f"{owner}.{name}"
+
+
+def peek_method_names(command: bytes) -> set[str]:
+    """Return the names of the methods that the command calls, such as "deposit", in a few milliseconds at most.
+
+    It decodes no arguments, and reads only the first BATCH_CALLS_MAX calls of a batch. So a node's hub may call it.
+    """
+    items = _leading_bytes(command)
+    first = next(items, b"")
+    calls = islice(items, BATCH_CALLS_MAX)
+    identifiers = {next(_leading_bytes(call), b"") for call in calls} if first == BATCH else {first}
+    names = set()
+    for sealed in identifiers:
+        if len(sealed) <= IDENTIFIER_BYTES_MAX:
+            with suppress(ClassMismatch, Malformed, ValueError):
+                _, _, name, *_ = unseal(sealed)
+                if type(name) is str:
+                    names.add(name)
+    return names
+
+
+def _leading_bytes(packed: bytes) -> Iterator[bytes]:
+    """Yield the items of an encoded list up to the first that is not of the type bytes; nothing for other values."""
+    unpacker = msgpack.Unpacker(read_size=1024, max_buffer_size=0, max_array_len=0, max_map_len=0)
+    unpacker.feed(packed)
+    with suppress(ValueError, msgpack.UnpackException):
+        for _ in range(unpacker.read_array_header()):
+            if type(item := unpacker.unpack()) is not bytes:
+                return
+            yield item
 
 
 # Results -------------------------------------------------------------------------------------------------------------

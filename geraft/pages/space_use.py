@@ -9,7 +9,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Callable
 
-from geraft.objects.history import method_calls
+from geraft.objects.calls import peek_method_names
 from geraft.pages.commands import MARK, Kind, decode_commit, decode_request
 from geraft.pages.deltas import HEAD, PAGE_BYTES
 from geraft.pages.state import DatabaseState
@@ -71,7 +71,7 @@ class SpaceUse:
 
     def need_of(self, command: bytes) -> SpaceNeed:
         if not command.startswith(MARK):
-            names = {call.name for call in method_calls(command)}
+            names = peek_method_names(command)
             return ADDS if names & ADDING_METHODS else REMOVES if names and names <= REMOVING_METHODS else CHANGES
         try:
             kind, name, _, at = decode_request(command)

@@ -1,6 +1,9 @@
 """SpaceNeed: how much free disk space a command needs, so that a leader may append it (runtime/disk_reserve.py).
 
 An app describes its commands in AppExtras.space_need. The result never changes what an entry does.
+
+The function runs on the leader's hub, so it must not decode the whole command. A leader that sends no heartbeats
+meanwhile loses its term, and the caller repeats the command at the next leader, with the same result.
 """
 
 from __future__ import annotations

@@ -40,7 +40,7 @@ from geraft.sql.snapshots import (
     install_copy,
     remove_database,
 )
-from geraft.sql.statements import keyword_of, read_statements
+from geraft.sql.statements import peek_keywords, read_statements
 from geraft.sql.writer import StatementWriter
 from geraft.storage.sqlite_file import WalGuard
 
@@ -262,7 +262,7 @@ class DatabaseApp(DiskRaftApp, OffersExtras):
 
     def _space_need(self, command: bytes) -> SpaceNeed:
         try:
-            keywords = {keyword_of(statement.sql) for statement in read_statements(command)}
+            keywords = peek_keywords(command)
         except ValueError:
             return CHANGES
         if keywords & {"CREATE", "INSERT", "REPLACE"}:

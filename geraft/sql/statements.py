@@ -365,6 +365,39 @@ def unpack_statements(packed: bytes) -> tuple[int, list[Statement]]:
     return sqlite, read
 
 
+PEEKED_STATEMENTS_MAX = 1000
+PEEKED_CHARACTERS_MAX = 2000
+
+
+def peek_keywords(packed: bytes) -> set[str]:
+    """Return the keywords of the statements in a command, so quickly that a node's hub may call this.
+
+    It decodes no parameters, and reads only the first PEEKED_STATEMENTS_MAX statements. The keyword is "" after
+    comments of more than PEEKED_CHARACTERS_MAX characters. Raises MalformedStatements.
+    """
+    unpacker = msgpack.Unpacker(read_size=1024, max_buffer_size=0, max_array_len=0, max_map_len=0)
+    unpacker.feed(packed)
+    keywords = set()
+    try:
+        count = unpacker.read_array_header() - 1
+        if unpacker.unpack() != VERSION:
+            raise ValueError("another version")
+        if count and packed[unpacker.tell()] not in _BEGINS_LIST:  # the version of SQLite
+            unpacker.skip()
+            count -= 1
+        for _ in range(min(count, PEEKED_STATEMENTS_MAX)):
+            fields = unpacker.read_array_header()
+            if not 1 <= fields <= len(Statement._fields) or type(sql := unpacker.unpack()) is not str:
+                raise ValueError("a list that is no statement")
+            keywords.add(keyword_of(sql[:PEEKED_CHARACTERS_MAX]))
+            for _ in range(fields - 1):
+                unpacker.skip()
+    except (ValueError, IndexError, msgpack.UnpackException) as error:
+        raise MalformedStatements(f"no statements: {error}") from None
+    return keywords
+
+
+_BEGINS_LIST = frozenset([*range(0x90, 0xA0), 0xDC, 0xDD])
 _RESULTS, _ERROR = 0, 1
 _ERRORS: dict[str, type[Exception]] = {
     kind.__name__: kind
