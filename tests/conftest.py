@@ -23,6 +23,7 @@ import pytest
 from file_order import FileOrder
 from gevent._hub_local import get_hub_if_exists
 from hypothesis import settings
+from leftover_nodes import LeftoverNodes
 
 from geraft.common import logs
 from geraft.testing.certificates import Certificates
@@ -114,6 +115,7 @@ class LastResort:
 
 def pytest_configure(config: pytest.Config) -> None:
     config.pluginmanager.register(LastResort())
+    config.pluginmanager.register(LeftoverNodes())
     config.pluginmanager.register(FileOrder(is_recording=config.getoption("--record-durations")))
 
 
