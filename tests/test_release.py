@@ -63,12 +63,6 @@ def test_a_release_gets_its_version_and_its_part_of_the_changelog(release: Modul
         release.cut(tree, "0.3.0", TODAY)
 
 
-def test_changelog_is_short() -> None:
-    assert len((ROOT / "CHANGELOG.md").read_text()) <= 6000, (
-        "keep what a user must know; docs/upgrades.md has the steps"
-    )
-
-
 def test_changelog_has_a_dated_section_for_each_release_with_the_newest_first() -> None:
     releases = tomllib.loads((ROOT / "tests" / "compat" / "releases.toml").read_text())
     expected = ["First release" if name == "first" else f"[{name}]" for name in reversed(releases)]

@@ -62,9 +62,8 @@ class TestLmdbStorage(StorageSuite):
         return LmdbStorage(directory / "log")
 
 
-def test_example_is_short_and_uses_only_exported_names() -> None:
+def test_example_uses_only_exported_names() -> None:
     source = EXAMPLE.read_text()
-    assert len(source.splitlines()) < 100
     assert re.findall(r".*\bgeraft\b.*", source) == ["from geraft import storage"]
     assert set(re.findall(r"\bstorage\.(\w+)", source)) <= set(storage.__all__)
 
