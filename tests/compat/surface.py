@@ -53,6 +53,7 @@ DOCUMENTED = (
     "geraft.signals",
     "geraft.sites",
     "geraft.sql",
+    "geraft.storage",
     "geraft.storage.segment",
     "geraft.structures",
     "geraft.testing.cluster",

@@ -38,8 +38,10 @@ from geraft.testing.memory import MemoryCluster
 pytestmark = pytest.mark.slow
 
 HERE = Path(__file__).resolve().parent
-COMMITS = {1: "614f0cd", 2: "72b142d", 3: "f8d2845", 4: "2957283"}
+COMMITS = {1: "614f0cd", 2: "72b142d", 3: "f8d2845", 4: "2957283", 5: "5eb6709"}
 """The commit of the release that introduced each feature level."""
+LEVELS = {level: pytest.param(level, marks=pytest.mark.extended if level == 3 else ()) for level in COMMITS}
+"""Each level as a parameter of tests. Level 3 is left to `make test-all`, to save time in CI."""
 
 COMMANDS = """
 import json
@@ -158,7 +160,7 @@ def test_rows_of_released_levels_are_unchanged(export: Export) -> None:
     assert json.loads(json.dumps(FEATURE_LEVELS[: newest + 1])) == released
 
 
-@pytest.mark.parametrize("level", [level for level in COMMITS if level >= 3])
+@pytest.mark.parametrize("level", [LEVELS[level] for level in COMMITS if level >= 3])
 def test_logs_of_a_release_have_the_same_answers_hashes_and_states(level: int, export: Export) -> None:
     """The release generates a log for each of its state machines, among them SQL and the databases."""
     source = export(COMMITS[level], "geraft", "tests/differential")
@@ -175,7 +177,7 @@ def test_levels_list_the_commands_of_their_releases(level: int, export: Export) 
     assert json.loads(run(export(COMMITS[level], "geraft"), "-c", COMMANDS)) == parameters_up_to(level)
 
 
-@pytest.mark.parametrize("level", COMMITS)
+@pytest.mark.parametrize("level", LEVELS.values())
 def test_release_replays_the_log_and_snapshots_of_its_level(
     level: int, export: Export, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -198,7 +200,7 @@ def test_release_replays_the_log_and_snapshots_of_its_level(
     assert released(later, ours["snapshot"])["hashes"] == released(later, theirs["snapshot"])["hashes"]
 
 
-@pytest.mark.parametrize("level", COMMITS)
+@pytest.mark.parametrize("level", LEVELS.values())
 def test_node_returns_to_the_release_of_the_held_level(level: int, export: Export, tmp_path: Path) -> None:
     (address,) = free_addresses(1)
 

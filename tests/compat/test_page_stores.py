@@ -1,9 +1,11 @@
-"""Nodes and workers of this release beside those of 0.3.0 and 0.4.0, whose page stores were SQLite files."""
+"""Nodes and workers of this release beside those of 0.3.0 and 0.4.0, whose page stores were SQLite files, and
+beside those of 0.5.0."""
 
 from __future__ import annotations
 
 import pickle
 import sqlite3
+import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from pathlib import Path
@@ -24,11 +26,12 @@ from geraft.pages.files.names import FileKind, find_files
 from geraft.pages.snapshots.references import open_stored_snapshot, split_reference
 from geraft.pages.snapshots.stream import decode_snapshot
 from geraft.simple import FileRepository
+from geraft.storage.lease_file import LeaseFile
 from geraft.testing.cluster import free_addresses, wait_until
 
 pytestmark = pytest.mark.slow  # nodes of two releases are started
 
-COMMITS = {"0.3.0": "f8d2845", "0.4.0": "2957283"}
+COMMITS = {"0.3.0": "f8d2845", "0.4.0": "2957283", "0.5.0": "5eb6709"}
 CONSISTENCIES = {"0.3.0": ("linearizable", "stale"), "0.4.0": ("linearizable", "request", "stale")}
 PRESENT = "present"
 IDS = ("n1", "n2", "n3")
@@ -338,3 +341,28 @@ def test_present_worker_beside_a_node_of_0_4_0_asks_for_its_restart(
         }
     site.start(PRESENT, "n1")
     assert [worker.execute(*call) for call in calls] == [[("old",)]] * len(calls)
+
+
+@pytest.mark.parametrize(("of_node", "of_worker"), [(PRESENT, "0.5.0"), ("0.5.0", PRESENT)])
+def test_0_5_0_and_this_release_share_page_files_and_the_lease_file(of_node: str, of_worker: str, site: Site) -> None:
+    site.members = {"n1": site.members["n1"]}
+    site.start(of_node, "n1")
+    node, worker = site.nodes["n1"], site.attach(of_worker)
+    assert node.execute("CREATE TABLE t AS SELECT 'old' AS v") == []
+    assert worker.execute("UPDATE t SET v = 'new' WHERE v = 'old'") == []
+    assert node.execute(SELECT) == [("new",)]
+
+    def reads_through_the_lease_file() -> bool:
+        """The worker counts such a read in the file."""
+        before = counted_reads()
+        assert worker.execute(SELECT, consistency="lease") == [("new",)]
+        return counted_reads() > before
+
+    def counted_reads() -> int:
+        try:
+            return LeaseFile(str(site.directory / "n1" / "log.db.lease")).read_count
+        except OSError:  # the node creates the file after the first lease read
+            return 0
+
+    if sys.platform == "linux":  # elsewhere a worker asks its node for each query
+        wait_until("the worker uses the lease of the node", reads_through_the_lease_file, 60)

@@ -15,7 +15,7 @@ import pytest
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 ROOT = Path(__file__).resolve().parent.parent.parent
-RELEASES = ("614f0cd", "72b142d", "f8d2845", "2957283")
+RELEASES = ("614f0cd", "72b142d", "f8d2845", "2957283", "5eb6709")
 PLUGINS = ("audit", "django", "flask", "jobs", "otel", "prometheus", "web")
 IN_CI = {(RELEASES[-1], "django"), (RELEASES[-1], "flask")}
 REWORDED = "test_a_load_balancer_is_told_why_a_node_can_not_be_opened"
@@ -37,7 +37,7 @@ def describe(plugin: Path) -> None:
     settings.read(plugin / "setup.cfg")
     name, version = settings["metadata"]["name"], settings["metadata"]["version"]
     described = plugin / f"{name.replace('-', '_')}-{version}.dist-info"
-    described.mkdir()
+    described.mkdir(exist_ok=True)  # pytest sets the fixture up again for each plugin
     (described / "METADATA").write_text(f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n")
     if settings.has_section("options.entry_points"):
         groups = settings["options.entry_points"].items()

@@ -6,9 +6,11 @@ import json
 import shutil
 import signal
 import sqlite3
+import struct
 import sys
 import tarfile
 import tomllib
+from collections.abc import Mapping
 from contextlib import closing
 from itertools import count
 from pathlib import Path
@@ -17,8 +19,13 @@ from typing import Any
 import pytest
 from released import Export, run
 
+from geraft import FileRepository, SqliteStorage
 from geraft.common.versions import FEATURE_LEVEL
-from geraft.pages.files.names import FileKind, find_files
+from geraft.pages.files.names import FileKind, data_path, find_files
+from geraft.pages.files.roots import Root, RootRecord
+from geraft.pages.snapshots.references import split_reference
+from geraft.storage import StoredState
+from geraft.storage.lease_file import LeaseFile, LeaseRecord
 from geraft.testing.fork_server import run_script
 
 STORES = Path(__file__).parent / "stores"
@@ -66,6 +73,10 @@ def test_all_releases_that_programs_rely_on_have_stores() -> None:
         *(part for release, part in parts() if release == "f8d2845"),
         *("outcomes", "uploads", "continuous_backup", "encrypted_backup"),
     }
+    assert {part for release, part in parts() if release == "5eb6709"} == {
+        *(part for release, part in parts() if release == "2957283"),
+        "three_voters",
+    }
 
 
 def tier_of(release: str, part: str) -> list[pytest.MarkDecorator]:
@@ -73,6 +84,10 @@ def tier_of(release: str, part: str) -> list[pytest.MarkDecorator]:
     if release == COMMITS[-1]:
         return []
     repetitions = {("72b142d", "cluster"), ("f8d2845", "cluster"), ("f8d2845", "groups"), ("f8d2845", "models")}
+    repetitions |= {
+        ("2957283", repeated)
+        for repeated in ("cluster", "groups", "models", "outcomes", "continuous_backup", "encrypted_backup")
+    }
     return [pytest.mark.extended if (release, part) in repetitions else pytest.mark.slow]
 
 
@@ -129,6 +144,78 @@ def test_page_store_of_format_2_is_replaced_also_if_it_is_damaged(is_damaged: bo
         pages.execute("UPDATE head SET seal = seal + ?", (is_damaged,))
     assert read("uploads", tmp_path) == held
     assert kinds_of_files(node) == {FileKind.ROOT, FileKind.DATA}
+
+
+@pytest.fixture(params=["n1", "n2", "n3"])
+def voter(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
+    """The directory of each of the three voters that 0.5.0 has written."""
+    unpack("5eb6709", tmp_path)
+    return tmp_path / "three_voters" / request.param
+
+
+def stored_state(node: Path) -> StoredState:
+    with closing(SqliteStorage(str(node / "log.db"))) as storage:
+        return storage.open()
+
+
+def newest_root(node: Path, name: str) -> Root:
+    stored = (node / "databases" / f"{name}.0.pages").read_bytes()
+    record = RootRecord.decode(stored)
+    assert record is not None and b"geraft pages 3\n" in stored
+    return record.root
+
+
+def roots_of_snapshots(node: Path) -> list[Mapping[str, Root]]:
+    """Return the roots in each snapshot, from the oldest to the newest. Fails for a full snapshot."""
+    repository = FileRepository(node / "snapshots")
+    references = [split_reference(repository.open(index))[0] for index in sorted(repository.indexes())]
+    assert None not in references
+    return [reference.roots for reference in references if reference is not None]
+
+
+def test_stored_voter_has_page_files_that_cleaning_has_emptied(voter: Path) -> None:
+    """One cleaned file is deleted. Another one remains, because the older snapshot needs it."""
+    deleted = json.loads((voter.parents[1] / "held.json").read_text())["three_voters"]["deleted files"]
+    assert [(voter.parent / path).exists() for path in deleted if path.startswith(voter.name)] == [False]
+    (cleaned,) = roots_of_snapshots(voter)[0]["default"].sizes
+    (active,) = newest_root(voter, "default").sizes
+    assert cleaned != active
+    for file in (cleaned, active):  # the row was written once, to the deleted file
+        content = Path(data_path(str(voter / "databases" / "default"), file)).read_bytes()
+        assert content.count(b"only cleaning moves this row") == 1
+
+
+def test_stored_voter_has_reference_snapshots_a_cut_log_and_later_commits(voter: Path) -> None:
+    """So the page files are the only source of the first rows, and a node that opens whole has read them."""
+    state, (older, newer) = stored_state(voter), roots_of_snapshots(voter)
+    assert [len(snapshot.configuration.voters) for snapshot in state.snapshots] == [3, 3]
+    assert older.keys() == newer.keys() == {"default", "Archive"}
+    assert state.base.index >= older["Archive"].head.entry_index > 0
+    for name in ("default", "late"):
+        assert newest_root(voter, name).head.entry_index > state.snapshots[-1].last_entry.index
+
+
+def test_stored_voter_has_read_leases_in_its_log_and_its_snapshot(voter: Path) -> None:
+    state = stored_state(voter)
+    assert [configuration.has_read_leases for _, configuration in state.configurations] == [False, True]
+    assert [snapshot.configuration.has_read_leases for snapshot in state.snapshots] == [False, True]
+
+
+def test_stored_lease_file_has_a_lease_that_is_void_in_a_copy(voter: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    path = voter / "log.db.lease"
+    content = path.read_bytes()
+    lease = LeaseRecord(*struct.unpack_from("<dQQQ", content))  # format 1
+    assert len(content) == 128 and lease.until_seconds > 0
+    assert (
+        newest_root(voter, "default").head.entry_index <= lease.database_index <= stored_state(voter).last_entry.index
+    )
+    monkeypatch.setattr("geraft.storage.lease_file.monotonic", lambda: 0.0)  # so the lease has not ended
+    monkeypatch.setattr("geraft.storage.lease_file.clock_identity", lambda: b"a boot")  # macOS has none
+    file = LeaseFile(str(path))
+    assert file.read() is None
+    file.write(lease)
+    assert file.read() == lease
+    assert path.read_bytes()[:32] == content[:32]  # only the checksum differs
 
 
 OPEN = """

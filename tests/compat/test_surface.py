@@ -124,6 +124,19 @@ def test_loss_in_uploads_or_continuous_backups_is_noticed(lost: str) -> None:
     assert differences(facts, facts - {lost}) == [lost]
 
 
+@pytest.mark.parametrize(
+    "lost",
+    [
+        "geraft.storage:EMPTY_STATE: is there",
+        "geraft.storage:Ballot: is there",
+        "geraft status: prints nodes.has_read_lease",
+    ],
+)
+def test_loss_in_the_parts_of_a_log_store_or_in_read_leases_is_noticed(lost: str) -> None:
+    facts = RELEASES["5eb6709"]
+    assert differences(facts, facts - {lost}) == [lost]
+
+
 def test_a_lost_route_is_noticed() -> None:
     facts = RELEASES["614f0cd"]
     without = {fact for fact in facts if not fact.startswith("http PUT /v1/kv/{key}: ")}

@@ -4,8 +4,8 @@
 
 writes one part into the new directory, prints as JSON what it holds, and ends like a process that was killed. add.py
 calls it for all parts. test_stores.py reads each part with the present code: `read_PART(directory, held)` gives the
-same values. Only public names are used, and a release writes what it has: a part that needs a later one ends with
-ImportError.
+same values. The writers use only public names, and a release writes what it has: a part that needs a later one ends
+with ImportError.
 """
 
 from __future__ import annotations
@@ -624,9 +624,108 @@ def read_encrypted_backup(directory: Path, held: Held) -> Held:
     return read_continuous_backup(directory, held, "--key-file", str(directory / "key"))
 
 
+# Three voters with cleaned page files, snapshots that refer to these files, and read leases ---------------------------
+
+VOTERS = {f"n{number + 1}": address(number) for number in range(3)}
+
+
+def _data_files(directory: Path) -> set[Path]:
+    return set(directory.glob("*/databases/default.*.data"))
+
+
+def _open_voters(directory: Path, stack: ExitStack) -> list[Any]:
+    import geraft
+    from geraft.structures import Structures
+
+    config = Config(trailing_entries=1, acceptable_pause_seconds=TIMEOUT_SECONDS)
+    stores = [
+        stack.enter_context(geraft.open(directory / id, Structures, id=id, members=VOTERS, config=config))
+        for id in VOTERS
+    ]
+    stores[0].node.wait_for_leader(TIMEOUT_SECONDS)
+    return stores
+
+
+def _execute(stores: list[Any], sql: str, name: str = "default") -> None:
+    """Execute a script, and wait until each voter has applied it."""
+    import geraft.db
+
+    with closing(geraft.db.connect(stores[0], name, isolation_level=None)) as connection:
+        connection.executescript(sql)
+    for store in stores:
+        _databases(store)
+
+
+def _take_snapshots(stores: list[Any], note: str) -> None:
+    _execute(stores, f"insert into notes values ('{note}')")
+    for store in stores:
+        store.node.take_snapshot()
+
+
+def _hold_leases(stores: list[Any]) -> bool:
+    """Make a lease read on each node, and return whether all of them hold a read lease."""
+    for store in stores:
+        store.with_options(consistency="lease").dict("beside").copy()
+    return all(store.node.status().has_read_lease for store in stores)
+
+
+def write_three_voters(directory: Path) -> Held:
+    """Each start of a node begins a new data file, so cleaning empties the small file of the previous start."""
+    import geraft.pages.files  # noqa: F401  # a release without page files ends here
+
+    with ExitStack() as stack:
+        stores = _open_voters(directory, stack)
+        _execute(
+            stores, "create table kept as select 'only cleaning moves this row' as note; create table notes (note)"
+        )
+        _execute(stores, "create table years as select 2025 as year", "Archive")
+        stores[0].dict("beside")["before"] = "the snapshots"
+        _take_snapshots(stores, "first start")
+    first_files = _data_files(directory)
+
+    with ExitStack() as stack:
+        stores = _open_voters(directory, stack)
+        _databases(stores[0])
+        assert first_files <= _data_files(directory), "the start has rebuilt the files"
+        while first_files & _data_files(directory):
+            _take_snapshots(stores, "second start")
+
+    stores = _open_voters(directory, ExitStack())
+    wait_until(lambda: _hold_leases(stores))
+    _execute(stores, "insert into notes values ('third start')")
+    wait_until(lambda: sum(b"only cleaning" in path.read_bytes() for path in _data_files(directory)) == 2 * len(VOTERS))
+    _take_snapshots(stores, "third start")  # the older snapshot still needs the file that has just been cleaned
+    stores[0].dict("beside")["after"] = "the snapshots"
+    _execute(stores, "create table notes as select 'after the snapshots' as note", "late")
+    _execute(stores, "insert into notes values ('after the snapshots')")
+    held = {id: _databases(store) for id, store in zip(VOTERS, stores, strict=True)}
+    wait_until(lambda: _hold_leases(stores))
+    return {"voters": held, "deleted files": sorted(str(path.relative_to(directory)) for path in first_files)}
+
+
+def read_three_voters(directory: Path, held: Held) -> Held:
+    from geraft.objects.factory import app_from_factory
+    from geraft.structures import Structures
+    from geraft.testing.cluster import free_addresses
+
+    dial = dict(zip(VOTERS.values(), free_addresses(len(VOTERS)), strict=True))
+    with ExitStack() as stack:
+        stores = []
+        for id, stored_address in VOTERS.items():  # geraft.open can't dial other addresses
+            app, storage = to_raft_app(app_from_factory(Structures)), SqliteStorage(str(directory / id / "log.db"))
+            node = stack.enter_context(RaftNode(app, storage, id=id, listen=dial[stored_address], dial=dial))
+            stores.append(Structures.over(node, timeout_seconds=TIMEOUT_SECONDS))
+        for store in stores:
+            store.node.wait_for_leader(TIMEOUT_SECONDS)
+            store.node.tune(acceptable_pause_seconds=TIMEOUT_SECONDS)  # at the start, it would delay the election
+        found = {id: _databases(store) for id, store in zip(VOTERS, stores, strict=True)}
+        _execute(stores, "create table new (id); drop table new")
+        return {**held, "voters": found}
+
+
 PARTS = (
     *("cluster", "groups", "structures", "sql", "objects", "databases", "models"),
-    *("outcomes", "uploads", "continuous_backup", "encrypted_backup"),
+    *("outcomes", "uploads", "continuous_backup", "encrypted_backup", "three_voters"),
 )
 
 
