@@ -17,13 +17,12 @@ from geraft.errors import GeraftError, ReadTimeout
 from geraft.threads.forked_greenlets import daemon_thread
 
 if TYPE_CHECKING:
-    from geraft.client import Client
+    from geraft.common.time_limits import time_limits
+from geraft.client import Client
 
 log = Logger(__name__)
 
 INTERVAL_SECONDS = 1.0
-ANSWER_SECONDS = 1.0
-"""Time limit for the answer of a member."""
 GRACE_SECONDS = 0.2
 """Time that the poller waits beyond the time limit of an answer.
 
@@ -113,7 +112,7 @@ class Watcher:
         client: Callable[[], Client],
         *,
         interval_seconds: float = INTERVAL_SECONDS,
-        answer_seconds: float = ANSWER_SECONDS,
+        answer_seconds: float | None = None,
         earlier: Callable[[], Iterable[tuple[float, str, str]]] = tuple,
         summarize: Callable[[ClusterSample, ClusterSample | None], Figures] = picture_of,
     ) -> None:
@@ -126,7 +125,7 @@ class Watcher:
         """
         self._client = client
         self._interval_seconds = interval_seconds
-        self._answer_seconds = answer_seconds
+        self._answer_seconds = time_limits.client_monitor_seconds if answer_seconds is None else answer_seconds
         self._changed = threading.Condition()
         self._sample: ClusterSample | None = None
         self._latest = NumberedPicture(0, {})
@@ -208,7 +207,7 @@ class Watcher:
             self._changed.notify_all()
 
     def _run(self) -> None:
-        patience_seconds = max(self._interval_seconds, ANSWER_SECONDS) + GRACE_SECONDS
+        patience_seconds = max(self._interval_seconds, time_limits.client_monitor_seconds) + GRACE_SECONDS
         answers = StatusPoller(self._ask, patience_seconds)
         try:
             while True:

@@ -54,6 +54,8 @@ class TimeLimits:
     does not answer in time is assumed to support all commands."""
     client_import_status_seconds: float = 2.0
     """Time limit for the status of another member, when an import checks the free space."""
+    client_monitor_seconds: float = 1.0
+    """Time limit for the status of a member, when the web page watches the cluster."""
     client_home_read_seconds: float = 1.0
     """How long a stale read waits for the process that runs the node, before it asks another member."""
     client_home_leader_seconds: float = 0.25
