@@ -13,7 +13,7 @@ import pytest
 
 import geraft
 from geraft import signals
-from geraft.errors import ConfigError, OutcomeUnknown, StorageForeign, Unreachable
+from geraft.errors import ConfigError, OutcomeUnknown, StorageForeign
 from geraft.node.signal_listener import ERROR_PAUSE_SECONDS, PAUSE_SECONDS, SignalListener
 from geraft.pb import geraft_pb2 as pb
 from geraft.testing.cluster import free_addresses, wait_until
@@ -81,15 +81,11 @@ bank.node.drop_feed("")
 
 
 def outcome(call: str, bank: Bank) -> Any:
-    """Return the result or the error of a call. Repeats it while the node is Unreachable, as on a busy machine."""
-    for _ in range(5):
-        try:
-            return eval(call, {"bank": bank})
-        except Exception as error:
-            found = type(error), getattr(error, "may_still_happen", None)
-            if not isinstance(error, Unreachable):
-                break
-    return found
+    """Return the result or the error of a call."""
+    try:
+        return eval(call, {"bank": bank})
+    except Exception as error:
+        return type(error), getattr(error, "may_still_happen", None)
 
 
 @pytest.mark.slow

@@ -70,9 +70,6 @@ class Probe(SimpleRaftApp):
 @pytest.fixture(autouse=True)
 def patient(monkeypatch: pytest.MonkeyPatch) -> None:
     """A busy machine must not turn a direct read into one over the stream."""
-    monkeypatch.setattr(time_limits, "client_direct_hello_seconds", LIMIT_SECONDS)
-    monkeypatch.setattr(time_limits, "client_direct_answer_seconds", LIMIT_SECONDS)
-    monkeypatch.setattr(time_limits, "connection_direct_send_seconds", LIMIT_SECONDS)
     monkeypatch.setattr("geraft.runtime.reads.inline_reads.SOON_SECONDS", LIMIT_SECONDS)
 
 
@@ -318,9 +315,6 @@ PATCHED = """
 import geraft.testing.patched
 import os, sys, gevent, geraft
 from geraft.threads.user_hub import own_greenlet_name
-from geraft.transport.clients import direct_reads
-
-time_limits.client_direct_hello_seconds = time_limits.client_direct_answer_seconds = 60.0
 
 class Echo(geraft.ReplicatedObject):
     @geraft.query

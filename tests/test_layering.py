@@ -17,7 +17,7 @@ CORE_TYPES = {"core.entries", "core.membership", "core.messages", "core.snapshot
 PLAIN = {"errors", "names", "config", "replicated.encoding", "pb", "common.logs", "common.platform"}
 
 # Parts of geraft that each part may import. The longest name that matches a module applies. "*" is everything, "" the
-# public names of geraft itself.
+# public names of geraft itself. Each part except the core may also import common.time_limits.
 MAY_IMPORT: dict[str, set[str]] = {
     "": {"*"},  # geraft/__init__.py re-exports
     "common": set(),
@@ -462,7 +462,7 @@ def complaints(source: str, module: str, known: set[str]) -> list[str]:
     for imported, typing_only in imports_of(source, module, known):
         if imported.split(".")[0] == "geraft":
             target = imported.removeprefix("geraft").removeprefix(".")
-            allowed = MAY_IMPORT[rule]
+            allowed = MAY_IMPORT[rule] | (set() if rule == "core" else {"common.time_limits"})
             if "*" not in allowed and not any(target == one or target.startswith(one + ".") for one in allowed):
                 wrong.append(f"{module} must not import {imported}")
         elif rule == "core":
@@ -579,6 +579,7 @@ def test_cycle_is_detected() -> None:
         ("geraft.core.raft", "from geraft.threads.inbox import Inbox"),
         ("geraft.core.raft", "from geraft import records"),
         ("geraft.core.raft", "import random"),
+        ("geraft.core.raft", "from geraft.common.time_limits import time_limits"),
         ("geraft.core.raft", "def now():\n    import time\n    return time.time()"),
         ("geraft.core.raft", "from ..storage import base"),
         ("geraft.storage.sqlite", "from geraft.core import raft"),

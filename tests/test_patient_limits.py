@@ -17,7 +17,7 @@ from source_tree import ROOT
 from geraft import Client
 from geraft.common.time_limits import VARIABLE, TimeLimits, time_limits
 from geraft.errors import ConfigError
-from geraft.kv import put
+from geraft.kv import decode_value, get, put
 from geraft.testing.cluster import Cluster, free_addresses
 from geraft.testing.fork_server import run_script
 from geraft.testing.patience import PATIENT_SECONDS, patient_except, using_limits
@@ -105,6 +105,17 @@ def test_stall_of_the_leader_causes_no_election_and_fails_no_call(raft_cluster: 
             assert not wait([write], 4.0).done  # longer than the real limits of elections and connections
         write.result()
     assert {raft_cluster.status(node).term for node in raft_cluster.members} == {term}
+
+
+@pytest.mark.slow
+@pytest.mark.real_limits("member", "client", "connection")
+def test_frozen_leader_is_replaced_with_the_limits_that_the_manual_names(raft_cluster: Cluster) -> None:
+    frozen = raft_cluster.leader()
+    with raft_cluster.client() as client:
+        client.apply(put("key", b"value"))
+        raft_cluster.pause(frozen)
+        assert decode_value(client.read(get("key"))) == b"value"
+    assert raft_cluster.leader() != frozen
 
 
 @pytest.mark.slow

@@ -31,7 +31,7 @@ BASE_DIR = Path(__file__).parent
 SECRET_KEY = "for this test"
 """
 PATIENT = """
-GERAFT |= {"TIMEOUT_SECONDS": 60, "CONFIG": {"acceptable_pause_seconds": 3}}
+GERAFT |= {"TIMEOUT_SECONDS": 60}
 """
 MACHINE = """
 import sys

@@ -44,7 +44,9 @@ def connect(cluster: WatchedCluster) -> Iterator[Callable[..., Connection]]:
 
     def connect(**options: Any) -> Connection:
         made.append(
-            Connection("geraft:///x", transport_options={"store": cluster.object, "lease_seconds": 5, **options})
+            Connection(
+                "geraft:///x", transport_options={"store": cluster.object, "lease_seconds": LEASE_SECONDS, **options}
+            )
         )
         return made[-1]
 
@@ -53,6 +55,7 @@ def connect(cluster: WatchedCluster) -> Iterator[Callable[..., Connection]]:
         one.release()
 
 
+LEASE_SECONDS = 600
 TASKS = Queue("tasks", Exchange("tasks"), "tasks")
 
 
@@ -82,7 +85,7 @@ def test_what_is_not_acknowledged_comes_again(cluster: WatchedCluster, connect: 
     (again,) = consume(second, 1)
     assert (again.payload, again.delivery_info["redelivered"]) == ("requeued", True)
     again.ack()
-    cluster.pass_time(5)  # as if the first process had died
+    cluster.pass_time(LEASE_SECONDS)  # as if the first process had died
     (lost,) = consume(second, 1)
     assert lost.payload == "lost"
     second.release()  # a connection that is closed returns its messages at once
@@ -107,7 +110,7 @@ def test_a_message_that_is_never_acknowledged_is_a_dead_letter(
     put(connect(), "deadly")
     for _ in range(2):
         consume(connect(attempts_max=2), 1)
-        cluster.pass_time(5)
+        cluster.pass_time(LEASE_SECONDS)
     (letter,) = cluster.object().queue("kombu queue tasks").dead_letters()
     assert letter.attempts == 2
 
@@ -225,7 +228,7 @@ def test_closed_connection_returns_its_messages_in_one_write_without_an_attempt(
 ) -> None:
     put(connect(), *range(20))
     for _ in range(3):
-        connection = connect(attempts_max=1, lease_seconds=600)
+        connection = connect(attempts_max=1)
         assert [one.payload for one in consume(connection, 20)] == list(range(20))
         before = cluster.index
         connection.release()
@@ -336,7 +339,7 @@ def test_threads_log_errors_and_go_on(
         run_until(hub, "a renewal fails", lambda: "bindings can't be renewed" in caplog.text)
         cluster.unreachable = None
         wait_until("it is renewed", lambda: connection.default_channel.get_table("news"))
-        cluster.pass_time(5)  # a take that failed may have left its claim in line
+        cluster.pass_time(LEASE_SECONDS)  # a take that failed may have left its claim in line
         cluster.object().dict("kombu mail")[b"malformed"] = [["reader"], "{"]
         Producer(connect(), exchange=news).publish("broadcast")
         put(connect(), "task")
@@ -393,7 +396,7 @@ def test_queues_are_served_in_the_configured_order(
 def test_acknowledgement_shares_an_entry_with_the_next_take(
     hub: Hub, cluster: WatchedCluster, connect: Callable[..., Connection]
 ) -> None:
-    connection, messages = connect(lease_seconds=600), []
+    connection, messages = connect(), []
     put(connection, *range(21))
     connection.register_with_event_loop(hub)
     before = cluster.index
@@ -410,7 +413,7 @@ def test_takes_are_spaced_out_only_while_the_pool_has_enough_tasks(
 ) -> None:
     monkeypatch.setattr(receiving, "TAKE_INTERVAL_SECONDS", 600)
     monkeypatch.setattr(receiving, "count_waiting_tasks", lambda: 4)
-    connection, messages = connect(lease_seconds=600), []
+    connection, messages = connect(), []
     put(connection, *range(20))
     connection.register_with_event_loop(hub)
     with Consumer(connection, [TASKS], on_message=messages.append, prefetch_count=8):

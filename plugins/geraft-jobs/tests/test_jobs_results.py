@@ -491,7 +491,7 @@ def test_signal_handler_may_interrupt_the_waking_of_a_receiver() -> None:
 
     thread = threading.Thread(target=wake, daemon=True)
     thread.start()
-    thread.join(10)
+    thread.join(60)
     assert not thread.is_alive()
 
 

@@ -16,21 +16,17 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor  # noqa: E402
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter  # noqa: E402
 from opentelemetry.sdk.trace.sampling import ALWAYS_OFF, ALWAYS_ON  # noqa: E402
 
-from geraft import Client, Config, MemoryStorage, RaftNode, tracing  # noqa: E402
+from geraft import Client, MemoryStorage, RaftNode, tracing  # noqa: E402
 from geraft.kv import KeyValueApp, get, put  # noqa: E402
 from geraft.simple import MemoryRepository, to_raft_app  # noqa: E402
 from geraft.testing.cluster import free_addresses, wait_until  # noqa: E402
-
-PATIENT = Config(acceptable_pause_seconds=3.0)  # no elections because a busy machine delays a thread
 
 
 @pytest.fixture(scope="module")
 def three() -> Iterator[dict[str, RaftNode]]:
     voters = dict(zip(["n1", "n2", "n3"], free_addresses(3), strict=True))
     nodes = {
-        id: RaftNode(
-            to_raft_app(KeyValueApp(), MemoryRepository()), MemoryStorage(), id=id, bootstrap=voters, config=PATIENT
-        )
+        id: RaftNode(to_raft_app(KeyValueApp(), MemoryRepository()), MemoryStorage(), id=id, bootstrap=voters)
         for id in voters
     }
     for node in nodes.values():

@@ -32,10 +32,9 @@ from geraft.structures import Structures  # noqa: E402
 from geraft.testing.cluster import free_addresses, wait_until  # noqa: E402
 
 PLUGIN = Path(__file__).resolve().parent.parent
-PATIENT = Config(
+CONFIG = Config(
     heartbeat_interval_seconds=0.05,
     election_timeout_seconds=0.5,
-    acceptable_pause_seconds=2.0,  # no elections because a busy machine delays a thread
     apply_retry_seconds=0.02,
 )
 
@@ -63,7 +62,7 @@ def three(registry: CollectorRegistry) -> Iterator[dict[str, RaftNode]]:
     voters = dict(zip(["n1", "n2", "n3"], free_addresses(3), strict=True))
     nodes = {
         id: RaftNode(
-            to_raft_app(Refusing(), MemoryRepository()), MemoryStorage(), id=id, bootstrap=voters, config=PATIENT
+            to_raft_app(Refusing(), MemoryRepository()), MemoryStorage(), id=id, bootstrap=voters, config=CONFIG
         )
         for id in voters
     }
@@ -348,7 +347,7 @@ def fetch_soon(address: str) -> str:
 
 
 def fetch(address: str) -> str:
-    with urllib.request.urlopen(f"http://{address}/metrics", timeout=10) as answer:
+    with urllib.request.urlopen(f"http://{address}/metrics", timeout=60) as answer:
         return str(answer.read().decode())
 
 

@@ -13,7 +13,6 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from functools import partial
 from itertools import islice, takewhile
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -448,12 +447,6 @@ CHANGES: list[tuple[str, str, str, list[Any], int, Any]] = [
 ]
 
 
-def answer_unless_unavailable(page: Any, method: str, path: str) -> Any:
-    """Retry while the page responds with 503: on a busy machine a node may not respond for a second."""
-    answer = ask(page, method, path, b"")
-    return answer if answer.status != 503 else None
-
-
 def test_structures_are_changed_by_programs_without_grpc() -> None:
     (address,) = free_addresses(1)
     with new_node("n1", ObjectApp(Structures), bootstrap={"n1": address}) as node:
@@ -464,7 +457,7 @@ def test_structures_are_changed_by_programs_without_grpc() -> None:
             assert status != 200 or answer.json == {"result": result}
         assert ask(page, "GET", "/v1/structures/visits").json["facts"] == {"value": 4}
         for method, path in (("GET", "/v1/kv"), ("GET", "/v1/kv/a"), ("PUT", "/v1/kv/a"), ("DELETE", "/v1/kv/a")):
-            answer = wait_until("the node is reached", partial(answer_unless_unavailable, page, method, path))
+            answer = ask(page, method, path, b"")
             assert (answer.status, answer.json["detail"]) == (
                 404,
                 "the cluster holds a Structures, and no key-value store",
