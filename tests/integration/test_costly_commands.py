@@ -8,9 +8,11 @@ from __future__ import annotations
 import re
 import resource
 import shutil
+import sqlite3
 import sys
 import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from decimal import Decimal
 from pathlib import Path
@@ -21,7 +23,7 @@ import pytest
 from chosen_keys import chosen_keys
 
 from geraft import Client
-from geraft.errors import GeraftError, OutcomeUnknown
+from geraft.errors import AnswerForgotten, Refused
 from geraft.kv import decode_value, get, put
 from geraft.objects.calls import pack_batch, read_answer, seal_method
 from geraft.objects.omitted import VARIABLE
@@ -32,22 +34,27 @@ from geraft.sql.statements import pack_statements, read_results
 from geraft.structures import Structures
 from geraft.testing.cluster import Cluster, wait_until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 
 PROGRAMS = str(Path(__file__).parent / "programs")
 MEMORY = "--as=3000000000"
 """Limit of the address space of a node. Threads and libraries take some 1.3 GB of it."""
-PATIENT_SECONDS = 100.0
+PATIENT_SECONDS = 3600.0
+"""No limit of time is under test here. The commands need much processor time, and pause the nodes for seconds."""
+PATIENT_SETTINGS = ("acceptable_pause_seconds", "apply_stuck_seconds", "storage_stall_seconds")
 MODULUS = sys.hash_info.modulus
 MIB = 1024 * 1024
+
+Answer = bytes | Refused | AnswerForgotten
 
 
 @contextmanager
 def running(directory: Path, *options: str) -> Iterator[Cluster]:
     prefix = ("prlimit", MEMORY) if shutil.which("prlimit") else ()
+    patience = [part for name in PATIENT_SETTINGS for part in ("--set", f"{name}={PATIENT_SECONDS}")]
     with pytest.MonkeyPatch.context() as environment:
         environment.setenv("PYTHONPATH", PROGRAMS)
-        with Cluster(directory, options=options, prefix_of=lambda node: prefix) as cluster:
+        with Cluster(directory, options=[*patience, *options], prefix_of=lambda node: prefix) as cluster:
             yield cluster
 
 
@@ -57,38 +64,45 @@ def patient_client(cluster: Cluster) -> Client:
     return Client([cluster.address(node) for node in cluster.members], PATIENT_SECONDS, exactly_once=True)
 
 
-def assert_others_go_on(cluster: Cluster, write: Callable[[Client, int], object], costly: dict[str, bytes]) -> None:
-    """Send each command while another client writes. Then restart all nodes, which replay the commands from their
-    logs."""
-    written, ended = [0], threading.Event()
-
-    def go_on() -> None:
-        with patient_client(cluster) as other:
-            while not ended.is_set():
-                write(other, written[0])
-                written[0] += 1
-
-    writer = threading.Thread(target=go_on)
-    writer.start()
+def answer_to(client: Client, command: bytes) -> Answer:
     try:
-        with patient_client(cluster) as client:
-            for name, command in costly.items():
-                before = written[0]
-                try:
-                    client.apply(command)
-                except GeraftError as error:
-                    # AnswerForgotten: it was applied, and the connection broke with its large answer.
-                    assert type(error).__name__ in ("Refused", "AnswerForgotten"), (name, error)
-                wait_until(f"the other client writes after {name}", lambda before=before: written[0] > before + 1)
-    finally:
+        return client.apply(command)
+    except (Refused, AnswerForgotten) as error:  # forgotten: it was applied, and the connection broke with its answer
+        return error
+
+
+def assert_others_go_on(
+    cluster: Cluster, write: Callable[[Client, int], object], costly: dict[str, bytes]
+) -> dict[str, Answer]:
+    """Send each command while another client writes. Then restart all nodes, which replay the commands from their
+    logs. Return the answer to each command."""
+    written, ended = [0], threading.Event()
+    answers = {}
+
+    def go_on(other: Client) -> None:
+        while not ended.is_set():
+            write(other, written[0])
+            written[0] += 1
+
+    with ThreadPoolExecutor(1) as pool, patient_client(cluster) as other, patient_client(cluster) as client:
+        writer = pool.submit(go_on, other)
+        for name, command in costly.items():
+            answers[name] = answer_to(client, command)
+            wanted = written[0] + 2
+            wait_until(
+                f"the other client writes after {name}",
+                lambda wanted=wanted: written[0] >= wanted or writer.done(),
+                PATIENT_SECONDS,
+            )
         ended.set()
-        writer.join()
+        writer.result()
     for node in cluster.members:
         cluster.kill(node)
     cluster.start()
     with patient_client(cluster) as client:
         write(client, written[0])
-    cluster.wait_until_even()
+    cluster.wait_until_even(timeout_seconds=PATIENT_SECONDS)
+    return answers
 
 
 def call(name: str, *arguments: Any) -> bytes:
@@ -126,13 +140,30 @@ def test_structures(tmp_path: Path) -> None:
         def write(client: Client, number: int) -> None:
             assert read_answer(client.apply(call("counter_add", "counter", 1))) >= 1
 
-        assert_others_go_on(cluster, write, costly)
+        answers = assert_others_go_on(cluster, write, costly)
+    assert [name for name, answer in answers.items() if isinstance(answer, Refused)] == [
+        "keys with equal hashes",
+        "an integer of millions of digits",
+        "lists within lists",
+        "lists that are not there",
+        "millions of empty lists",
+        "a key that is none",
+    ]
 
 
 NUMBERS = "WITH RECURSIVE r(i) AS (VALUES (1) UNION ALL SELECT i + 1 FROM r {}) "
 SORT = NUMBERS.format("LIMIT 300") + (
     "INSERT INTO t SELECT count(a) FROM (SELECT zeroblob(10000000) || i AS a FROM r ORDER BY a)"
 )
+
+
+def succeeded(answer: Answer) -> bool:
+    assert isinstance(answer, bytes), answer
+    try:
+        read_results(answer)
+    except (Refused, sqlite3.Error):
+        return False
+    return True
 
 
 @pytest.mark.extended
@@ -177,7 +208,11 @@ def test_sql(tmp_path: Path, level: int) -> None:
         def write(client: Client, number: int) -> None:
             read_results(client.apply(pack_statements([Statement("INSERT INTO t VALUES (?)", [number])])))
 
-        assert_others_go_on(cluster, write, {name: pack_statements(one) for name, one in statements.items()})
+        answers = assert_others_go_on(cluster, write, {name: pack_statements(one) for name, one in statements.items()})
+    # The leader's speed and memory decide whether these succeed. Level 2 has a fixed limit for the size of values.
+    either = {"a long text with a rare word", *(["a value of 900 MB", "a text that doubles"] if level > 2 else [])}
+    cheap = {"a search that takes minutes"} if level == 2 else set()  # the instr() of level 2 is fast
+    assert {name for name, answer in answers.items() if succeeded(answer)} - either == cheap
 
 
 @pytest.mark.extended
@@ -202,18 +237,26 @@ def test_key_value_store(tmp_path: Path) -> None:
         assert_others_go_on(cluster, write, costly)
 
 
-def leave_out(cluster: Cluster, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Follow the instruction in the logs for the entry at which all nodes wait."""
+def wait_until_stuck(cluster: Cluster) -> str:
+    """Block until the logs of all nodes name the same entry as one that they can't apply, and return its mark."""
 
     def mark_of(node: str) -> str:
-        found = re.search(rf"{VARIABLE}=([0-9a-f-]+)", (directory / f"{node}.log").read_text())
+        found = re.search(rf"{VARIABLE}=([0-9a-f-]+)", cluster.nodes[node].read_log())
         return found[1] if found else ""
 
-    marks = {wait_until(f"{node} names the entry", lambda node=node: mark_of(node)) for node in cluster.members}
+    marks = {
+        wait_until(f"{node} names the entry", lambda node=node: mark_of(node), PATIENT_SECONDS)
+        for node in cluster.members
+    }
     assert len(marks) == 1
+    return marks.pop()
+
+
+def leave_out(cluster: Cluster, mark: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Follow the instruction in the logs for the entry at which all nodes wait."""
     for node in cluster.members:
         cluster.kill(node)
-    monkeypatch.setenv(VARIABLE, marks.pop())
+    monkeypatch.setenv(VARIABLE, mark)
     cluster.start()
 
 
@@ -226,10 +269,10 @@ def test_entry_that_no_node_can_apply_is_skipped_by_all(tmp_path: Path, monkeypa
             heavy = Heavy.over(client)
             assert heavy.add(1) == 1
             heavy.fill.commit()
-        leave_out(cluster, tmp_path, monkeypatch)
+        leave_out(cluster, wait_until_stuck(cluster), monkeypatch)
         with cluster.client(PATIENT_SECONDS) as client:
             assert Heavy.over(client).add(2) == 3
-        cluster.wait_until_even()
+        cluster.wait_until_even(timeout_seconds=PATIENT_SECONDS)
 
 
 def limit_memory(pid: int, room_bytes: int) -> None:
@@ -242,22 +285,22 @@ def limit_memory(pid: int, room_bytes: int) -> None:
 @pytest.mark.linux
 def test_huge_value_of_feature_level_1_is_skipped_by_all(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The value needs one allocation, which fails at once. A statement that grows step by step, such as SORT, would
-    first fill all memory of three nodes, and a busy machine needs more than 30 s for that."""
+    first fill all memory of three nodes."""
     with running(tmp_path, "--app", "geraft.sql:Database", "--set", "feature_level_max=1") as cluster:
         with cluster.client(PATIENT_SECONDS) as client:
             Database.over(client).execute("CREATE TABLE t (a)")
         for process in cluster.nodes.values():
             limit_memory(process.pid, room_bytes=500 * MIB)
-        with cluster.client(5.0) as client, pytest.raises(OutcomeUnknown):
-            Database.over(client).execute("INSERT INTO t SELECT length(zeroblob(900000000) || 'x')")
         with cluster.client(PATIENT_SECONDS) as client:
+            client.commit(pack_statements([Statement("INSERT INTO t SELECT length(zeroblob(900000000) || 'x')")]))
+            mark = wait_until_stuck(cluster)
             stale = Database.over(client, consistency="stale")
             assert stale.query("SELECT count(*) AS n FROM t") == [{"n": 0}], (
                 "the nodes wait, and still answer stale reads"
             )
-        leave_out(cluster, tmp_path, monkeypatch)
+        leave_out(cluster, mark, monkeypatch)
         with cluster.client(PATIENT_SECONDS) as client:
             database = Database.over(client)
             database.execute("INSERT INTO t VALUES (1)")
             assert database.query("SELECT a FROM t") == [{"a": 1}]
-        cluster.wait_until_even()
+        cluster.wait_until_even(timeout_seconds=PATIENT_SECONDS)
