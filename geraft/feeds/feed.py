@@ -180,10 +180,12 @@ class Feed(Iterator[FeedItem | Compacted]):
         seconds = self._timeout_seconds
         deadline = None if seconds is None else monotonic() + seconds
         pause_seconds = RETRY_SECONDS
+        has_asked = False
         while not (self._closed or self._source.is_over()):
-            left_seconds = POLL_SECONDS if deadline is None else deadline - monotonic()
-            if left_seconds < 0:
+            left_seconds = POLL_SECONDS if deadline is None else max(deadline - monotonic(), 0.0)
+            if has_asked and not left_seconds:  # only a node can tell that there is no item
                 return False
+            has_asked = True
             try:
                 if not self._reader:
                     self._open()
@@ -206,7 +208,7 @@ class Feed(Iterator[FeedItem | Compacted]):
         return False
 
     def _next_ask(self, left_seconds: float) -> FeedRequest:
-        wait_seconds = min(POLL_SECONDS, max(left_seconds, 0.0))
+        wait_seconds = min(POLL_SECONDS, left_seconds)
         mark = None
         if self._has_unsaved_position:
             due_seconds = self._saved_at + SAVE_SECONDS - monotonic()

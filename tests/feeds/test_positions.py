@@ -103,6 +103,16 @@ def test_closed_feed_returns_no_items() -> None:
     assert list(found) == []
 
 
+@pytest.mark.parametrize("name", ["", "index"])
+def test_feed_returns_available_items_even_if_its_time_is_up_at_once(name: str) -> None:
+    item = FeedItem(1, 1, LogTime(), b"", None)
+
+    def ask(request: FeedRequest) -> FeedPage:
+        return FeedPage([item][request.after :], 1, mark=request.mark)
+
+    assert list(Feed(FeedSource(ask, lambda: False), name, after=0, timeout_seconds=0.0)) == [item]
+
+
 def test_feed_notices_a_recovered_cluster() -> None:
     cluster = Cluster(random.Random(1), 50)
     cluster.fails = 0.0
