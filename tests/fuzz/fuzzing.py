@@ -718,8 +718,8 @@ class Outcome:
     broken: dict[str, bytes] = field(default_factory=dict)
 
 
-def fuzz(target: Target, seconds: float, seed: int) -> Outcome:
-    """Try mutations for this time, at least ten of them, and every input of the corpus."""
+def fuzz(target: Target, seed: int, *, mutations: int = 10, seconds: float = 0.0) -> Outcome:
+    """Try every input of the corpus, then this number of mutations, and further ones until the time is up."""
     rng = random.Random(seed)
     outcome = Outcome()
     seen: set[tuple[str, int]] = set()
@@ -733,7 +733,8 @@ def fuzz(target: Target, seconds: float, seed: int) -> Outcome:
         return lines_of
 
     end = time.monotonic() + seconds
-    while inputs or outcome.runs < 10 or time.monotonic() < end:
+    runs_min = len(inputs) + mutations
+    while outcome.runs < runs_min or time.monotonic() < end:
         of_corpus = bool(inputs)
         data = inputs.pop() if of_corpus else mutate(rng, rng.choice(pool), pool)
         reached: set[tuple[str, int]] = set()
@@ -785,7 +786,7 @@ def main() -> int:
     seed = options.seed if options.seed is not None else random.randrange(1 << 32)
     broken = 0
     for name in options.targets:
-        outcome = fuzz(TARGETS[name], options.seconds, seed)
+        outcome = fuzz(TARGETS[name], seed, seconds=options.seconds)
         tried = f"{outcome.runs} inputs, {len(outcome.kept)} kept, {len(outcome.broken)} promises broken"
         print(f"{name}: {tried} (seed {seed})")
         for how, data in outcome.broken.items():

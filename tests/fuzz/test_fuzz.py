@@ -13,9 +13,9 @@ from geraft.pb import geraft_pb2 as pb
 @pytest.mark.parametrize("name", TARGETS)
 def test_corpus_and_almost_valid_bytes_are_decoded_or_rejected(name: str) -> None:
     """Some hundred inputs beside the corpus. Four times as many reached no lines that the corpus does not reach."""
-    outcome = fuzz(TARGETS[name], seconds=0.25, seed=1)
+    outcome = fuzz(TARGETS[name], seed=1, mutations=200)
     assert not outcome.broken, outcome.broken
-    assert outcome.runs >= 10
+    assert outcome.runs > 200
     assert outcome.good, "no example is a good one: the fuzzing begins nowhere"
 
 
@@ -30,8 +30,8 @@ def test_decoder_with_an_undocumented_error_is_detected() -> None:
     careful = TARGETS["log_record"]
     target = Target("careless", careless, careful.allowed, careful.examples)
     found: set[str] = set()
-    for seed in range(1, 61):  # each takes a second, in which a busy machine tries few inputs
-        found |= {how.partition(":")[0] for how in fuzz(target, seconds=1.0, seed=seed).broken}
+    for seed in range(1, 61):
+        found |= {how.partition(":")[0] for how in fuzz(target, seed, mutations=2000).broken}
         if found >= {"DecodeError", "AssertionError"}:
             return
     pytest.fail(f"only {found} came out")
