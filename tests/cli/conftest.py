@@ -9,7 +9,6 @@ import pytest
 from cli_processes import Command, ForkedCluster, environment
 
 from geraft.admin.local_cluster import LocalCluster
-from geraft.testing.cluster import PATIENT
 from geraft.testing.fork_server import run_program
 
 
@@ -27,6 +26,6 @@ def geraft() -> Command:
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    """Three nodes with long election timeouts in processes of their own. Tests must not stop or block them."""
-    with ForkedCluster(3, tmp_path_factory.mktemp("cluster"), options=PATIENT) as cluster:
+    """Three nodes in processes of their own. Tests must not stop or block them."""
+    with ForkedCluster(3, tmp_path_factory.mktemp("cluster")) as cluster:
         yield cluster

@@ -17,11 +17,10 @@ from click.testing import CliRunner
 from geraft.admin.local_cluster import LocalCluster
 from geraft.cli import main
 from geraft.client import Client
-from geraft.errors import OutcomeUnknown
 from geraft.kv import decode_value, get, put
 from geraft.runtime.reports.status import ClusterInfo
 from geraft.storage import LOG_NAMES
-from geraft.testing.cluster import PATIENT, NodeProcess, free_addresses, wait_until, write_surely
+from geraft.testing.cluster import NodeProcess, free_addresses, wait_until, write_surely
 
 pytestmark = pytest.mark.slow  # real nodes are started and asked from the command line
 
@@ -33,23 +32,12 @@ def are_even(client: Client, addresses: list[str]) -> bool:
 
 
 def stopped_after(writes: list[bytes], directory: Path, size: int, storage: str = "sqlite") -> LocalCluster:
-    """Nodes that applied these writes, each of them once, and were then stopped.
-
-    A write with an unknown outcome may be in the log or not. In that case other nodes start again.
-    """
-    for attempt in range(5):
-        place = directory / str(attempt)
-        place.mkdir()
-        cluster = ForkedCluster(size, place, storage=storage, options=PATIENT)
-        with cluster, Client(cluster.addresses, timeout_seconds=20) as client:
-            try:
-                for write in writes:
-                    client.apply(write)
-            except OutcomeUnknown:
-                continue
-            wait_until("all have applied all", partial(are_even, client, cluster.addresses))
-        return cluster
-    pytest.fail("no cluster was sure of all its writes")
+    """Nodes that applied these writes, each of them once, and were then stopped."""
+    with ForkedCluster(size, directory, storage=storage) as cluster, Client(cluster.addresses) as client:
+        for write in writes:
+            client.apply(write)
+        wait_until("all have applied all", partial(are_even, client, cluster.addresses))
+    return cluster
 
 
 @pytest.fixture(scope="module")
@@ -86,7 +74,7 @@ def test_cluster_info_shows_leader_and_members(geraft: Command, cluster: LocalCl
     put_surely(geraft, cluster.members["n1"])
 
     def reported(node: str, *arguments: str) -> str:
-        return geraft("cluster-info", "--seeds", cluster.members[node], "--timeout", "10", *arguments).stdout
+        return geraft("cluster-info", "--seeds", cluster.members[node], "--timeout", "60", *arguments).stdout
 
     def reports_of_one_term() -> tuple[dict[str, Any], str] | None:
         as_json, table = reported("n3", "--json"), reported("n2")
@@ -132,7 +120,7 @@ def test_doctor_reports_only_unreachable_members(cluster: LocalCluster, tmp_path
 
 
 def test_monitor_frame_shows_members_indexes_lag_and_rates(geraft: Command, cluster: LocalCluster) -> None:
-    command = geraft_command("monitor", "--once", "--seeds", cluster.members["n1"], "--timeout", "10")
+    command = geraft_command("monitor", "--once", "--seeds", cluster.members["n1"], "--timeout", "60")
     with Client(cluster.addresses, timeout_seconds=20) as client:
         write_surely(client, "m", b"1")
 
@@ -166,7 +154,7 @@ def test_monitor_shows_unreachable_members_and_missing_leader(geraft: Command, t
         watch = ("monitor", "--once", "--seeds", two.members["n1"])
 
         def sure() -> str:
-            frame = geraft(*watch, "--interval", "0.5", "--timeout", "10").stdout
+            frame = geraft(*watch, "--interval", "0.5", "--timeout", "60").stdout
             return frame if "1 of 2 voters answers" in frame else ""
 
         frame = wait_until("n1 is sure of it", sure, 60)

@@ -18,22 +18,20 @@ from cli_processes import Command, ForkedCluster, assert_one_line, run_here
 from geraft import MemoryStorage, RaftNode, to_raft_app
 from geraft.cli.backup_files import HEAD, MAGIC
 from geraft.client import Client
-from geraft.common.time_limits import time_limits
 from geraft.core.entries import EntryId
 from geraft.core.membership import initial_cluster_id, is_founded_by
 from geraft.kv import KeyValueApp, decode_pairs, decode_value, get, list_pairs, put
 from geraft.pb import geraft_pb2 as pb
 from geraft.replicated.cluster_state import ClusterState
 from geraft.storage import SqliteStorage
-from geraft.testing.cluster import PATIENT, NodeProcess, free_addresses, wait_until, write_surely
+from geraft.testing.cluster import NodeProcess, free_addresses, wait_until, write_surely
 
 pytestmark = pytest.mark.slow  # real nodes
 
 
 @pytest.fixture
-def geraft(monkeypatch: pytest.MonkeyPatch) -> Command:
-    """The command in this process. It waits longer for nodes that are suspended on a busy machine."""
-    monkeypatch.setattr(time_limits, "client_probe_seconds", 20.0)
+def geraft() -> Command:
+    """The command in this process."""
     return run_here
 
 
@@ -44,7 +42,7 @@ def pairs(client: Client) -> dict[str, bytes]:
 def test_restore_has_all_writes_acknowledged_before_the_backup(geraft: Command, tmp_path: Path) -> None:
     """The nodes of the new cluster use different log stores."""
     file = tmp_path / "backup"
-    with ForkedCluster(3, tmp_path, options=PATIENT) as old, Client(old.addresses, timeout_seconds=20) as client:
+    with ForkedCluster(3, tmp_path) as old, Client(old.addresses, timeout_seconds=20) as client:
         before = {f"before-{number}": b"%d" % number for number in range(50)}
         for key, value in before.items():
             write_surely(client, key, value)
@@ -59,13 +57,13 @@ def test_restore_has_all_writes_acknowledged_before_the_backup(geraft: Command, 
 
         writer = threading.Thread(target=write)
         writer.start()
+        wait_until("the writer has begun", lambda: written)
         done = geraft("backup", str(file), "--seeds", old.members["n2"])
         stopping.set()
         writer.join(30)
         assert done.returncode == 0, done.stderr
         assert "from n" in done.stdout and "after entry" in done.stdout
         write_surely(client, "after", b"too late")
-        assert len(written) > 0
 
         # The old cluster still runs when a new one with the same node ids is created.
         members = dict(zip(old.members, free_addresses(3), strict=True))
@@ -78,7 +76,7 @@ def test_restore_has_all_writes_acknowledged_before_the_backup(geraft: Command, 
             serve = ["--id", id, "--data-dir", str(place), "--storage", storage, "--log-level", "info"]
             if id == "n1":
                 serve += bootstrap  # as in a unit file, which passes it at each start
-            nodes.append(NodeProcess(id, [*serve, *PATIENT], tmp_path / f"new-{id}.log"))
+            nodes.append(NodeProcess(id, serve, tmp_path / f"new-{id}.log"))
         try:
             for node in nodes:
                 node.start()

@@ -3,21 +3,11 @@
 from __future__ import annotations
 
 import json
-import subprocess
 
 import pytest
 from cli_processes import Command, ForkedCluster, run_here
 
 from geraft.cli import bench
-
-
-def run_without_an_election(run: Command, *arguments: str) -> subprocess.CompletedProcess[str]:
-    """Run the command again if a busy machine suspended the leader, which lost leadership and pending writes."""
-    for _ in range(3):
-        done = run("bench", *arguments)
-        if not (done.returncode == 1 and "lost leadership of term" in done.stderr):
-            break
-    return done
 
 
 @pytest.mark.extended
@@ -38,7 +28,7 @@ def test_bench_reports_consistent_figures(
     """The run with a single node is started as by users; the others use forked nodes."""
     monkeypatch.setattr(bench, "LocalCluster", ForkedCluster)
     run = geraft if "--nodes" in arguments else run_here
-    done = run_without_an_election(run, *arguments, "--operations", "300", "--callers", "8", "--json")
+    done = run("bench", *arguments, "--operations", "300", "--callers", "8", "--json")
     assert done.returncode == 0, done.stderr
     result = json.loads(done.stdout)
     assert (result["operation"], result["operations"], result["callers"]) == (arguments[0], 300, 8)

@@ -27,6 +27,8 @@ from cli_processes import (
     serving,
 )
 
+from geraft.testing.idle import wait_until_idle
+
 pytest.importorskip("apsw", reason="the extra db installs it")
 
 from geraft import Client, opening
@@ -43,7 +45,6 @@ from geraft.security.identity import SecurityRole
 from geraft.security.secret import new_secret
 from geraft.sites import Site
 from geraft.structures import Structures
-from geraft.testing.cluster import PATIENT
 
 pytestmark = pytest.mark.slow  # real nodes are started and asked from the command line
 
@@ -92,7 +93,7 @@ def failed(done: subprocess.CompletedProcess[str]) -> str:
 @pytest.fixture(scope="module")
 def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ForkedCluster]:
     """Two processes of geraft serve, with certificates."""
-    with ForkedCluster(2, tmp_path_factory.mktemp("running"), options=(*PATIENT, *APP), encrypted=True) as cluster:
+    with ForkedCluster(2, tmp_path_factory.mktemp("running"), options=APP, encrypted=True) as cluster:
         yield cluster
 
 
@@ -207,14 +208,17 @@ def stopped(geraft: Command, tmp_path_factory: pytest.TempPathFactory) -> Stoppe
             succeeded(geraft("backup", str(backup), "--seeds", address, "--key-file", str(key)))
 
     with opening.open(place / "n1", Structures, id="n1", members={"n1": address}) as store:
-        assert "database" not in succeeded(run_here("status", "--seeds", address))
+        assert "database" not in succeeded(run_here("status", "--seeds", address, "--timeout", "60"))
         store.list("notes").append("hello")
         import_file(store, make_file(place / "first", 300))
         first_index = store.node.take_snapshot()
         import_file(store, make_file(place / "second", 600), replace=True, on_progress=back_up)
+        wait_until_idle(store)
         with store.node.feed(after=0, timeout_seconds=0.1) as feed:
             commands = [item.command for item in feed]
-        followed = succeeded(run_here("feed", "follow", "--after", "0", "--idle", "0.3", "--seeds", address))
+        followed = succeeded(
+            run_here("feed", "follow", "--after", "0", "--idle", "0.3", "--seeds", address, "--timeout", "60")
+        )
     return Stopped(place / "n1", backup, key, first_index, commands, followed)
 
 

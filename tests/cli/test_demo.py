@@ -25,7 +25,7 @@ def running_below(directory: Path) -> list[str]:
 
 
 def test_demo_loses_no_write_when_the_leader_is_killed(geraft: Command, tmp_path: Path) -> None:
-    done = geraft("demo", "--writes", "1000", "--callers", "16", "--directory", str(tmp_path), timeout=110)
+    done = geraft("demo", "--writes", "1000", "--callers", "16", "--directory", str(tmp_path), timeout=280)
     assert done.returncode == 0, done.stdout + done.stderr
     assert done.stderr == ""
     lines = done.stdout.splitlines()

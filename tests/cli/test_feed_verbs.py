@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 from click.testing import CliRunner, Result
 
-from geraft import Config, MemoryRepository, MemoryStorage, RaftNode, to_raft_app
+from geraft import MemoryRepository, MemoryStorage, RaftNode, to_raft_app
 from geraft.cli import main
 from geraft.kv import KeyValueApp, commands
 from geraft.testing.ports import free_addresses
@@ -17,8 +17,8 @@ from geraft.testing.ports import free_addresses
 @pytest.fixture
 def node() -> Iterator[RaftNode]:
     (address,) = free_addresses(1)
-    app, config = to_raft_app(KeyValueApp(), MemoryRepository()), Config(acceptable_pause_seconds=3.0)
-    with RaftNode(app, MemoryStorage(), id="n1", bootstrap={"n1": address}, config=config) as node:
+    app = to_raft_app(KeyValueApp(), MemoryRepository())
+    with RaftNode(app, MemoryStorage(), id="n1", bootstrap={"n1": address}) as node:
         yield node
 
 
@@ -27,7 +27,8 @@ def feed(node: RaftNode, *arguments: str) -> Result:
 
 
 @pytest.mark.slow
-def test_feed_follow_continues_at_its_stored_position(node: RaftNode) -> None:
+def test_feed_follow_continues_at_its_stored_position(node: RaftNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("geraft.feeds.feed.SAVE_SECONDS", 60.0)  # the limit for writing the position at the end
     node.apply(commands.put("a", b"1"), timeout_seconds=30.0)
     node.apply(b"\xff", timeout_seconds=30.0)
     first = feed(node, "follow", "--name", "copy", "--after", "0", "--idle", "0.5")

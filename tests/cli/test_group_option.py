@@ -91,10 +91,10 @@ def test_group_option_selects_the_group(verb: tuple[str, ...], server: GroupServ
 
 
 def test_verbs_read_and_write_their_group_only(server: GroupServer) -> None:
-    geraft("kv", "put", "key", "value", "--seeds", server.address, "--group", "a")
+    geraft("kv", "put", "key", "value", "--seeds", server.address, "--group", "a", "--timeout", "60")
     assert [each.message for each in server.peers["a"].calls] == [get("geraft probe"), put("key", b"value")]
     assert not server.peers["b"].calls
-    shown = geraft("cluster-info", "--seeds", server.address, "--group", "b")
+    shown = geraft("cluster-info", "--seeds", server.address, "--group", "b", "--timeout", "60")
     assert shown.output.startswith("cluster c-b")
 
 

@@ -16,7 +16,6 @@ from geraft import RaftNode, SqliteStorage, to_raft_app
 from geraft.calls.requests import Call, CallKind, SessionWrite
 from geraft.cli import main
 from geraft.client import session
-from geraft.common.time_limits import time_limits
 from geraft.threads.native import monotonic
 
 PROGRAMS = Path(__file__).parent.parent / "integration" / "programs"
@@ -26,11 +25,7 @@ PROGRAMS = Path(__file__).parent.parent / "integration" / "programs"
 def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Log of a node that got the first write of a session twice, then another write, and then the session's end."""
     monkeypatch.syspath_prepend(PROGRAMS)
-    for module, name in (
-        (time_limits, "client_attempt_seconds"),
-        (session, "CLOSE_SECONDS"),
-    ):
-        monkeypatch.setattr(module, name, 30.0)  # no retries on a busy machine
+    monkeypatch.setattr(session, "CLOSE_SECONDS", 60.0)  # the log must contain the end of the session
     path = tmp_path / "log.db"
     app = to_raft_app(importlib.import_module("tally").Tally())
     node = RaftNode(app, SqliteStorage(path), id="n1", listen="127.0.0.1:0", bootstrap={"n1": "127.0.0.1:0"})

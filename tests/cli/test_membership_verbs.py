@@ -5,19 +5,16 @@ from __future__ import annotations
 import pytest
 from click.testing import CliRunner
 
-from geraft import Config, MemoryRepository, MemoryStorage, RaftNode, to_raft_app
+from geraft import MemoryRepository, MemoryStorage, RaftNode, to_raft_app
 from geraft.cli import main
 from geraft.kv import KeyValueApp
 from geraft.testing.cluster import wait_until
 from geraft.testing.ports import free_addresses
 
-PATIENT = Config(election_timeout_seconds=5.0)
-"""Timeouts that a busy machine does not exceed, so that no election, aborted transfer or silence disturbs the test."""
-
 
 def node(id: str, address: str, **arguments: object) -> RaftNode:
     app = to_raft_app(KeyValueApp(), MemoryRepository())
-    return RaftNode(app, MemoryStorage(), id=id, listen=address, config=PATIENT, **arguments)  # type: ignore[arg-type]
+    return RaftNode(app, MemoryStorage(), id=id, listen=address, **arguments)  # type: ignore[arg-type]
 
 
 def geraft(*arguments: str) -> str:
@@ -34,9 +31,7 @@ def test_membership_verbs_change_the_cluster() -> None:
         assert geraft("demote", "n2", *seeds) == f"n1  {one}  leader\nn2  {two}  learner\n"
         assert geraft("promote", "n2", *seeds) == f"n1  {one}  leader\nn2  {two}  voter\n"
         assert geraft("transfer", "n2", *seeds) == "n2 leads\n"
-        assert any(
-            geraft("transfer", *seeds) == "n1 leads\n" for _ in range(3)
-        )  # another election may follow the transfer
+        assert geraft("transfer", *seeds) == "n1 leads\n"
         assert geraft("timeout-now", two) == "n2 leads\n"
         assert geraft("timeout-now", two) == "n2 leads\n"
         with node("n3", three, join=[one], learner=True):

@@ -26,7 +26,7 @@ from geraft.cli.monitoring.screen import Quit, Screen, ScreenPage, TransferConfi
 from geraft.cli.monitoring.terminal import keys_in
 from geraft.cli.monitoring.view import ASCII_BLOCKS, draw, plot
 from geraft.client import Client
-from geraft.testing.cluster import PATIENT, wait_until
+from geraft.testing.cluster import wait_until
 
 BUSY = ClusterSample(
     12.0,
@@ -286,9 +286,9 @@ def test_process_ends_when_its_terminal_is_closed() -> None:
 @pytest.mark.extended
 def test_monitor_transfers_leadership_in_a_terminal(tmp_path: Path) -> None:
     with (
-        ForkedCluster(2, tmp_path, options=PATIENT) as cluster,
+        ForkedCluster(2, tmp_path) as cluster,
         Client(cluster.addresses, timeout_seconds=20) as client,
-        watching("--seeds", cluster.members["n1"], "--timeout", "5") as watched,
+        watching("--seeds", cluster.members["n1"], "--timeout", "60") as watched,
     ):
         watched.see(" leads term ")
         term = client.cluster_info().term

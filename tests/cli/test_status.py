@@ -17,14 +17,15 @@ from geraft import PeerStatus
 from geraft.cli.monitor import Sample, frame
 from geraft.cli.status import describe_read_leases
 from geraft.client import Client
+from geraft.common.time_limits import time_limits
 from geraft.errors import Unreachable
 from geraft.kv import get
-from geraft.testing.cluster import PATIENT, Cluster, wait_until, write_surely
+from geraft.testing.cluster import Cluster, wait_until, write_surely
 from geraft.testing.ports import free_addresses
 
 
 def test_status_shows_all_nodes_including_a_dead_one(geraft: Command, tmp_path: Path) -> None:
-    with ForkedCluster(3, tmp_path, options=PATIENT) as cluster:
+    with ForkedCluster(3, tmp_path) as cluster:
         with Client(cluster.addresses, timeout_seconds=20) as client:
             write_surely(client, "a", b"b")
             wait_until(
@@ -32,7 +33,7 @@ def test_status_shows_all_nodes_including_a_dead_one(geraft: Command, tmp_path: 
             )
         cluster.nodes["n2"].kill()
 
-        done = geraft("status", "--json", "--seeds", cluster.members["n1"], "--timeout", "10")
+        done = geraft("status", "--json", "--seeds", cluster.members["n1"], "--timeout", "60")
         assert done.returncode == 0
         nodes = {node["id"]: node for node in json.loads(done.stdout)["nodes"]}
         assert nodes.keys() == {"n1", "n2", "n3"}, "a seed that answers reports the others"
@@ -40,7 +41,7 @@ def test_status_shows_all_nodes_including_a_dead_one(geraft: Command, tmp_path: 
         assert nodes["n2"]["error"]
         assert nodes["n1"]["commit_index"] >= 1
 
-        done = geraft("status", "--seeds", cluster.members["n2"] + "," + cluster.members["n3"], "--timeout", "10")
+        done = geraft("status", "--seeds", cluster.members["n2"] + "," + cluster.members["n3"], "--timeout", "60")
         assert done.returncode == 0
         heading, *rows = done.stdout.splitlines()
         assert heading.split()[:3] == ["id", "address", "role"]
@@ -50,8 +51,8 @@ def test_status_shows_all_nodes_including_a_dead_one(geraft: Command, tmp_path: 
 
 @pytest.mark.slow
 def test_status_check_fails_only_without_a_quorum(geraft: Command, tmp_path: Path) -> None:
-    with ForkedCluster(3, tmp_path, options=PATIENT) as cluster:
-        seeds = ("--seeds", cluster.members["n1"], "--timeout", "5")
+    with ForkedCluster(3, tmp_path) as cluster:
+        seeds = ("--seeds", cluster.members["n1"], "--timeout", "60")
         wait_until("a leader has a quorum", lambda: run_here("status", "--check", *seeds).returncode == 0)
         cluster.nodes["n3"].kill()
         done = run_here("config", "set", "phi_threshold=9", *seeds)
@@ -119,19 +120,23 @@ def test_narrow_monitor_leaves_out_rates_first() -> None:
 
 
 @pytest.mark.slow
-def test_only_a_server_that_accepts_and_stays_silent_is_unresponsive() -> None:
+def test_only_a_server_that_accepts_and_stays_silent_is_unresponsive(monkeypatch: pytest.MonkeyPatch) -> None:
+    def is_unresponsive(address: str, timeout_seconds: float) -> bool:
+        with Client([address]) as client, pytest.raises(Unreachable) as raised:
+            client.status(address, timeout_seconds=timeout_seconds)
+        return raised.value.is_unresponsive
+
     silent, closed = free_addresses(2)
+    assert not is_unresponsive(closed, 60)
+    monkeypatch.setattr(time_limits, "connection_ping_seconds", 0.2)
     with socket.create_server(("127.0.0.1", int(silent.rpartition(":")[2]))):
-        for address in (silent, closed):
-            with Client([address]) as client, pytest.raises(Unreachable) as raised:
-                client.status(address, timeout_seconds=4)
-            assert raised.value.is_unresponsive == (address == silent), raised.value
+        wait_until("an attempt to connect ends before the timeout", lambda: is_unresponsive(silent, 1.5))
 
 
 @pytest.mark.slow
 def test_status_shows_the_holders_of_read_leases_and_a_refused_one(tmp_path: Path) -> None:
     def lease_lines() -> list[str]:
-        printed = run_here("status", "--seeds", cluster.members[leader], "--timeout", "10").stdout
+        printed = run_here("status", "--seeds", cluster.members[leader], "--timeout", "60").stdout
         return [line for line in printed.splitlines() if "read lease" in line]
 
     def peers() -> dict[str, PeerStatus]:
@@ -149,7 +154,7 @@ def test_status_shows_the_holders_of_read_leases_and_a_refused_one(tmp_path: Pat
             write_surely(client, "a", b"c")
             return peers()[holder].read_lease_refused_seconds
 
-    with Cluster(tmp_path, options=PATIENT) as cluster, cluster.client(20) as client:
+    with Cluster(tmp_path) as cluster, cluster.client(20) as client:
         leader = cluster.leader()
         holder = next(node for node in cluster.members if node != leader)
         write_surely(client, "a", b"b")

@@ -27,9 +27,7 @@ pytestmark = pytest.mark.slow  # real nodes are started and asked from the comma
 
 APP = ("--app", "geraft.structures:Structures")
 ACCEPT = "--yes-i-accept-that-acknowledged-writes-may-be-lost"
-CONFIG = Config(
-    heartbeat_interval_seconds=0.05, election_timeout_seconds=0.4, acceptable_pause_seconds=30.0, trailing_entries=1
-)
+CONFIG = Config(heartbeat_interval_seconds=0.05, election_timeout_seconds=0.4, trailing_entries=1)
 SELECT = "SELECT * FROM notes"
 OLDER, NEWER, LAST = 1, 3, 4
 """The numbers of the writes after which the two snapshots were taken, and of the last write."""

@@ -4,21 +4,37 @@ from __future__ import annotations
 
 import math
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 import pytest
+
+from geraft.client import membership, retry
 
 sys.path.insert(0, str(Path(__file__).parent.parent / "transport"))
 from transport_harness import Peer
 
 from geraft.calls.requests import CallKind, SessionWrite
 from geraft.client.session import WriteSession
-from geraft.errors import GeraftError, NoLeader, NothingHappened, NotLeader, Unreachable
+from geraft.errors import GeraftError, NoLeader, NothingHappened, NotLeader
 from geraft.pb import geraft_pb2 as pb
 from geraft.testing.cluster import free_addresses
 from geraft.threads.native import monotonic
+
+ENDLESS_SECONDS = 3600.0
+"""A time limit that no test can wait for."""
+
+endless_limits = pytest.mark.real_limits(
+    client_connect_seconds=ENDLESS_SECONDS,
+    client_hello_seconds=ENDLESS_SECONDS,
+    client_probe_seconds=ENDLESS_SECONDS,
+    client_poll_seconds=ENDLESS_SECONDS,
+    connection_ping_seconds=ENDLESS_SECONDS,
+    connection_silence_seconds=ENDLESS_SECONDS,
+)
+"""Marks a test whose client never gives up on a silent server. A call that waits for such a server hangs."""
 
 
 class StubCluster:
@@ -93,20 +109,23 @@ def free_address() -> str:
     return free_addresses(1)[0]
 
 
-def assert_fails(
-    call: Callable[[], object],
-    kind: type[GeraftError],
-    *parts: str,
-    late: tuple[type[GeraftError], ...] = (NoLeader, Unreachable),
-) -> None:
-    """Check that the call raises an error of this kind with these texts when its time is up.
+@contextmanager
+def time_running_out() -> Iterator[None]:
+    """Let the time of a repeated call run out after five pauses, however long its attempts take."""
+    pauses: list[float] = []
 
-    If a server was late with its last answer, the error may be one of `late`, or have fewer texts: then the call is
-    repeated.
-    """
-    for _ in range(10):
-        with pytest.raises((kind, *late)) as caught:
-            call()
-        if isinstance(caught.value, kind) and all(part in str(caught.value) for part in parts):
-            return
-    raise AssertionError(f"it is no {kind.__name__} that says {parts}") from caught.value
+    def now() -> float:
+        return monotonic() + (ENDLESS_SECONDS if len(pauses) >= 5 else 0.0)
+
+    with pytest.MonkeyPatch.context() as patch:
+        for module in (retry, membership):
+            patch.setattr(module, "monotonic", now)
+            patch.setattr(module, "sleep", pauses.append)
+        yield
+
+
+def assert_fails(call: Callable[[], object], kind: type[GeraftError], *parts: str) -> None:
+    """Check that the call raises an error of this kind with these texts when its time is up."""
+    with time_running_out(), pytest.raises(kind) as caught:
+        call()
+    assert [part for part in parts if part not in str(caught.value)] == [], caught.value

@@ -12,17 +12,15 @@ import pytest
 sys.path.insert(0, str(Path(__file__).parent.parent / "feeds"))
 from feed_nodes import cluster, single, words
 
-from geraft import Client, Config
+from geraft import Client
 from geraft.client import write_batches as many
 from geraft.errors import CommandTooLarge, ConfigError, GeraftError, NodeStopped, Refused
-
-VERY_PATIENT = Config(acceptable_pause_seconds=10.0)
 
 
 @pytest.mark.slow
 def test_apply_many_returns_one_answer_per_command_on_nodes_and_clients(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(many, "BATCH_COMMANDS_MAX", 30)
-    with cluster(3, VERY_PATIENT) as nodes, ExitStack() as stack:
+    with cluster(3) as nodes, ExitStack() as stack:
         addresses = [node.address for node in nodes]
         clients = [stack.enter_context(Client(addresses, exactly_once=once)) for once in (False, True)]
         written: list[bytes] = []

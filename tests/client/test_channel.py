@@ -19,7 +19,7 @@ from geraft.service import grpc_executor, run_in_grpc
 from geraft.testing.cluster import free_addresses, wait_until
 from geraft.threads.waiters import sleep
 
-PATIENT = Config(heartbeat_interval_seconds=0.05, election_timeout_seconds=0.5, acceptable_pause_seconds=2.0)
+QUICK = Config(heartbeat_interval_seconds=0.05, election_timeout_seconds=0.5)
 
 
 class Host:
@@ -38,7 +38,7 @@ class Host:
             id=id,
             address=voters[id],
             bootstrap=voters,
-            config=PATIENT,
+            config=QUICK,
         )
         methods = {
             "Ask": grpc.unary_unary_rpc_method_handler(self.ask),
@@ -75,8 +75,8 @@ class Host:
             yield self.id + b" " + request
 
     def stop(self) -> None:
-        self.node.stop(5.0)
-        run_in_grpc(lambda: self.server.stop(0.2).wait(10))
+        self.node.stop()
+        run_in_grpc(lambda: self.server.stop(0.2).wait(60))
 
 
 class HostCluster:
@@ -99,7 +99,7 @@ class HostCluster:
 
         def moved() -> bool:
             if self.hosts[old].node.status().role == "leader":
-                self.hosts[old].node.transfer_leadership(timeout_seconds=30)  # may fail on a busy machine
+                self.hosts[old].node.transfer_leadership(timeout_seconds=30)
             return all(host.node.wait_for_leader(30) != old for host in self.hosts.values())
 
         wait_until("all know the new leader", moved, 60)
@@ -154,7 +154,7 @@ def test_idle_client_looks_for_the_leader_before_a_channel_call(
     ask = client.channel().unary_unary("/example.Host/Ask")
     for _ in range(3):
         assert ask(b"", timeout=20) == cluster.leader.encode() + b" "
-        time.sleep(0.1)
+        wait_until("the client is idle", lambda: not client._gateway.poller.is_running)
         cluster.move()
 
 

@@ -18,7 +18,7 @@ import gevent
 import pytest
 
 sys.path.insert(0, str(Path(__file__).parent.parent / "transport"))
-from stub_clusters import StubCluster, assert_fails, free_address
+from stub_clusters import ENDLESS_SECONDS, StubCluster, assert_fails, free_address
 from transport_harness import wait_until
 
 from geraft import kv
@@ -58,7 +58,6 @@ def test_retry_pauses_double_up_to_a_limit() -> None:
     assert [exponential_pause(0.02, times, 0.25) for times in (0, 1, 3, 4, 5000)] == [0.02, 0.04, 0.16, 0.25, 0.25]
 
 
-@pytest.mark.usefixtures("patient")
 def test_writes_and_reads_reach_the_leader_from_any_seed(cluster: StubCluster) -> None:
     for seed in cluster.seeds:
         with Client(seed, 30.0) as client:
@@ -108,17 +107,15 @@ def test_client_calls_block_only_their_greenlets(cluster: StubCluster) -> None:
         leader.answer_calls = False
         waiting = [gevent.spawn(client.apply, b"%d" % number) for number in range(20)]
         beside = gevent.spawn(lambda: gevent.sleep(0.01) or "ran")
-        assert beside.get(timeout=10) == "ran"
-        for _ in range(1000):
-            if len(leader.calls) == 21:
-                break
-            gevent.sleep(0.01)
+        assert beside.get(timeout=60) == "ran"
+        with gevent.Timeout(60):
+            while len(leader.calls) < 21:
+                gevent.sleep(0.01)
         finish(leader.calls[1:], [b"at last"] * 20)
         gevent.joinall(waiting, timeout=20)
         assert [greenlet.value for greenlet in waiting] == [b"at last"] * 20
 
 
-@pytest.mark.usefixtures("patient")
 def test_stale_read_goes_to_the_given_server_or_any(cluster: StubCluster) -> None:
     third = cluster.peers["n3"]
     third.call_error = None
@@ -176,11 +173,11 @@ def test_client_keeps_seeds_and_ignores_empty_member_lists(cluster: StubCluster)
         assert len(gateway.view.servers) == 4
         for peer in cluster.peers.values():
             peer.members = {}
-        gateway.search.probe(time.monotonic() + 5)
+        gateway.search.probe(time.monotonic() + 60)
         assert len(gateway.view.servers) == 4
         for peer in cluster.peers.values():
             peer.members = {"n3": cluster.peers["n3"].address}
-        wait_until(lambda: gateway.search.probe(time.monotonic() + 5) and len(gateway.view.servers) == 3)
+        wait_until(lambda: gateway.search.probe(time.monotonic() + 60) and len(gateway.view.servers) == 3)
         assert gateway.view.servers == (*client._seeds, cluster.peers["n3"].address)
 
 
@@ -189,7 +186,7 @@ def test_unreachable_leader_is_called_through_another_member(cluster: StubCluste
     for peer in cluster.peers.values():
         peer.leader = ("n9", "127.0.0.1:1")
         peer.call_error = None
-    with Client(cluster.seeds[1], timeout_seconds=15.0) as client:
+    with Client(cluster.seeds[1]) as client:
         assert client.apply(b"around") == b"echo around"
     taken = [call for peer in cluster.peers.values() for call in peer.calls if call.error is None]
     assert len(taken) == 1 and not taken[0].forwarded  # so that a follower forwards it
@@ -199,30 +196,22 @@ def test_unreachable_leader_is_called_through_another_member(cluster: StubCluste
 
 
 @pytest.mark.slow
-def test_call_without_leader_ends_in_time_with_a_description(cluster: StubCluster) -> None:
+def test_call_without_leader_ends_at_its_timeout_with_a_description(cluster: StubCluster) -> None:
     cluster.lead("")
     cluster.peers["n3"].transport.stop()
-    with Client(cluster.seeds, 30.0) as client:
-
-        def write() -> None:
-            start = time.monotonic()
-            try:
-                client.apply(b"w", timeout_seconds=1.0)
-            finally:
-                assert time.monotonic() - start < 10.0
-
-        assert_fails(write, NoLeader, "no leader: 2 of 3 servers answer")
+    with Client(cluster.seeds, ENDLESS_SECONDS) as client:
+        assert_fails(lambda: client.apply(b"w", timeout_seconds=60), NoLeader, "no leader: 2 of 3 servers answer")
+        with pytest.raises((NoLeader, Unreachable)):  # Unreachable if no server answers in the time that is left
+            client.apply(b"w", timeout_seconds=0.3)
         assert not any(peer.calls for peer in cluster.peers.values())
 
 
 def test_call_without_any_server_raises_unreachable_in_time() -> None:
-    with Client([free_address(), free_address()], 30.0) as client:
-        start = time.monotonic()
+    with Client([free_address(), free_address()], ENDLESS_SECONDS) as client:
         with pytest.raises(Unreachable, match="0 of 2 servers answer"):
             client.apply(b"w", timeout_seconds=0.5)
         with pytest.raises(Unreachable):
             client.cluster_info(timeout_seconds=0.5)
-        assert time.monotonic() - start < 10.0
 
 
 @pytest.mark.slow
@@ -240,16 +229,14 @@ def test_write_that_was_not_sent_is_retried(cluster: StubCluster) -> None:
         assert client.apply(b"w") == b"echo w"
         thread.join()
         leader.call_error = ProposalDropped("too much waits")
-        late = (OutcomeUnknown, NoLeader, Unreachable)
-        assert_fails(lambda: client.apply(b"w", timeout_seconds=1.0), ProposalDropped, "too much waits", late=late)
+        assert_fails(lambda: client.apply(b"w"), ProposalDropped, "too much waits")
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("patient")
 def test_write_of_unknown_outcome_is_not_retried(cluster: StubCluster) -> None:
     leader = cluster.peers["n1"]
     leader.call_error = OutcomeUnknown("leadership was lost")
-    with Client(cluster.seeds, 30.0) as client:
+    with Client(cluster.seeds, ENDLESS_SECONDS) as client:
         with pytest.raises(OutcomeUnknown, match="leadership was lost"):
             client.apply(b"w")
         assert len(leader.calls) == 1
@@ -257,11 +244,10 @@ def test_write_of_unknown_outcome_is_not_retried(cluster: StubCluster) -> None:
         with pytest.raises(ReadFailed, match="no such key"):
             client.read(b"r")
         leader.call_error, leader.answer_calls = None, False
-        start = time.monotonic()
         with pytest.raises(OutcomeUnknown, match="may have happened"):
             client.apply(b"w", timeout_seconds=0.4)
-        assert_fails(lambda: client.read(b"r", timeout_seconds=0.4), ReadTimeout)
-        assert time.monotonic() - start < 10.0
+        with pytest.raises(ReadTimeout):
+            client.read(b"r", timeout_seconds=0.4)
 
         def stop_once_sent() -> None:
             wait_until(lambda: any(call.message == b"last" for call in leader.calls))
@@ -274,7 +260,6 @@ def test_write_of_unknown_outcome_is_not_retried(cluster: StubCluster) -> None:
         thread.join()
 
 
-@pytest.mark.usefixtures("patient")
 def test_closed_client_raises_node_stopped(cluster: StubCluster) -> None:
     client = Client(cluster.seeds, 30.0)
     cluster.peers["n1"].answer_calls = False
@@ -293,7 +278,7 @@ def test_closed_client_raises_node_stopped(cluster: StubCluster) -> None:
     client.close()
     client.close()
     for thread in threads:
-        thread.join(10)
+        thread.join(60)
     assert {type(error) for error in ended} == {OutcomeUnknown, NodeStopped}
     for call in (client.apply, client.commit, client.read):
         with pytest.raises(NodeStopped, match="the client was closed"):

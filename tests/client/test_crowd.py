@@ -26,7 +26,7 @@ def client() -> Iterator[Client]:
     with Client(address, 30.0, exactly_once=False) as client:
         client.apply(WRITE)
         yield client
-    node.stop(5.0)
+    node.stop()
 
 
 @pytest.fixture

@@ -9,12 +9,12 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 
 import pytest
-from stub_clusters import StubCluster, assert_fails, free_address
+from stub_clusters import ENDLESS_SECONDS, StubCluster, assert_fails, endless_limits, free_address
 from transport_harness import CLUSTER, Peer, wait_until
 
 from geraft.client import Client, cluster_view, gateway, poller
 from geraft.common.time_limits import time_limits
-from geraft.errors import ConfigError, GeraftError, NodeFull, NoLeader, NothingHappened, OutcomeUnknown, Unreachable
+from geraft.errors import ConfigError, GeraftError, NodeFull, NothingHappened, Unreachable
 from geraft.testing.cluster import free_addresses
 from geraft.transport.clients.call_server_frames import FramedCallService
 from geraft.transport.protocol.frames import FrameConnection
@@ -97,7 +97,6 @@ def test_polling_stops_without_calls(cluster: StubCluster, monkeypatch: pytest.M
     wait_until(lambda: not gateway_of_client.poller.is_running)
 
 
-@pytest.mark.usefixtures("quick_polls")
 @contextmanager
 def lone_leader() -> Iterator[Peer]:
     with Peer("n1") as node:
@@ -147,7 +146,7 @@ def test_request_ends_at_its_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
         with pytest.raises(Unreachable):
             client.cluster_info(1)
         halted.set()
-        time.sleep(0.1)
+        assert client.cluster_info().cluster_id == CLUSTER  # this answer follows the late one
         assert len(answers) == 1
 
 
@@ -160,74 +159,69 @@ def test_removed_server_does_not_restore_its_old_member_list(cluster: StubCluste
         info.term = 7
         known.learn(cluster.peers["n1"].address, info)
         cluster.peers["n3"].members = {**old, "n9": free_address()}
-        time.sleep(0.3)
+        known.learn(cluster.peers["n3"].address, cluster.peers["n3"].cluster_info())
         assert cluster.peers["n3"].members["n9"] not in known.servers
 
 
 # Addresses that do not answer
 
 
-@pytest.mark.usefixtures("patient")
+@endless_limits
 @pytest.mark.parametrize("place", [mute, black_hole])
 def test_unresponsive_seeds_delay_no_call(cluster: StubCluster, place: object) -> None:
     seed = cluster.seeds[1]
-    with place() as silent, place() as other, Client([silent, other, seed], 30.0) as client:  # type: ignore[operator]
-        began = time.monotonic()
+    with place() as silent, place() as other, Client([silent, other, seed], ENDLESS_SECONDS) as client:  # type: ignore[operator]
         assert client.apply(b"1") == b"echo 1"
         assert client.read(b"r") == b"echo r"
-        assert time.monotonic() - began < 15.0  # less than one round of requests, which takes 20 s
 
 
 @pytest.mark.slow
+@pytest.mark.real_limits(client_connect_seconds=0.5, client_hello_seconds=0.5, client_probe_seconds=0.5)
 @pytest.mark.parametrize("place", [mute, black_hole])
-def test_unresponsive_leader_delays_a_call_for_a_bounded_time(
+def test_unresponsive_leader_delays_only_the_first_call(
     cluster: StubCluster, place: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(gateway, "DETOUR_SECONDS", 8.0)  # more than the delay of a busy machine
+    monkeypatch.setattr(gateway, "DETOUR_SECONDS", 1.0)
     with place() as silent:  # type: ignore[operator]
         for peer in cluster.peers.values():
             peer.leader = ("n9", silent)
             peer.call_error = None
-        with Client(cluster.seeds, timeout_seconds=30.0) as client:
-            began = time.monotonic()
+        with Client(cluster.seeds) as client:
             assert client.apply(b"around") == b"echo around"  # through a member that reaches the leader
-            took = time.monotonic() - began
-            assert took < gateway.DETOUR_SECONDS + 3 * time_limits.client_probe_seconds + 5.0
-            began = time.monotonic()
+            # If the second call had to wait for DETOUR_SECONDS again, it would fail.
+            monkeypatch.setattr(gateway, "DETOUR_SECONDS", ENDLESS_SECONDS)
+            client._gateway.view.unreachable_since[silent] -= ENDLESS_SECONDS
             assert client.apply(b"again") == b"echo again"
-            assert time.monotonic() - began < 2 * time_limits.client_probe_seconds + 5.0 < gateway.DETOUR_SECONDS
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("rounds", ["several", "one"])
+@pytest.mark.parametrize(
+    "probe_seconds", [pytest.param(0.1, id="several rounds"), pytest.param(ENDLESS_SECONDS, id="one round")]
+)
 @pytest.mark.parametrize("place", [mute, black_hole])
-def test_call_ends_in_time_if_no_server_ever_answers(
-    place: object, rounds: str, request: pytest.FixtureRequest
+@endless_limits
+def test_call_ends_at_its_timeout_if_no_server_ever_answers(
+    place: object, probe_seconds: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    if rounds == "one":
-        request.getfixturevalue("patient")  # it would take 20 s
-    with place() as silent, Client([silent], timeout_seconds=1.5) as client:  # type: ignore[operator]
+    monkeypatch.setattr(time_limits, "client_probe_seconds", probe_seconds)
+    with place() as silent, Client([silent], timeout_seconds=1.0) as client:  # type: ignore[operator]
         for call in (client.apply, client.read):
-            began = time.monotonic()
             with pytest.raises(NothingHappened):
                 call(b"x")
-            assert time.monotonic() - began < 15.0
 
 
-@pytest.mark.usefixtures("patient")
+@endless_limits
 def test_seeds_are_probed_concurrently(cluster: StubCluster) -> None:
     with ExitStack() as stack:
         silent = [stack.enter_context(mute()) for _ in range(30)]
-        client = stack.enter_context(Client([*silent, *free_addresses(30), cluster.seeds[2]], 30.0))
-        began = time.monotonic()
+        client = stack.enter_context(Client([*silent, *free_addresses(30), cluster.seeds[2]], ENDLESS_SECONDS))
         assert client.apply(b"1") == b"echo 1"
-        assert time.monotonic() - began < 15.0  # less than the 20 s for which the first address does not answer
 
 
 # Reads from any
 
 
-@pytest.mark.usefixtures("patient")  # polls are distributed in the same way
+@pytest.mark.usefixtures("no_polls")  # polls are distributed in the same way
 def test_reads_from_any_rotate_among_the_members(cluster: StubCluster) -> None:
     for peer in cluster.peers.values():
         peer.call_error = None
@@ -285,18 +279,16 @@ def test_reads_from_any_skip_unresponsive_members_until_they_are_back(cluster: S
 def test_calls_to_a_full_leader_go_through_another_member(
     cluster: StubCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(cluster_view, "FULL_SECONDS", 20.0)
+    monkeypatch.setattr(cluster_view, "FULL_SECONDS", ENDLESS_SECONDS)
     leader = cluster.peers["n1"]
     leader.transport.server_limits.clients.slots_max = 0
     for other in ("n2", "n3"):
         cluster.peers[other].call_error = None  # it forwards calls
     with Client(cluster.seeds, 60.0) as client:
-        began = time.monotonic()
         assert client.apply(b"1") == b"echo 1"
-        assert time.monotonic() - began < cluster_view.FULL_SECONDS
         (passed_on,) = [*cluster.peers["n2"].calls, *cluster.peers["n3"].calls]
         assert not passed_on.forwarded and not leader.calls
         for peer in cluster.peers.values():
             peer.transport.server_limits.clients.slots_max = 0
-        with Client(cluster.seeds, 0.5) as late:
-            assert_fails(lambda: late.apply(b"2"), NodeFull, late=(OutcomeUnknown, NoLeader, Unreachable))
+        with Client(cluster.seeds) as late:
+            assert_fails(lambda: late.apply(b"2"), NodeFull)

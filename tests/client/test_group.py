@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -12,7 +11,7 @@ import pytest
 
 sys.path.insert(0, str(Path(__file__).parent.parent / "transport"))
 from group_server import GroupServer
-from stub_clusters import assert_fails, free_address
+from stub_clusters import ENDLESS_SECONDS, assert_fails, endless_limits, free_address
 from transport_harness import Peer, wait_until
 
 from geraft.calls.requests import CallKind
@@ -31,7 +30,6 @@ def quick_polls(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(poller, "POLL_SECONDS", 0.05)
 
 
-@pytest.mark.usefixtures("patient")
 def test_each_client_writes_to_and_reads_from_its_group(server: GroupServer) -> None:
     with Client(server.address, 30.0, group="a") as of_a, Client(server.address, 30.0, group="b") as of_b:
         assert of_a.apply(b"for a") == b"echo for a"
@@ -51,19 +49,19 @@ ASKED: dict[str, Callable[[Client, str], object]] = {
     "Measure": lambda client, address: client.measurements(address),
     "Reach": lambda client, address: client.unreached(address),
     "RequestClusterInfo": lambda client, address: client.cluster_info(),
-    "TakeSnapshot": lambda client, address: client.take_snapshot(address, 10.0),
+    "TakeSnapshot": lambda client, address: client.take_snapshot(address),
     "GetConfig": lambda client, address: client.get_config(address),
     "TuneConfig": lambda client, address: client.tune_config({"phi_threshold": 9.0}, address),
-    "AddServer": lambda client, address: client.add_server("n9", address, timeout_seconds=10.0),
-    "RemoveServer": lambda client, address: client.remove_server("n9", timeout_seconds=10.0),
-    "ChangeMembership": lambda client, address: client.promote("n9", timeout_seconds=10.0),
-    "TransferLeadership": lambda client, address: client.transfer_leadership("n9", timeout_seconds=10.0),
+    "AddServer": lambda client, address: client.add_server("n9", address),
+    "RemoveServer": lambda client, address: client.remove_server("n9"),
+    "ChangeMembership": lambda client, address: client.promote("n9"),
+    "TransferLeadership": lambda client, address: client.transfer_leadership("n9"),
 }
 
 
 @pytest.mark.usefixtures("quick_polls")
 def test_every_rpc_of_a_client_names_its_group(server: GroupServer) -> None:
-    with Client(server.address, 10.0, group="a") as client:
+    with Client(server.address, group="a") as client:
         for method, ask in ASKED.items():
             with suppress(GeraftError):  # the server's nodes support only a part
                 ask(client, server.address)
@@ -74,8 +72,8 @@ def test_every_rpc_of_a_client_names_its_group(server: GroupServer) -> None:
     assert {group for _, group in server.rpcs} == {"a"}
 
 
-@pytest.mark.usefixtures("patient")
-def test_session_belongs_to_its_group(server: GroupServer) -> None:
+def test_session_belongs_to_its_group(server: GroupServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("geraft.client.session.CLOSE_SECONDS", 60.0)
     with Client(server.address, 30.0, exactly_once=True, group="b") as client:
         client.apply(b"once")
     kinds = [each.kind for each in server.peers["b"].calls]
@@ -95,30 +93,28 @@ def three(*groups: str) -> Iterator[tuple[str, GroupServer, GroupServer]]:
         yield plain.address, stack.enter_context(GroupServer("x", "y")), stack.enter_context(GroupServer(*groups))
 
 
-@pytest.mark.usefixtures("patient")
+@endless_limits
 def test_client_skips_servers_without_the_group() -> None:
     with three("a") as (plain, other, good):
-        with Client([plain, other.address, good.address], 30.0, group="a") as client:
-            began = time.monotonic()
+        with Client([plain, other.address, good.address], ENDLESS_SECONDS, group="a") as client:
             assert client.apply(b"w") == b"echo w"
             assert client.read(b"r", read_from="any") == b"echo r"
             client.transfer_leadership("n2", timeout_seconds=30.0)
             assert client.cluster_info().cluster_id == "c-a"
-            assert time.monotonic() - began < 10.0  # no round of requests waits for the other servers
         assert len(good.peers["a"].calls) == 2 and len(good.peers["a"].admin_requests) == 1
         assert not any(peer.calls or peer.admin_requests for peer in other.peers.values())
 
 
 @pytest.mark.slow
 def test_unknown_group_error_lists_the_groups_of_each_server() -> None:
-    with three("b") as (plain, other, third), Client([plain, other.address, third.address], 0.5, group="a") as client:
+    with three("b") as (plain, other, third), Client([plain, other.address, third.address], group="a") as client:
         calls: list[Callable[[], object]] = [
             lambda: client.apply(b"w"),
             lambda: client.read(b"r", "stale"),
             lambda: client.read(b"r", read_from="any"),
             lambda: client.cluster_info(),
             lambda: client.status(),
-            lambda: client.add_server("n9", plain, timeout_seconds=0.5),
+            lambda: client.add_server("n9", plain),
         ]
         for asked in calls:
             assert_fails(
@@ -133,7 +129,7 @@ def test_unknown_group_error_lists_the_groups_of_each_server() -> None:
 
 def test_error_lists_servers_without_the_group_and_unreachable_ones() -> None:
     dead = free_address()
-    with GroupServer("b") as server, Client([dead, server.address], 0.5, group="a") as client:
+    with GroupServer("b") as server, Client([dead, server.address], group="a") as client:
         assert_fails(
             lambda: client.apply(b"w"),
             Unreachable,
@@ -143,11 +139,11 @@ def test_error_lists_servers_without_the_group_and_unreachable_ones() -> None:
 
 
 def test_client_without_group_gets_an_error_from_a_host_with_several(server: GroupServer) -> None:
-    with Client(server.address, 0.5) as client:
+    with Client(server.address) as client:
         assert_fails(lambda: client.apply(b"w"), UnknownGroup, "name the one that is meant")
 
 
-@pytest.mark.usefixtures("patient")  # without polls: calls alone find the server
+@pytest.mark.usefixtures("no_polls")  # calls alone find the server
 def test_client_follows_a_group_to_another_server(server: GroupServer) -> None:
     with GroupServer("a") as other, Client([server.address, other.address], 30.0, group="a") as client:
         for each in (server, other):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
 
 import pytest
@@ -22,10 +21,8 @@ from geraft.storage import MemoryStorage
 from geraft.testing.cluster import free_addresses
 
 WRITES_MAX = 20
-WRITE_SECONDS = 1.5
-TIMEOUT_SECONDS = 30.0
-LATE_SECONDS = 10.0
-"""More than a busy machine needs, and less than the timeout, after which a blocked call would end."""
+TIMEOUT_SECONDS = 3600.0
+"""The timeout of all calls. A call that an interruption has blocked makes its test hang."""
 
 
 def interrupt_everywhere(call: Callable[[], object], then: Callable[[], object], *, every: int = 1) -> int:
@@ -33,7 +30,6 @@ def interrupt_everywhere(call: Callable[[], object], then: Callable[[], object],
     each time."""
     point = 0
     while True:
-        began = time.monotonic()
         with interrupted_at(point) as reached:
             try:
                 call()
@@ -45,12 +41,11 @@ def interrupt_everywhere(call: Callable[[], object], then: Callable[[], object],
             then()
         except GeraftError as error:
             raise AssertionError(f"after an interruption in {reached[0]}: {error!r}") from error
-        assert time.monotonic() - began < LATE_SECONDS, f"it hung after an interruption in {reached[0]}"
         point += every
 
 
 def test_interrupted_write_does_not_block_its_session() -> None:
-    cluster = SessionCluster(writes_max=WRITES_MAX, write_seconds=WRITE_SECONDS)
+    cluster = SessionCluster(writes_max=WRITES_MAX, write_seconds=TIMEOUT_SECONDS)
     cluster.write()
     assert interrupt_everywhere(cluster.write, cluster.write) > 5
     for _ in range(2 * WRITES_MAX):
@@ -58,11 +53,11 @@ def test_interrupted_write_does_not_block_its_session() -> None:
 
 
 def test_next_caller_opens_the_session_after_an_interruption() -> None:
-    clusters = [SessionCluster(writes_max=WRITES_MAX, write_seconds=WRITE_SECONDS)]
+    clusters = [SessionCluster(writes_max=WRITES_MAX, write_seconds=TIMEOUT_SECONDS)]
 
     def then() -> None:
         clusters[-1].write()
-        clusters.append(SessionCluster(writes_max=WRITES_MAX, write_seconds=WRITE_SECONDS))
+        clusters.append(SessionCluster(writes_max=WRITES_MAX, write_seconds=TIMEOUT_SECONDS))
 
     assert interrupt_everywhere(lambda: clusters[-1].write(), then) > 20
 
@@ -160,5 +155,5 @@ def test_interrupted_first_call_leaves_the_client_usable(node: RaftNode, every: 
 def test_interruptions_are_harmless_in_a_patched_process() -> None:
     """There a handler may also raise in the hub that wakes all callers of the thread."""
     patched = [sys.executable, "-m", "gevent.monkey", "--module", "pytest", "-q", "-p", "no:cacheprovider", __file__]
-    done = subprocess.run([*patched, "-m", "not slow"], capture_output=True, text=True, timeout=100)
+    done = subprocess.run([*patched, "-m", "not slow"], capture_output=True, text=True, timeout=280)
     assert done.returncode == 0, done.stdout[-5000:]

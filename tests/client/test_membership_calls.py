@@ -45,7 +45,7 @@ def leader() -> Iterator[Leader]:
 
 def add(leader: Leader) -> None:
     with Client(leader.address) as client:
-        client.add_server("n4", "127.0.0.1:4", timeout_seconds=20.0)
+        client.add_server("n4", "127.0.0.1:4", timeout_seconds=60.0)
 
 
 def test_membership_change_with_a_lost_answer_is_awaited(leader: Leader) -> None:
@@ -65,7 +65,7 @@ def test_membership_change_pending_at_the_deadline_has_unknown_outcome(
     leader: Leader, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The time runs out after the third answer. A real deadline could also end a request that is under way."""
-    monkeypatch.setattr(membership, "monotonic", lambda: monotonic() + (60 if len(leader.admin_requests) >= 3 else 0))
+    monkeypatch.setattr(membership, "monotonic", lambda: monotonic() + (600 if len(leader.admin_requests) >= 3 else 0))
     leader.answers = (LOST, PENDING)
     with pytest.raises(OutcomeUnknown, match=r"may still happen.*last error: n4 catches up"):
         add(leader)
@@ -77,11 +77,15 @@ def test_unanswered_change_is_unknown_and_an_unsent_one_did_not_happen() -> None
     with Peer("n1") as silent:
         silent.leader = ("n1", silent.address)
         silent.answer_calls = False
-        with Client(silent.address) as client, pytest.raises(OutcomeUnknown):
-            client.remove_server("n2", timeout_seconds=2.0)
-        assert silent.admin_requests
+        errors = set()
+        with Client(silent.address) as client:
+            while not silent.admin_requests:  # the time may be up before the request is sent
+                with pytest.raises((OutcomeUnknown, Unreachable)) as caught:
+                    client.remove_server("n2", timeout_seconds=1.0)
+                errors.add(caught.type)
+        assert OutcomeUnknown in errors
     with Client(free_addresses(1)) as client, pytest.raises(Unreachable):
-        client.remove_server("n2", timeout_seconds=2.0)
+        client.remove_server("n2", timeout_seconds=1.0)
 
 
 def test_repeated_removal_of_an_absent_server_succeeds(leader: Leader) -> None:

@@ -97,20 +97,21 @@ def test_tls_handshakes_take_turns_and_do_not_count_for_the_limit_of_a_question(
         if sock._dialled:
             dialling.add(sock)
             most.append(len(dialling))
+            while max(most) < 2:
+                gevent.sleep(0.01)
             gevent.sleep(0.6)  # longer than the limit of a question
             dialling.remove(sock)
         shake_hands(sock, hub)
 
     monkeypatch.setattr(TlsSocket, "shake_hands", slowly)
     monkeypatch.setattr(time_limits, "client_probe_seconds", 0.5)
-    monkeypatch.setattr(time_limits, "connection_handshake_seconds", 15.0)  # for a busy machine
     monkeypatch.setattr(dialer, "HANDSHAKES_MAX", 2)
     app, tls = to_raft_app(KeyValueApp(), MemoryRepository()), certificates.client("admin")
     with ExitStack() as stack:
         stack.enter_context(
             RaftNode(app, MemoryStorage(), id="n1", bootstrap={"n1": address}, tls=certificates.member("n1"))
         )
-        clients = [stack.enter_context(Client(address, 20.0, tls=tls)) for _ in range(4)]
+        clients = [stack.enter_context(Client(address, tls=tls)) for _ in range(4)]
         with ThreadPoolExecutor(4) as pool:
             assert [len(info.members) for info in pool.map(Client.cluster_info, clients)] == [1] * 4
     assert max(most) == 2

@@ -8,7 +8,7 @@ from typing import Any
 
 import gevent
 import pytest
-from stub_clusters import SessionCluster
+from stub_clusters import SessionCluster, time_running_out
 
 from geraft.calls.requests import Call, CallKind, SessionWrite
 from geraft.errors import (
@@ -68,11 +68,14 @@ def test_refused_repetition_does_not_prove_that_nothing_happened(
 @pytest.mark.slow
 def test_timeout_error_says_whether_the_write_may_have_been_applied(cluster: SessionCluster) -> None:
     cluster.outcomes = [NoLeader("none")] * 1000
-    with pytest.raises(NoLeader):
-        cluster.write(0.2)
+    with time_running_out(), pytest.raises(NoLeader):
+        cluster.write()
     cluster.outcomes = [OutcomeUnknown("the connection broke"), *[NoLeader("none is known")] * 1000]
-    with pytest.raises(OutcomeUnknown, match="the connection broke; last error: none is known") as unknown:
-        cluster.write(2.0)
+    with (
+        time_running_out(),
+        pytest.raises(OutcomeUnknown, match="the connection broke; last error: none is known") as unknown,
+    ):
+        cluster.write()
     assert unknown.value.may_still_happen
     cluster.outcomes = []
     assert cluster.write() == b"3"

@@ -9,17 +9,19 @@ from typing import Any
 
 import pytest
 
-from geraft import Config, MemoryStorage, RaftNode, to_raft_app
+from geraft import MemoryStorage, RaftNode, to_raft_app
 from geraft.client import Client, checked_requests
 from geraft.errors import Unreachable
 from geraft.kv import KeyValueApp
 from geraft.testing.cluster import free_addresses, wait_until
 from geraft.transport.serving import grpc_server, port
 
-pytestmark = pytest.mark.slow  # each test waits for the start
+pytestmark = [
+    pytest.mark.slow,  # each test waits for the start
+    pytest.mark.real_limits("connection_ping_seconds"),  # also the limit for gRPC to connect
+]
 
 START_SECONDS = 2.5
-PATIENT = Config(acceptable_pause_seconds=3.0)
 
 
 @pytest.fixture
@@ -34,10 +36,7 @@ def leader_and_follower(monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[RaftN
     monkeypatch.setattr(grpc_server, "_grpc_server", make_slowly)
     members = dict(zip(("n1", "n2"), free_addresses(2), strict=True))
     with ExitStack() as running:
-        nodes = {
-            id: RaftNode(to_raft_app(KeyValueApp()), MemoryStorage(), id=id, bootstrap=members, config=PATIENT)
-            for id in members
-        }
+        nodes = {id: RaftNode(to_raft_app(KeyValueApp()), MemoryStorage(), id=id, bootstrap=members) for id in members}
         for node in nodes.values():
             running.enter_context(node)
         leader = nodes.pop(nodes["n1"].wait_for_leader(30))

@@ -12,8 +12,6 @@ from geraft.feeds import Compacted, Feed, FeedItem
 from geraft.simple import MemoryRepository
 from geraft.testing.cluster import free_addresses
 
-PATIENT = Config(acceptable_pause_seconds=3.0)
-
 
 class Words(SimpleRaftApp):
     """An app whose state is the list of all commands. It refuses commands that start with "no"."""
@@ -37,7 +35,7 @@ class Words(SimpleRaftApp):
         self.words = (snapshot or b"").split()
 
 
-def single(storage: RaftStorage | None = None, config: Config = PATIENT, address: str = "") -> RaftNode:
+def single(storage: RaftStorage | None = None, config: Config | None = None, address: str = "") -> RaftNode:
     """A cluster of one, not started. A storage on disk has its snapshots beside it, and the same address each time."""
     address = address or free_addresses(1)[0]
     app = to_raft_app(Words()) if storage is not None else to_raft_app(Words(), MemoryRepository())
@@ -45,7 +43,7 @@ def single(storage: RaftStorage | None = None, config: Config = PATIENT, address
 
 
 @contextmanager
-def cluster(size: int = 3, config: Config = PATIENT) -> Iterator[list[RaftNode]]:
+def cluster(size: int = 3) -> Iterator[list[RaftNode]]:
     """Provide this number of running nodes, with a leader."""
     ids = [f"n{number}" for number in range(1, size + 1)]
     bootstrap = dict(zip(ids, free_addresses(size), strict=True))
@@ -56,7 +54,6 @@ def cluster(size: int = 3, config: Config = PATIENT) -> Iterator[list[RaftNode]]
             id=id,
             listen=address,
             bootstrap=bootstrap,
-            config=config,
         )
         for id, address in bootstrap.items()
     ]

@@ -6,13 +6,20 @@ import time
 from pathlib import Path
 
 import pytest
-from feed_nodes import PATIENT, Consumer, Words, cluster, in_order, single, taken, words
+from feed_nodes import Consumer, Words, cluster, in_order, single, taken, words
 
 from geraft import Client, Config, MemoryRepository, MemoryStorage, RaftHost, SqliteStorage, to_raft_app
 from geraft.errors import ConfigError, FeedTaken, Refused
 from geraft.feeds import Compacted, FeedItem
 from geraft.runtime.reads import recent_entries as recent
 from geraft.testing.cluster import free_addresses, wait_until
+from geraft.testing.idle import wait_until_idle
+
+
+@pytest.fixture
+def close_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let `close` wait until the position is written. It gives up after SAVE_SECONDS."""
+    monkeypatch.setattr("geraft.feeds.feed.SAVE_SECONDS", 60.0)
 
 
 def test_feed_returns_every_command_with_its_result() -> None:
@@ -49,6 +56,7 @@ def test_new_feed_starts_with_the_first_command_without_old_results() -> None:
             assert [item.command for item in taken(feed, 1)] == words(1, 2)
 
 
+@pytest.mark.usefixtures("close_waits")
 def test_feed_continues_at_the_position_of_its_consumer(tmp_path: Path) -> None:
     path, (address,) = tmp_path / "log.db", free_addresses(1)
     with single(SqliteStorage(path), address=address) as node:
@@ -73,10 +81,12 @@ def test_feed_continues_at_the_position_of_its_consumer(tmp_path: Path) -> None:
         assert [item.command for item in taken(node.feed("index"), 1)] == words(1)
 
 
+@pytest.mark.usefixtures("close_waits")
 def test_feed_returns_batches() -> None:
     with single() as node:
         for word in words(10):
             node.apply(word)
+        wait_until_idle(node)
         with node.feed("index", timeout_seconds=0.2) as feed:
             found = [[item.index for item in batch] for batch in feed.batches(4)]
         assert [len(batch) for batch in found] == [4, 4, 2]
@@ -90,6 +100,7 @@ def test_lagging_feed_reads_from_disk(monkeypatch: pytest.MonkeyPatch) -> None:
         assert list(feed) == []
         for word in words(50):
             node.apply(word)
+        wait_until_idle(node)
         items = taken(feed, 50)
         assert [item.command for item in items] == words(50)
         assert items[0].result is None and items[-1].result == b"WORD49"
@@ -136,7 +147,7 @@ def test_unnamed_feed_starts_at_the_end_and_stores_no_position() -> None:
         assert [item.command for item in taken(found, 1)] == [b"after"]
         assert [item.command for item in taken(node.feed(after=0), 2)] == [b"before", b"after"]
         with Client(node.address) as client:
-            outside = client.feed(timeout_seconds=5.0)
+            outside = client.feed(timeout_seconds=60.0)
             node.apply(b"last")
             assert [item.command for item in taken(outside, 1)] == [b"last"]
         assert node.status().feeds == ()
@@ -154,18 +165,18 @@ def test_invalid_feed_arguments_are_refused_at_once() -> None:
 @pytest.mark.slow
 def test_log_is_kept_for_lagging_feeds_up_to_a_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(recent, "RECENT_BYTES_MAX", 1)  # so that the feed reads from the store, not from memory
-    config = Config(acceptable_pause_seconds=3.0, trailing_entries=0, compaction_log_bytes=0)
+    config = Config(trailing_entries=0, compaction_log_bytes=0)
     with single(config=config) as node:
         feed = node.feed("index")
         node.apply(b"first")
         assert [item.command for item in taken(feed, 1)] == [b"first"]
 
         def cut() -> int:
-            """Make two snapshots, so that the log may be cut, and return its base after some time for the cut."""
+            """Make two snapshots, so that the log may be cut, and return its base afterwards."""
             for word in words(2):
                 node.apply(word)
                 node.take_snapshot()
-            time.sleep(0.5)
+            wait_until_idle(node)
             return node.status().log_base_index
 
         base = cut()
@@ -183,8 +194,9 @@ def test_log_is_kept_for_lagging_feeds_up_to_a_limit(monkeypatch: pytest.MonkeyP
         assert [item.command for item in taken(feed, 1)] == [b"last"]
 
 
+@pytest.mark.usefixtures("close_waits")
 def test_shared_feed_continues_on_other_nodes_and_clients() -> None:
-    with cluster(3, PATIENT) as nodes:
+    with cluster(3) as nodes:
         for word in words(6):
             nodes[0].apply(word)
         with Client([node.address for node in nodes]) as client:
@@ -210,7 +222,7 @@ def test_shared_feed_continues_on_other_nodes_and_clients() -> None:
 
 def test_each_group_of_a_host_has_its_own_feeds() -> None:
     (address,) = free_addresses(1)
-    with RaftHost(address, config=PATIENT, quiesce_after_seconds=0.2) as host:
+    with RaftHost(address, quiesce_after_seconds=0.2) as host:
         nodes = [
             host.node(
                 name, to_raft_app(Words(), MemoryRepository()), MemoryStorage(), id="n1", bootstrap={"n1": address}

@@ -45,7 +45,7 @@ class GroupServer(grpc.GenericRpcHandler):
             self.add(group)
         self._hub = acquire_hub()
         self._mode = mode_for(self._hub)
-        self._mode.call(self._start, timeout_seconds=10.0)
+        self._mode.call(self._start, timeout_seconds=60.0)
         self.lead(self)
 
     def _start(self) -> None:
@@ -76,7 +76,7 @@ class GroupServer(grpc.GenericRpcHandler):
             self.remove(group)
         if not self._stopped:
             self._stopped = True
-            self._mode.call(lambda: self._server.stop(0.5).wait(10), timeout_seconds=11.0)
+            self._mode.call(lambda: self._server.stop(0.5).wait(60), timeout_seconds=120.0)
             release_hub(self._hub)
 
     def __enter__(self) -> GroupServer:

@@ -7,7 +7,6 @@ import pytest
 from transport_harness import MEMBERS, Peer, wait_until
 
 from geraft.calls.requests import AdminRequest, MembershipRequest, TransferRequest
-from geraft.common.time_limits import time_limits
 from geraft.core.membership import (
     AddServer,
     DemoteServer,
@@ -34,11 +33,11 @@ CHANGES = [
 ]
 
 
-def forwarded(leader: Peer, follower: Peer, admin_request: AdminRequest, timeout_seconds: float = 10.0) -> object:
+def forwarded(leader: Peer, follower: Peer, admin_request: AdminRequest) -> object:
     """The leader's result for an admin request that a follower forwards."""
     follower.transport.set_peers({leader.node_id: leader.address})
     follower.transport.forward_admin_request(leader.node_id, admin_request)
-    return admin_request.result(timeout_seconds, lambda: AssertionError("no answer"))
+    return admin_request.result(60, lambda: AssertionError("no answer"))
 
 
 def ask(peer: Peer, method: str, record: object) -> bytes:
@@ -46,7 +45,7 @@ def ask(peer: Peer, method: str, record: object) -> bytes:
     with grpc.insecure_channel(peer.address) as channel:
         try:
             call = channel.unary_unary(f"/geraft.Raft/{method}")
-            return bytes(call(record.SerializeToString(), timeout=10))  # type: ignore[attr-defined]
+            return bytes(call(record.SerializeToString(), timeout=60))  # type: ignore[attr-defined]
         except grpc.RpcError as error:
             raise failures.error_from_rpc(error, peer.address) from None
 
@@ -54,11 +53,12 @@ def ask(peer: Peer, method: str, record: object) -> bytes:
 @pytest.mark.parametrize("change", CHANGES, ids=lambda change: type(change).__name__)
 def test_a_membership_change_arrives_unchanged_and_returns_the_members(change: MembershipChange) -> None:
     with Peer("n1") as leader, Peer("n2") as follower:
-        assert forwarded(leader, follower, MembershipRequest(change, monotonic() + 60)) == MEMBERS
+        sent = MembershipRequest(change, monotonic() + 60)
+        assert forwarded(leader, follower, sent) == MEMBERS
         (admin_request,) = leader.admin_requests
         assert isinstance(admin_request, MembershipRequest)
         assert (admin_request.change, admin_request.forwarded) == (change, True)
-        assert 50 < admin_request.deadline - monotonic() <= 60
+        assert sent.deadline - 10 < admin_request.deadline <= monotonic() + 60
 
 
 def test_a_leadership_transfer_arrives_unchanged() -> None:
@@ -82,14 +82,14 @@ def test_a_request_to_a_former_leader_waits_for_the_next_leader() -> None:
     with Peer("n1") as leader, Peer("n2") as follower:
         leader.call_error = NotLeader("ask n3")
         admin_request = MembershipRequest(CHANGES[0], monotonic() + 60)
-        with pytest.raises(AssertionError, match="no answer"):
-            forwarded(leader, follower, admin_request, 1.0)
+        follower.transport.set_peers({"n1": leader.address})
+        follower.transport.forward_admin_request("n1", admin_request)
         wait_until(lambda: follower.admin_requests_resubmitted == [admin_request])
+        assert not admin_request.wait(0.01)
 
 
-def test_a_removed_leader_still_answers_the_request_that_removed_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_removed_leader_still_answers_the_request_that_removed_it() -> None:
     """The admin request that it answers removes it."""
-    monkeypatch.setattr(time_limits, "member_removed_seconds", 30.0)  # the steps below may take long on a busy machine
     with Peer("n1") as leader, Peer("n2") as follower:
         leader.answer_calls = False
         admin_request = MembershipRequest(RemoveServer(id="n1"), monotonic() + 60)
@@ -140,7 +140,7 @@ def test_invalid_protobuf_is_rejected() -> None:
 
 def test_a_server_of_another_cluster_cannot_be_added() -> None:
     with Peer("n1") as peer:
-        admin_request = MembershipRequest(CHANGES[1], monotonic() + 5)
+        admin_request = MembershipRequest(CHANGES[1], monotonic() + 60)
         with pytest.raises(MembershipRefused, match="holds the state of cluster other"):
             ask(peer, *encode_admin_request(admin_request, forwarded=False, cluster_id="other"))
         assert ask(peer, *encode_admin_request(admin_request, forwarded=False, cluster_id=peer.cluster_id))

@@ -91,38 +91,40 @@ def test_an_unknown_error_becomes_outcome_unknown() -> None:
 
 
 def test_unary_calls_are_answered(node: Peer) -> None:
+    began = monotonic()
     with channel_to(node) as channel:
         stub = RaftStub(channel)
-        assert stub.RequestApply(pb.ApplyReq(message=b"w", mutation=True), timeout=10).message == b"echo w"
+        assert stub.RequestApply(pb.ApplyReq(message=b"w", mutation=True), timeout=60).message == b"echo w"
         read = pb.ApplyReq(message=b"r", consistency=pb.CONSISTENCY_LEASE, timeout_ms=700, wait_for_leader=True)
-        assert stub.RequestApply(read, timeout=10).message == b"echo r"
-        assert stub.RequestCommit(pb.CommitReq(message=b"c", forwarded=True), timeout=10).index == 3
-        assert stub.RequestClusterInfo(pb.ClusterInfoReq(), timeout=10).cluster_id == "c1"
-        assert stub.Status(pb.StatusReq(), timeout=10).id == "n1"
+        assert stub.RequestApply(read, timeout=60).message == b"echo r"
+        assert stub.RequestCommit(pb.CommitReq(message=b"c", forwarded=True), timeout=60).index == 3
+        assert stub.RequestClusterInfo(pb.ClusterInfoReq(), timeout=60).cluster_id == "c1"
+        assert stub.Status(pb.StatusReq(), timeout=60).id == "n1"
     write, lease, commit = node.calls
     assert (write.kind, lease.kind, commit.kind) == (CallKind.APPLY, CallKind.READ, CallKind.COMMIT)
     assert lease.consistency is Consistency.LEASE and lease.wait_for_leader and not write.wait_for_leader
     assert commit.forwarded and not write.forwarded
-    assert lease.deadline - monotonic() < 0.7 < write.deadline - monotonic()
+    assert began + 0.7 <= lease.deadline <= monotonic() + 0.7
+    assert write.deadline >= began + call_server.DEFAULT_TIMEOUT_SECONDS
 
 
 def test_sessions_over_unary_calls(node: Peer) -> None:
     with channel_to(node) as channel:
         stub = RaftStub(channel)
-        assert stub.OpenSession(pb.OpenSessionReq(wait_for_leader=True), timeout=10).session == 1
+        assert stub.OpenSession(pb.OpenSessionReq(wait_for_leader=True), timeout=60).session == 1
         write = pb.ApplyReq(message=b"w", mutation=True, session=1, number=7, answered_below=5)
-        assert stub.RequestApply(write, timeout=10).message == b"echo w"
+        assert stub.RequestApply(write, timeout=60).message == b"echo w"
         commit = pb.CommitReq(message=b"c", session=1, number=8, answered_below=5, forwarded=True)
-        assert stub.RequestCommit(commit, timeout=10).index == 3
-        stub.CloseSession(pb.CloseSessionReq(session=1, timeout_ms=700), timeout=10)
+        assert stub.RequestCommit(commit, timeout=60).index == 3
+        stub.CloseSession(pb.CloseSessionReq(session=1, timeout_ms=700), timeout=60)
         for request in (
             pb.ApplyReq(message=b"w", mutation=True, session=1),  # without a number
             pb.ApplyReq(message=b"r", session=1, number=7),  # a read
         ):
             with pytest.raises(grpc.RpcError, match="needs a sequence number of 1 or more"):
-                stub.RequestApply(request, timeout=10)
+                stub.RequestApply(request, timeout=60)
         with pytest.raises(grpc.RpcError, match="needs the session id"):
-            stub.CloseSession(pb.CloseSessionReq(), timeout=10)
+            stub.CloseSession(pb.CloseSessionReq(), timeout=60)
     assert [(each.kind, each.session) for each in node.calls] == [
         (CallKind.OPEN_SESSION, SessionWrite(0, 0, 0)),
         (CallKind.APPLY, SessionWrite(1, 7, 5)),
@@ -148,7 +150,7 @@ def test_a_failed_unary_call_has_a_grpc_status_and_the_geraft_error(
 ) -> None:
     node.call_error = error
     with channel_to(node) as channel, pytest.raises(grpc.RpcError) as caught:
-        RaftStub(channel).RequestApply(pb.ApplyReq(message=b"w", mutation=True), timeout=10)
+        RaftStub(channel).RequestApply(pb.ApplyReq(message=b"w", mutation=True), timeout=60)
     failed: Any = caught.value
     assert failed.code() is status
     metadata = dict(failed.trailing_metadata())
@@ -160,7 +162,7 @@ def test_a_failed_unary_call_has_a_grpc_status_and_the_geraft_error(
 def test_a_long_error_text_in_any_script_fits_into_grpc_metadata(node: Peer, letter: str) -> None:
     node.call_error = errors.Refused(letter * 2000)
     with channel_to(node) as channel, pytest.raises(grpc.RpcError) as caught:
-        RaftStub(channel).RequestApply(pb.ApplyReq(message=b"w", mutation=True), timeout=10)
+        RaftStub(channel).RequestApply(pb.ApplyReq(message=b"w", mutation=True), timeout=60)
     failed: Any = caught.value
     assert failed.code() is status_from_error(node.call_error)
     there = error_from_failure(pb.Failure.FromString(dict(failed.trailing_metadata())[FAILURE_KEY]))
@@ -174,7 +176,7 @@ def test_a_long_error_text_in_any_script_fits_into_grpc_metadata(node: Peer, let
 def test_an_unanswered_unary_write_has_an_unknown_outcome(node: Peer) -> None:
     node.answer_calls = False
     with channel_to(node) as channel, pytest.raises(grpc.RpcError) as caught:
-        RaftStub(channel).RequestApply(pb.ApplyReq(message=b"w", mutation=True, timeout_ms=100), timeout=10)
+        RaftStub(channel).RequestApply(pb.ApplyReq(message=b"w", mutation=True, timeout_ms=100), timeout=60)
     failed: Any = caught.value
     assert failed.code() is grpc.StatusCode.DEADLINE_EXCEEDED
     assert pb.Failure.FromString(dict(failed.trailing_metadata())[FAILURE_KEY]).error == "OutcomeUnknown"

@@ -136,9 +136,9 @@ def test_idle_streams_of_any_kind_block_no_other_caller(node: Peer) -> None:
         wait_until(lambda: member.got(RequestVoteReply))
         with grpc.insecure_channel(node.address) as channel:
             stub = RaftStub(channel)
-            assert stub.Status(pb.StatusReq(), timeout=10).id == "n1"
-            assert stub.RequestApply(pb.ApplyReq(message=b"w", mutation=True), timeout=10).message == b"echo w"
-            HealthStub(channel).Check(health_pb2.HealthCheckRequest(), timeout=10)
+            assert stub.Status(pb.StatusReq(), timeout=60).id == "n1"
+            assert stub.RequestApply(pb.ApplyReq(message=b"w", mutation=True), timeout=60).message == b"echo w"
+            HealthStub(channel).Check(health_pb2.HealthCheckRequest(), timeout=60)
         assert len(node.got(Heartbeat)) == 1
 
 
@@ -256,7 +256,7 @@ def test_endless_requests_leave_slots_for_others(node: Peer) -> None:
     with Silent(node) as silent, grpc.insecure_channel(node.address) as channel:
         silent.open("/geraft.Raft/RequestApply", 3)
         wait_until(lambda: len(node.transport.server_limits.calls) == 3)
-        assert RaftStub(channel).RequestApply(pb.ApplyReq(message=b"w", mutation=True), timeout=15).message == b"echo w"
+        assert RaftStub(channel).RequestApply(pb.ApplyReq(message=b"w", mutation=True), timeout=60).message == b"echo w"
 
 
 def test_only_slow_requests_arrive_in_parallel(monkeypatch: pytest.MonkeyPatch) -> None:

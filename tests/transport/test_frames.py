@@ -140,7 +140,7 @@ class End:
         self._hub = hub
         self._takes_pieces = takes_pieces
         self._raw = native_socket(fileno=sock.detach())
-        self.connection: FrameConnection = hub.call(self._begin, timeout_seconds=10.0)
+        self.connection: FrameConnection = hub.call(self._begin, timeout_seconds=60.0)
         self.outbox = self.connection.outbox
 
     def _begin(self) -> FrameConnection:
@@ -186,7 +186,7 @@ def test_messages_of_many_threads_arrive_whole_and_in_each_threads_order(hub: Hu
         assert all(message[2:] == bytes([number]) * size for message, size in zip(mine, sizes, strict=True))
     assert (ours.outbox.waiting_bytes, ours.outbox.waiting_count) == (0, 0)
     ours.outbox.close()
-    assert ours.ended.wait(10) and theirs.ended.wait(10)
+    assert ours.ended.wait(60) and theirs.ended.wait(60)
 
 
 def test_empty_parts_of_a_message_are_not_queued(hub: HubThread) -> None:
@@ -206,7 +206,7 @@ def test_unread_messages_are_queued_and_counted(hub: HubThread) -> None:
         left -= len(other.recv(min(left, MIB)))
     wait_until(lambda: not ours.outbox.waiting_bytes)
     other.close()
-    assert ours.ended.wait(10)
+    assert ours.ended.wait(60)
 
 
 def test_a_reset_ends_the_connection_and_drops_the_queue(hub: HubThread) -> None:
@@ -216,7 +216,7 @@ def test_a_reset_ends_the_connection_and_drops_the_queue(hub: HubThread) -> None
         ours.outbox.put((1, bytes(MIB)))
     other.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\x01\x00\x00\x00\x00\x00\x00\x00")
     other.close()  # by a reset
-    assert ours.ended.wait(10)
+    assert ours.ended.wait(60)
     ours.outbox.put((1, b"late"))
     assert ours.outbox.closed and ours.outbox.waiting_bytes == 0
 
@@ -239,8 +239,8 @@ def test_a_connection_may_end_while_threads_send_on_it(hub: HubThread) -> None:
         ours.outbox.close()
         reused = socket.socketpair()
         for thread in threads:
-            thread.join(10)
-        assert ours.ended.wait(10) and theirs.ended.wait(10)
+            thread.join(60)
+        assert ours.ended.wait(60) and theirs.ended.wait(60)
         reused[1].setblocking(False)
         with pytest.raises(BlockingIOError):
             reused[1].recv(1)

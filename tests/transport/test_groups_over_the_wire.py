@@ -9,7 +9,7 @@ from typing import Any
 import grpc
 import pytest
 from group_server import METHODS, GroupServer, open_rpc
-from transport_harness import CONFIG, Peer, patient_options, wait_until
+from transport_harness import CONFIG, Peer, wait_until
 
 from geraft.calls.requests import Call, CallKind, TransferRequest
 from geraft.errors import ConfigError, GeraftError, OutcomeUnknown, UnknownGroup, Unreachable
@@ -19,7 +19,7 @@ from geraft.threads.native import monotonic
 from geraft.transport.clients.call_client import GrpcCallStream
 from geraft.transport.clients.seeds import SeedClient
 from geraft.transport.protocol import failures
-from geraft.transport.protocol.dialer import LazyChannel
+from geraft.transport.protocol.dialer import LazyChannel, channel_options
 from geraft.transport.protocol.groups import GROUP_KEY, check_group, group_in_metadata, group_metadata, unknown_group
 from geraft.transport.protocol.grpc_mode import mode_for
 
@@ -41,7 +41,7 @@ def result(waiting: Call) -> Any:
 @contextmanager
 def stream_to(server: GroupServer | Peer, group: str, **options: Any) -> Iterator[GrpcCallStream]:
     hub = acquire_hub()
-    mode, channel = mode_for(hub), LazyChannel(server.address, patient_options(256 * 1024 * 1024))
+    mode, channel = mode_for(hub), LazyChannel(server.address, channel_options(256 * 1024 * 1024))
     stream = GrpcCallStream(channel, mode, "the server", group=group, **options)
     yield stream
     stream.close()
@@ -91,7 +91,7 @@ def test_a_node_without_a_group_rejects_calls_for_a_group(name: str) -> None:
     with Peer("n1") as peer, grpc.insecure_channel(peer.address) as channel:
         rpc = open_rpc(channel, name)
         with pytest.raises(grpc.RpcError) as caught:
-            rpc(b"", timeout=10, metadata=group_metadata("orders"))
+            rpc(b"", timeout=60, metadata=group_metadata("orders"))
         failed: Any = caught.value
         assert failed.code() is grpc.StatusCode.NOT_FOUND
         error = failures.error_from_rpc(failed, peer.address)
@@ -105,7 +105,7 @@ def test_a_node_without_a_group_rejects_calls_for_a_group(name: str) -> None:
 def test_a_call_without_a_group_reaches_the_only_node() -> None:
     with Peer("n1") as peer, grpc.insecure_channel(peer.address) as channel:
         for metadata in (None, (), ((GROUP_KEY, ""),)):
-            answer = open_rpc(channel, "Status")(b"", timeout=10, metadata=metadata)
+            answer = open_rpc(channel, "Status")(b"", timeout=60, metadata=metadata)
             assert pb.StatusRep.FromString(answer).id == "n1"
 
 
@@ -113,11 +113,11 @@ def test_calls_reach_the_group_that_they_name(server: GroupServer) -> None:
     with grpc.insecure_channel(server.address) as channel:
         status = open_rpc(channel, "Status")
         for group in ("a", "b"):
-            answer = status(b"", timeout=10, metadata=group_metadata(group))
+            answer = status(b"", timeout=60, metadata=group_metadata(group))
             assert pb.StatusRep.FromString(answer).id == f"n-{group}"
         for group, message in (("c", "which has a, b: correct"), ("", "has several groups (a, b)")):
             with pytest.raises(grpc.RpcError) as caught:
-                status(b"", timeout=10, metadata=group_metadata(group))
+                status(b"", timeout=60, metadata=group_metadata(group))
             error = failures.error_from_rpc(caught.value, server.address)
             assert isinstance(error, UnknownGroup)
             assert message in str(error)
@@ -242,5 +242,5 @@ def test_seeds_are_asked_for_the_nodes_own_group(server: GroupServer) -> None:
         seeds.fulfil(server.address, admin_request, "c-b", 20.0)
         assert len(server.peers["b"].admin_requests) == 1 and not server.peers["a"].admin_requests
         with pytest.raises(UnknownGroup):
-            SeedClient(hub, CONFIG, {}, "c").fulfil(server.address, admin_request, "c-c", 5.0)
+            SeedClient(hub, CONFIG, {}, "c").fulfil(server.address, admin_request, "c-c", 60.0)
     release_hub(hub)

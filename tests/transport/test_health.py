@@ -19,7 +19,7 @@ from geraft.testing.cluster import free_addresses, wait_until
 from geraft.transport.serving import health
 
 SERVING, NOT_SERVING = health.SERVING, health.NOT_SERVING
-PATIENT = Config(heartbeat_interval_seconds=0.05, election_timeout_seconds=0.5, acceptable_pause_seconds=2.0)
+QUICK = Config(heartbeat_interval_seconds=0.05, election_timeout_seconds=0.5)
 
 
 class Nothing(SimpleRaftApp):
@@ -36,7 +36,7 @@ class Nothing(SimpleRaftApp):
         pass
 
 
-def make(id: str, voters: dict[str, str], config: Config = PATIENT) -> RaftNode:
+def make(id: str, voters: dict[str, str], config: Config = QUICK) -> RaftNode:
     app = to_raft_app(Nothing(), MemoryRepository())
     return RaftNode(app, MemoryStorage(), id=id, bootstrap=voters, config=config)
 
@@ -48,7 +48,7 @@ def two() -> Iterator[list[RaftNode]]:
     nodes = [make(id, voters) for id in voters]
     yield nodes
     for node in nodes:
-        node.stop(5.0)
+        node.stop()
 
 
 class Asker:
@@ -63,7 +63,7 @@ class Asker:
         self.channel.close()
 
     def check(self, service: str) -> int:
-        return int(self.stub.Check(health_pb2.HealthCheckRequest(service=service), timeout=10).status)
+        return int(self.stub.Check(health_pb2.HealthCheckRequest(service=service), timeout=60).status)
 
     def watch(self, service: str) -> tuple[list[int], threading.Thread]:
         """Messages of a Watch stream until it ends."""
@@ -95,12 +95,12 @@ def test_health_follows_the_node_and_readiness_follows_the_leader(two: list[Raft
         second.start()
         wait_until("a leader", lambda: came[:2] == [NOT_SERVING, SERVING])
         wait_until("and serving", lambda: asker.check("geraft.Raft") == SERVING)
-        second.stop(5.0)
+        second.stop()
         wait_until("no leader", lambda: asker.check("geraft.Raft") == NOT_SERVING)
         wait_until("and who watches hears of it", lambda: came[-1] == NOT_SERVING)
         assert all(one != other for one, other in pairwise(came))
         assert (asker.check(""), asker.check("geraft.Raft")) == (SERVING, NOT_SERVING)
-        first.stop(5.0)
+        first.stop()
         thread.join(20)
         wait_until("the end is reported before the stream ends", lambda: overall[:2] == [SERVING, NOT_SERVING])
 
@@ -147,7 +147,7 @@ def test_reflection_must_be_enabled(two: list[RaftNode]) -> None:
 
 
 def test_reflection_lists_services_and_messages() -> None:
-    config = replace(PATIENT, reflection_streams_max=1)
+    config = replace(QUICK, reflection_streams_max=1)
     with make("n1", {"n1": free_addresses(1)[0]}, config) as node, Asker(node.address) as asker:
         stub = reflection_pb2_grpc.ServerReflectionStub(asker.channel)
         asked = [

@@ -29,9 +29,6 @@ from geraft.transport.protocol.grpc_mode import NativeMode
 from geraft.transport.serving.authorization import HostedServerAuthorizer
 from geraft.transport.serving.server import HostedHandler, HostedServer
 
-PATIENT = Config(heartbeat_interval_seconds=0.05, election_timeout_seconds=1.0, acceptable_pause_seconds=6.0)
-"""On a busy machine a server may pause for seconds; no other node shall take over the leadership meanwhile."""
-
 
 class Host:
     """A server with the application's service example.Echo, and a node; neither is started."""
@@ -50,7 +47,6 @@ class Host:
             id=id,
             address=self.address,
             bootstrap=voters,
-            config=PATIENT,
             tls=tls,
         )
         methods = {"Write": grpc.unary_unary_rpc_method_handler(self.write)}
@@ -69,9 +65,9 @@ class Host:
         return bytes(self.channel.unary_unary("/example.Echo/Write")(value, timeout=30, wait_for_ready=True))
 
     def stop(self) -> None:
-        self.node.stop(5.0)
+        self.node.stop()
         self.channel.close()
-        self.server.stop(0.5).wait(10)
+        self.server.stop(0.5).wait(60)
 
 
 @pytest.fixture
@@ -114,7 +110,7 @@ def test_a_server_without_its_node_continues_and_returns_clear_errors(hosts: lis
         for each in hosts[1:]:
             each.server.start()
         assert host.ask(b"x") == b"wrote x"
-        host.node.stop(5.0)
+        host.node.stop()
         with pytest.raises(NodeStopped):
             client.status(host.address)
         with pytest.raises(grpc.RpcError) as caught:

@@ -295,7 +295,7 @@ class Answerer(grpc.GenericRpcHandler):
         return self
 
     def __exit__(self, *_: Any) -> None:
-        self._server.stop(0).wait(10)
+        self._server.stop(0).wait(60)
 
 
 def append_reply(messages: Messages, **changes: Any) -> bytes:
@@ -444,4 +444,4 @@ def test_streams_that_end_before_they_are_up_leave_nothing_behind(process: Proce
             rpc = channel.stream_stream(METHOD)(iter([]))
             time.sleep(0.0001 * (number % 10))
             rpc.cancel()
-    wait_until(lambda: len(process.multiplexer._inbound) <= before, "all are let go of", 5)
+    wait_until(lambda: len(process.multiplexer._inbound) <= before, "all are let go of")

@@ -30,7 +30,7 @@ def channel(node: Peer) -> Iterator[grpc.Channel]:
         yield channel
         # Afterwards the node has received nothing invalid, and still accepts valid messages.
         assert node.delivered == []
-        reply = RaftStub(channel).RequestVote(MESSAGES.vote_record(), timeout=10)
+        reply = RaftStub(channel).RequestVote(MESSAGES.vote_record(), timeout=60)
         assert reply.granted and reply.header.receiver == "n2"
 
 

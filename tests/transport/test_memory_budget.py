@@ -155,7 +155,8 @@ def test_small_answers_are_sent_even_without_free_memory(node: Peer) -> None:
         wait_until(lambda: budget.held_bytes == 0)
 
         all_there_is = bytes(MIB // 2 - CALL_BYTES)
-        unary = RaftStub(channel).RequestApply.future(pb.ApplyReq(message=all_there_is, mutation=True), timeout=60)
+        request = pb.ApplyReq(message=all_there_is, mutation=True, timeout_ms=60_000)
+        unary = RaftStub(channel).RequestApply.future(request, timeout=60)
         wait_until(lambda: len(node.calls) > taken)
         finish([node.calls[-1]], [small])
         assert unary.result().message == small

@@ -119,7 +119,7 @@ def test_small_messages_overtake_only_low_priority_ones(hub: HubThread) -> None:
     ]
     assert (ours.outbox.waiting_bytes, ours.outbox.waiting_count) == (0, 0)
     ours.outbox.close()
-    assert ours.ended.wait(10) and theirs.ended.wait(10)
+    assert ours.ended.wait(60) and theirs.ended.wait(60)
 
 
 # Calls
@@ -268,6 +268,7 @@ def test_a_large_read_longer_than_an_attempt_is_sent_once(monkeypatch: pytest.Mo
 
 @pytest.mark.slow
 @pytest.mark.parametrize("of_groups", [True, False])
+@pytest.mark.real_limits("connection_ping_seconds", "connection_silence_seconds")
 def test_a_large_entry_arrives_over_grpc_although_pings_are_delayed(
     monkeypatch: pytest.MonkeyPatch, of_groups: bool
 ) -> None:
@@ -326,7 +327,7 @@ def test_the_system_timeout_is_longer_than_gerafts(hub: HubThread) -> None:
         assert raw.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == 1000 * UNHEARD_SECONDS
         assert UNHEARD_SECONDS > UNTAKEN_SECONDS
         ours.outbox.close()
-        assert ours.ended.wait(10)
+        assert ours.ended.wait(60)
 
 
 def test_an_earlier_release_gets_large_messages_in_one_frame() -> None:

@@ -79,6 +79,6 @@ def test_a_process_with_an_open_connection_has_not_exited(
     one, _ = pair
     monkeypatch.setattr(liveness, "is_refused", lambda address, seconds: True)
     monkeypatch.setattr(ProcessLink, "up", up)
-    one.hub.call(one.multiplexer._check_processes, {("a", "n2")}, timeout_seconds=10.0)
+    one.hub.call(one.multiplexer._check_processes, {("a", "n2")}, timeout_seconds=60.0)
     wait_until(lambda: not one.multiplexer._endings._looked_at)
     assert not any(node.has_event("gone") for node in one.peers.values())

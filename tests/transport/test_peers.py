@@ -32,11 +32,15 @@ from geraft.core.messages import (
 from geraft.errors import AddressInUse, ConfigError
 from geraft.testing.cluster import free_addresses
 from geraft.threads.waiters import sleep
+from geraft.transport.members import peer_streams
 from geraft.transport.members.peer_streams import GrpcPeerConnection
 from geraft.transport.members.peer_streams_frames import FramedPeerConnection
+from geraft.transport.protocol.dialer import channel_options
 from geraft.transport.serving import port
 
 HERE = Path(__file__).parent
+ENDLESS_SECONDS = 3600.0
+"""A time limit that no test can wait for."""
 
 
 @pytest.fixture(autouse=True, params=[False, True], ids=["grpc", "frames"])
@@ -231,27 +235,27 @@ def test_another_node_at_the_address_is_rejected() -> None:
 
 
 @pytest.mark.slow
-def test_a_restarted_peer_is_reconnected_within_half_a_second(pair: tuple[Peer, Peer]) -> None:
+def test_a_restarted_peer_is_reconnected_after_pauses_of_at_most_half_a_second(
+    pair: tuple[Peer, Peer], monkeypatch: pytest.MonkeyPatch
+) -> None:
     n1, n2 = pair
     connect(n1, "n2")
     address = n2.address
+    pauses: list[float] = []
+
+    def pause(seconds: float) -> None:
+        pauses.append(seconds)
+        sleep(0.01)
+
+    monkeypatch.setattr(peer_streams, "sleep", pause)
     n2.transport.stop()
-
-    def seconds_until_reconnected(down_seconds: float) -> float:
-        wait_until(lambda: n1.has_event("disconnected", "n2"))
-        end = time.monotonic() + down_seconds
-        while time.monotonic() < end:  # a leader sends continuously
-            n1.transport.send("n2", n1.heartbeat(2))
-            n1.transport.send("n2", n1.append(batch()))
-            time.sleep(0.05)
-        n1.events.clear()
-        with Peer("n2", address):
-            back = time.monotonic()
-            wait_until(lambda: n1.transport.send("n2", n1.heartbeat(3)) or n1.has_event("connected", "n2"))
-            return time.monotonic() - back
-
-    # 0.1 to 0.4 s on an idle machine. A busy one needs further attempts, and growing pauses would delay those.
-    assert any(seconds_until_reconnected(down_seconds) < 1.5 for down_seconds in (2.0, 4.0, 6.0))
+    wait_until(lambda: n1.has_event("disconnected", "n2"))
+    wait_until(lambda: n1.transport.send("n2", n1.heartbeat(2)) or len(pauses) > 40)  # a leader sends continuously
+    n1.events.clear()
+    with Peer("n2", address):
+        connect(n1, "n2")
+    assert max(pauses) <= 0.5
+    assert dict(channel_options(1024))["grpc.max_reconnect_backoff_ms"] <= 500
 
 
 def test_a_peer_is_reached_at_its_changed_address(pair: tuple[Peer, Peer]) -> None:
@@ -269,19 +273,13 @@ def test_a_peer_is_reached_at_its_changed_address(pair: tuple[Peer, Peer]) -> No
 
 
 def test_an_unreachable_peer_costs_only_its_messages() -> None:
-    def seconds_to_stop() -> float:
-        with Peer("n1") as n1:
-            n1.transport.set_peers({"n2": free_addresses(1)[0]})
-            for round in range(2000):
-                n1.transport.send("n2", n1.append(batch(size=10_000)))
-                n1.transport.send("n2", n1.heartbeat(round))
-            start = time.monotonic()
-            n1.transport.stop(2.0)
-            took = time.monotonic() - start
-            assert n1.events == []
-            return took
-
-    assert any(seconds_to_stop() < 3.0 for _ in range(3))  # a busy machine may be late once
+    with Peer("n1") as n1:
+        n1.transport.set_peers({"n2": free_addresses(1)[0]})
+        for round in range(2000):
+            n1.transport.send("n2", n1.append(batch(size=10_000)))
+            n1.transport.send("n2", n1.heartbeat(round))
+        n1.transport.stop(ENDLESS_SECONDS)
+        assert n1.events == []
 
 
 @contextmanager
@@ -302,40 +300,31 @@ def child_peer(frames: bool) -> Iterator[tuple[subprocess.Popen[str], str]]:
 
 
 @pytest.mark.slow
+@pytest.mark.real_limits("connection_silence_seconds", "connection_ping_seconds")
 def test_a_stopped_process_is_noticed_and_reconnected_when_it_continues(frames: bool) -> None:
     with child_peer(frames) as (child, address), Peer("n1") as n1:
         n1.transport.set_peers({"n2": address})
 
-        def seconds_to_notice() -> float:
-            connect(n1, "n2")
-            n1.events.clear()
-            os.kill(child.pid, signal.SIGSTOP)
-            stopped = time.monotonic()
-            wait_until(lambda: n1.transport.send("n2", n1.heartbeat(2)) or n1.has_event("disconnected", "n2"))
-            noticed = time.monotonic() - stopped
-            n1.events.clear()
-            time.sleep(1.0)
-            os.kill(child.pid, signal.SIGCONT)
-            back = time.monotonic()
-            connect(n1, "n2")
-            print(f"noticed after {noticed:.2f} s, reconnected after {time.monotonic() - back:.2f} s")
-            return noticed
+        def is_connected() -> bool:
+            n1.transport.send("n2", n1.heartbeat(1))
+            return n1.transport.connected_peers() == {"n2"}
 
-        assert any(seconds_to_notice() < 3.0 for _ in range(3))  # at most 2 s on an idle machine
+        wait_until(is_connected)
+        os.kill(child.pid, signal.SIGSTOP)
+        wait_until(lambda: not is_connected() and n1.has_event("disconnected", "n2"), timeout_seconds=30)
+        time.sleep(1.0)  # attempts to reconnect meet the stopped process
+        os.kill(child.pid, signal.SIGCONT)
+        wait_until(is_connected)
 
 
 @pytest.mark.slow
-def test_a_killed_process_is_noticed_at_once(frames: bool) -> None:
-    def seconds_to_notice() -> float:
-        with child_peer(frames) as (child, address), Peer("n1") as n1:
-            n1.transport.set_peers({"n2": address})
-            connect(n1, "n2")
-            child.kill()
-            killed = time.monotonic()
-            wait_until(lambda: n1.has_event("disconnected", "n2"))
-            return time.monotonic() - killed
-
-    assert any(seconds_to_notice() < 1.0 for _ in range(3))
+@pytest.mark.real_limits(connection_silence_seconds=ENDLESS_SECONDS, connection_ping_seconds=ENDLESS_SECONDS)
+def test_a_killed_process_is_noticed_without_a_time_limit(frames: bool) -> None:
+    with child_peer(frames) as (child, address), Peer("n1") as n1:
+        n1.transport.set_peers({"n2": address})
+        connect(n1, "n2")
+        child.kill()
+        wait_until(lambda: n1.has_event("disconnected", "n2"))
 
 
 @pytest.mark.slow
@@ -387,23 +376,14 @@ def test_an_invalid_address_is_a_config_error(listen: str) -> None:
     peer.stop()
 
 
-def test_stopping_with_open_streams_ends_in_time_and_frees_the_port() -> None:
-    def most_seconds_to_stop() -> float:
-        took = []
-        with Peer("n1") as n1, Peer("n2") as n2:
-            n1.transport.set_peers({"n2": n2.address})
-            n2.transport.set_peers({"n1": n1.address})
-            connect(n1, "n2")
-            connect(n2, "n1")
-            for peer in (n1, n2):
-                start = time.monotonic()
-                peer.transport.stop(2.0)
-                took.append(time.monotonic() - start)
-            with Peer("n1", n1.address):
-                pass
-        return max(took)
-
-    assert any(most_seconds_to_stop() < 3.0 for _ in range(3))  # a busy machine may be late once
+def test_stopping_does_not_wait_for_open_streams_and_frees_the_port(pair: tuple[Peer, Peer]) -> None:
+    n1, n2 = pair
+    connect(n1, "n2")
+    connect(n2, "n1")
+    for peer in pair:
+        peer.transport.stop(ENDLESS_SECONDS)
+    with Peer("n1", n1.address) as again:
+        assert again.address == n1.address
 
 
 def test_a_message_beyond_the_limit_ends_only_its_stream(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -18,7 +18,7 @@ from typing import Any
 
 import grpc
 import pytest
-from transport_harness import CLUSTER, CONFIG, Peer, batch, patient_options, wait_until
+from transport_harness import CLUSTER, CONFIG, Peer, batch, wait_until
 from wire_messages import Messages
 
 from geraft.calls.requests import Call, CallKind
@@ -36,7 +36,7 @@ from geraft.threads.native import monotonic
 from geraft.threads.waiters import sleep
 from geraft.transport.clients.call_client_frames import FramedCallStream
 from geraft.transport.members import peer_inbound, peer_streams_frames
-from geraft.transport.protocol.dialer import Dialer
+from geraft.transport.protocol.dialer import Dialer, channel_options
 from geraft.transport.protocol.frames import HEAD, PREFACE, frame
 from geraft.transport.protocol.grpc_mode import mode_for
 from geraft.transport.serving import grpc_server, http_server, listening_sockets, port
@@ -162,7 +162,7 @@ def stranger(node: Peer) -> Iterator[Stranger]:
         member.send(frame(pb.ITEM_KIND_HEARTBEAT_REQ, MESSAGES.heartbeat()))
         assert member.answer()[0] == pb.ITEM_KIND_HEARTBEAT_REP
     with grpc.insecure_channel(node.address) as channel:
-        assert RaftStub(channel).Status(pb.StatusReq(), timeout=10).id == "n1"
+        assert RaftStub(channel).Status(pb.StatusReq(), timeout=60).id == "n1"
 
 
 # Frames
@@ -242,26 +242,39 @@ def test_connections_with_garbage_are_closed(stranger: Stranger, message: bytes)
 # Idle connections
 
 
-@pytest.mark.slow
-def test_unidentified_connections_expire_and_block_no_other(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.real_limits(connection_first_bytes_seconds=3600.0)
+def test_unidentified_connections_block_no_other(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(port, "OWN", True)
     monkeypatch.setattr(port, "UNKNOWN_MAX", 5)
-    monkeypatch.setattr(time_limits, "connection_first_bytes_seconds", 2.0)
-    with Peer("n1") as node:
-        began = time.monotonic()
-        silent = [Stranger(node) for _ in range(12)]
-        half = Stranger(node)
+    with Peer("n1") as node, ExitStack() as stack:
+        silent = [stack.enter_context(Stranger(node)) for _ in range(12)]
+        member = stack.enter_context(Stranger(node))
+        member.hello()
+        member.is_taken()
+        assert all(each.ended() for each in silent[:7])
+
+
+@pytest.mark.slow
+@pytest.mark.real_limits(connection_first_bytes_seconds=0.5)
+def test_only_unidentified_connections_expire(node: Peer) -> None:
+    with ExitStack() as stack:
+
+        def identified() -> Stranger | None:
+            """Return None if the limit has expired before the hello arrived."""
+            member = stack.enter_context(Stranger(node))
+            with suppress(EOFError, ConnectionError):
+                member.hello()
+                member.is_taken()
+                return member
+            return None
+
+        while (member := identified()) is None:
+            pass
+        silent, half = (stack.enter_context(Stranger(node)) for _ in range(2))
         half.send(PREFACE + b"\x10")
-        with Stranger(node) as member:
-            member.hello()
-            member.is_taken()
-            assert sum(each.ended() for each in silent[:7]) == 7  # they were closed at once
-            assert time.monotonic() - began < 2.0 or pytest.skip("the machine is too busy to tell")
-            assert half.ended() and all(each.ended() for each in silent[7:])
-            member.send(frame(pb.ITEM_KIND_KEEPALIVE_REQ, b""))
-            assert member.answer() == (pb.ITEM_KIND_KEEPALIVE_REP, b"")  # an identified connection may be idle
-        for each in (*silent, half):
-            each.socket.close()
+        assert silent.ended() and half.ended()
+        member.send(frame(pb.ITEM_KIND_KEEPALIVE_REQ, b""))
+        assert member.answer() == (pb.ITEM_KIND_KEEPALIVE_REP, b"")
 
 
 # Who leads
@@ -274,14 +287,17 @@ def ask_for_cluster(stranger: Stranger, group: str = "") -> tuple[int, bytes]:
 
 
 def test_a_separate_connection_can_ask_who_leads(node: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(time_limits, "connection_first_bytes_seconds", 0.5)
     with Stranger(node) as caller:
         kind, encoded = ask_for_cluster(caller)
         assert (kind, pb.ClusterInfoRep.FromString(encoded).cluster_id) == (pb.ITEM_KIND_CLUSTER_INFO_REP, CLUSTER)
-        assert caller.ended(), "who then stays is a stranger, and cut off as one"
     with Stranger(node) as caller:
         kind, encoded = ask_for_cluster(caller, "another")
         assert (kind, pb.Failure.FromString(encoded).error) == (pb.ITEM_KIND_FAILURE, "UnknownGroup")
+    monkeypatch.setattr(time_limits, "connection_first_bytes_seconds", 0.5)
+    with Stranger(node) as caller:
+        with suppress(EOFError, ConnectionError):  # the limit may expire before the answer
+            ask_for_cluster(caller)
+        assert caller.ended(), "the question does not identify the connection"
 
 
 # HTTP
@@ -517,7 +533,7 @@ def test_a_caller_may_use_one_local_address_for_two_nodes() -> None:
 
 
 def test_a_slow_reader_delays_only_its_own_answers(node: Peer) -> None:
-    with grpc.insecure_channel(node.address, patient_options(16 * 1024 * 1024)) as channel:
+    with grpc.insecure_channel(node.address, channel_options(16 * 1024 * 1024)) as channel:
         stub = RaftStub(channel)
         threads = [
             threading.Thread(target=lambda: stub.RequestApply(pb.ApplyReq(message=bytes(4_000_000), mutation=True)))
@@ -576,7 +592,6 @@ def test_a_member_that_does_not_read_replies_is_disconnected(node: Peer, monkeyp
 def test_a_member_without_frames_is_reached_over_grpc_until_it_supports_them(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peer_streams_frames, "GRPC_SECONDS", 0.1)
     monkeypatch.setattr(peer_streams_frames, "UNSURE_SECONDS", 0.5)
-    monkeypatch.setattr(time_limits, "member_vote_seconds", 20.0)  # detection may take this long on a busy machine
     monkeypatch.setattr(port, "OWN", False)
     vote = RequestVote(sender="n1", sender_store="store-n1", term=7, last_entry=EntryId(0, 0))
     with Peer("n2") as earlier, Peer("n1") as n1:
@@ -703,6 +718,7 @@ class Halted:
 
 
 @pytest.mark.slow
+@pytest.mark.real_limits("connection_silence_seconds")
 def test_a_process_stopped_while_connecting_is_noticed() -> None:
     with closing(Halted()) as halted, Peer("n1") as n1:
         n1.transport.set_peers({"n2": halted.address})

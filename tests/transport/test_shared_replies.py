@@ -66,7 +66,7 @@ def test_an_ending_stream_does_not_remove_its_successor() -> None:
 
         gone = Taken([old], take_over)
         inbound.forget(gone)
-        gone.thread.join(10)
+        gone.thread.join(60)
         inbound.answer_quiesce("n2", 1, 1, True)
         inbound.reply("n2", HeartbeatReply(sender="n1", sender_store="store-n1", term=1, round=1))
         assert len(new.sent) == 2

@@ -20,7 +20,10 @@ from geraft.errors import Unreachable
 from geraft.kv import KeyValueApp, put
 from geraft.testing.cluster import free_addresses, wait_until
 
-pytestmark = pytest.mark.slow
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.real_limits("connection_ping_seconds", "connection_silence_seconds", "client_feed_grace_seconds"),
+]
 
 MIB = 1024 * 1024
 RATE = 125_000
@@ -35,7 +38,7 @@ def backup(client: Client, way: NarrowWay) -> int:
 
 
 def feed(client: Client, way: NarrowWay) -> int:
-    with client.feed(after=0, timeout_seconds=1) as items:
+    with client.feed(after=0, timeout_seconds=60) as items:
         return len(next(items).command)  # type: ignore[union-attr]
 
 

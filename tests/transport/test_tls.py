@@ -9,6 +9,7 @@ import socket
 import ssl
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -402,11 +403,17 @@ def test_a_rejected_grpc_connection_stays_open_until_the_time_limit(
 ) -> None:
     """gRPC may drop the reason if the connection ends directly after it."""
     monkeypatch.setattr(time_limits, "connection_first_bytes_seconds", 2.0)
-    began = time.monotonic()
-    with socket.create_connection(split_address(node.address), 20) as sock:
-        sock.sendall(HTTP2_BEGINNING + HTTP2_CALL)
-        assert b"takes TLS only" in sock.makefile("rb").read()
-    assert time.monotonic() - began > 1.0
+
+    def gets_the_reason() -> bool:
+        """Return False if the limit has expired before the call arrived."""
+        began, answer = time.monotonic(), b""
+        with socket.create_connection(split_address(node.address), 20) as sock, suppress(ConnectionError):
+            sock.sendall(HTTP2_BEGINNING + HTTP2_CALL)
+            answer = sock.makefile("rb").read()
+        assert time.monotonic() - began > 1.0
+        return b"takes TLS only" in answer
+
+    wait_until(gets_the_reason)
 
 
 def test_the_client_authority_cannot_issue_member_certificates(certificates: Certificates, tmp_path: Path) -> None:

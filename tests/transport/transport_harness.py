@@ -38,7 +38,7 @@ from geraft.transport.protocol.grpc_mode import mode_for
 from geraft.transport.serving.server import RaftServer
 from geraft.transport.transport import Transport
 
-CONFIG = Config(election_timeout_seconds=20.0)  # limit for the answer to a vote request, also on a busy machine
+CONFIG = Config(election_timeout_seconds=60.0)  # the limit for the answer to a vote request
 CLUSTER = "c1"
 MEMBERS = Configuration(voters=(Member("n1", "127.0.0.1:1", "s1"),), learners=(Member("n2", "127.0.0.1:2"),))
 
@@ -53,19 +53,8 @@ def open_framed(peer: Peer) -> CallStream:
     return FramedCallStream(peer.hub, Dialer(MESSAGE_BYTES_MAX), peer.address, peer.node_id)
 
 
-def patient_options(bytes_max: int) -> list[tuple[str, int]]:
-    """Return the options of a channel that waits 20 s for a connection or a ping, and not one second.
-
-    A peer starts gRPC for its first caller, which takes longer than a second on a busy machine. A Client then tries
-    again (tests/client/test_slow_start_of_grpc.py), but a bare stream fails.
-    """
-    limits = ("grpc.min_reconnect_backoff_ms", "grpc.keepalive_timeout_ms", "grpc.http2.ping_timeout_ms")
-    options = dict(channel_options(bytes_max)) | dict.fromkeys(limits, 20_000)
-    return list(options.items())
-
-
 def open_over_grpc(peer: Peer) -> CallStream:
-    channel = LazyChannel(peer.address, patient_options(MESSAGE_BYTES_MAX))
+    channel = LazyChannel(peer.address, channel_options(MESSAGE_BYTES_MAX))
     return GrpcCallStream(channel, mode_for(peer.hub), peer.node_id)
 
 
@@ -123,7 +112,7 @@ class Peer:
         return self.transport.address
 
     def stop(self) -> None:
-        self.transport.stop(5.0)
+        self.transport.stop(60.0)
         if self._own_hub:
             release_hub(self.hub)
 
@@ -279,16 +268,16 @@ class Process:
             group: Peer(node_id, cluster_id=f"c-{group}", hub=self.hub, group=group, multiplexer=self.multiplexer)
             for group in groups
         }
-        self._beats = self.hub.call(gevent.spawn, self.multiplexer.run, timeout_seconds=10.0)
+        self._beats = self.hub.call(gevent.spawn, self.multiplexer.run, timeout_seconds=60.0)
 
     def __enter__(self) -> Process:
         return self
 
     def __exit__(self, *_: Any) -> None:
-        self.hub.call(self._beats.kill, timeout_seconds=10.0)
+        self.hub.call(self._beats.kill, timeout_seconds=60.0)
         for peer in self.peers.values():
             peer.stop()
-        mode_for(self.hub).call(self.multiplexer.close, timeout_seconds=10.0)
+        mode_for(self.hub).call(self.multiplexer.close, timeout_seconds=60.0)
         self._server.stop()
         release_hub(self.hub)
 

@@ -127,7 +127,7 @@ def test_writes_to_other_structures_and_keys_wake_nobody(cluster: Cluster, store
     watch = store.dict(prices).watch("eu/")
 
     def take_lock() -> bool:
-        with store.lock(lock):
+        with store.lock(lock, lease_seconds=600.0):
             return True
 
     waits = [
