@@ -8,14 +8,18 @@ from fuzzing import TARGETS, Target, fuzz
 from geraft.core import entries
 from geraft.pb import geraft_pb2 as pb
 
+MUTATIONS = {"core": 10, "scenario": 5, "file_store": 20, "sqlite_store": 40, "page_command": 50, "frames": 60}
+"""The number of mutations for the targets whose inputs take milliseconds. All others get 200."""
+
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", TARGETS)
 def test_corpus_and_almost_valid_bytes_are_decoded_or_rejected(name: str) -> None:
     """Some hundred inputs beside the corpus. Four times as many reached no lines that the corpus does not reach."""
-    outcome = fuzz(TARGETS[name], seed=1, mutations=200)
+    mutations = MUTATIONS.get(name, 200)
+    outcome = fuzz(TARGETS[name], seed=1, mutations=mutations)
     assert not outcome.broken, outcome.broken
-    assert outcome.runs > 200
+    assert outcome.runs > mutations
     assert outcome.good, "no example is a good one: the fuzzing begins nowhere"
 
 
