@@ -49,9 +49,6 @@ class TimeLimits:
     client_watch_grace_seconds: float = 2.0
     """Time that the leader has to answer a request for changes, in addition to the wait time in the request. A request
     that is still unanswered then counts as lost, and is sent again."""
-    client_commands_seconds: float = 0.25
-    """How long the first call of an object waits for the members to report which commands they support. A member that
-    does not answer in time is assumed to support all commands."""
     client_import_status_seconds: float = 2.0
     """Time limit for the status of another member, when an import checks the free space."""
     client_monitor_seconds: float = 1.0

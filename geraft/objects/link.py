@@ -38,6 +38,9 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 R = TypeVar("R")
 
+MEMBER_ANSWER_SECONDS = 0.25
+"""How long the first call waits for the members to report which commands they support. A member that does not answer
+in time is assumed to support all commands."""
 CONSISTENCIES = ("linearizable", "lease", "stale")
 ON_LEADER: Any = Consistency.LEADER
 """A further value for the argument `consistency`, with which geraft's own queries are answered by the leader."""
@@ -291,7 +294,7 @@ class ClusterLink:
         seconds = time_limits.call_seconds if self._timeout_seconds is None else self._timeout_seconds
         chosen: list[Method[..., Any]] = []
         if not self._choosing.run(
-            lambda: chosen.append(self._choose(method)), min(2 * time_limits.client_commands_seconds, seconds / 10)
+            lambda: chosen.append(self._choose(method)), min(2 * MEMBER_ANSWER_SECONDS, seconds / 10)
         ):
             return method if self.seal(method) in self.known else self._choose(method)
         self._has_chosen = True
@@ -389,7 +392,7 @@ class ClusterLink:
         """Ask the members whether they can run the methods, and return two dicts from method to reason.
 
         The first dict has the reasons why the leader can't run a method, the second the reasons why another member
-        can't. The reason is "" if the method can be run. Members that do not answer in time are
+        can't. The reason is "" if the method can be run. Members that do not answer within MEMBER_ANSWER_SECONDS are
         ignored.
         """
         request = pack_method_check([self.seal(one) for one in methods])
@@ -398,9 +401,7 @@ class ClusterLink:
         except (TypeError, ValueError) as error:
             raise self._wrong_app_error(error) from None
         reasons = [
-            read_answer(one)
-            for one in self._ask_members(request, time_limits.client_commands_seconds).values()
-            if type(one) is bytes
+            read_answer(one) for one in self._ask_members(request, MEMBER_ANSWER_SECONDS).values() if type(one) is bytes
         ]
         return of_leader, {one: max((each[place] for each in reasons), default="") for place, one in enumerate(methods)}
 

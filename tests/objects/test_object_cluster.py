@@ -18,7 +18,6 @@ import pytest
 
 import geraft
 from geraft.client import Client
-from geraft.common.time_limits import time_limits
 from geraft.errors import CommandFailed, ConfigError, OutcomeUnknown, PartlyApplied, ReadFailed, Refused
 from geraft.objects.app import ObjectApp
 from geraft.testing.cluster import free_addresses, wait_until
@@ -76,7 +75,7 @@ def test_concurrent_first_calls_ask_the_members_once(tmp_path: Path, monkeypatch
     monkeypatch.setattr(geraft.OpenedNode, "read_everywhere", note)
     # The other calls wait for the first only for twice this time, and for a tenth of their own timeout. The first call
     # also waits for the election, which can take longer than the defaults allow.
-    monkeypatch.setattr(time_limits, "client_commands_seconds", 30.0)
+    monkeypatch.setattr("geraft.objects.link.MEMBER_ANSWER_SECONDS", 30.0)
     members = {"n1": free_addresses(1)[0]}
     with geraft.open(tmp_path, Bank, id="n1", members=members) as opened, ThreadPoolExecutor(16) as pool:
         bank = opened.with_options(timeout_seconds=600.0)
@@ -257,7 +256,7 @@ def get_a_newer_class(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None
     monkeypatch.setattr("geraft.objects.versions.AGAIN_SECONDS", 0.1)
     monkeypatch.setattr("geraft.objects.link.AGAIN_SECONDS", 0.1)
     # A member that answers later counts as one that has the newer class.
-    monkeypatch.setattr(time_limits, "client_commands_seconds", 5.0)
+    monkeypatch.setattr("geraft.objects.link.MEMBER_ANSWER_SECONDS", 5.0)
     cluster.banks["n1"].deposit("ann", 1)
     old = "n3"
     for id in IDS[:2]:
