@@ -12,7 +12,8 @@ class Settings:
     read_lease_wanted_seconds: how long after its last lease read a server keeps asking for a read lease.
     read_leases_unused_seconds: how long after the last such request the leader switches read leases off.
     patience_seconds: for how much longer a server waits for a silent member whose connection is open. It delays
-        elections, the leader's step down and the abort of a transfer or a change, so no safety rule depends on it.
+        elections, the leader's step down, the end of quiescence and the abort of a transfer or a change, so no safety
+        rule depends on it.
     """
 
     heartbeat_interval_seconds: float = 0.1

@@ -165,6 +165,13 @@ MUTATIONS = (
         ("test_answers_that_arrived_before_the_end_of_the_offer_was_noticed_count",),
     ),
     Mutation(
+        "the patience with members does not apply to keep-alives",
+        QUIESCENCE,
+        " + raft.settings.patience_seconds",
+        "",
+        ("test_patient_nodes_stay_quiescent_beside_a_silent_process_until_its_stream_ends",),
+    ),
+    Mutation(
         "work that began during an offer is ignored",
         QUIESCENCE,
         "        if not self._is_idle():\n            return False\n        patience_seconds",

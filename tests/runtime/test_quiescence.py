@@ -49,6 +49,8 @@ from geraft.runtime.loop.quiescence import (
 )
 from geraft.transport.members.keepalive import ProcessKeepalive, QuiesceAnswer, QuiesceOffer
 
+pytestmark = pytest.mark.real_limits  # the tests run on virtual time
+
 
 def offers(node: Node) -> list[Offered]:
     return [note for note in node.notes() if isinstance(note, Offered) and note.number]
@@ -472,6 +474,16 @@ def test_silent_keepalive_wakes_all_its_nodes_after_three_quarters_of_an_electio
     assert world.quiescent == {"1", "2", "3"}
     world.pass_until(lambda: not world.quiescent & {"2", "3"})
     assert PATIENCE_SECONDS < world.now - silent_at < PATIENCE_SECONDS + 2 * BEAT_SECONDS
+
+
+def test_patient_nodes_stay_quiescent_beside_a_silent_process_until_its_stream_ends() -> None:
+    world = World(settings=dict.fromkeys("123", replace(SETTINGS, patience_seconds=60.0))).fall_asleep()
+    world.halted = {"1"}
+    world.pass_seconds(5.0)
+    assert not any(node.raft.stepped for node in world.followers)
+    world.cut("1", "2")
+    world.settle()
+    assert "2" not in world.quiescent
 
 
 def test_follower_with_a_silent_keepalive_wakes_the_leader() -> None:

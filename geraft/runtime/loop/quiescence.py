@@ -223,7 +223,7 @@ class Quiescence:
             return True
         if not self._is_idle():
             return False
-        patience_seconds = self._patience_seconds(self._raft)
+        patience_seconds = self._silence_seconds(self._raft)
         if not all(keepalive.quiesce(self._wake, patience_seconds) for keepalive in self._asked.values()):
             return False
         self.state = QuiescenceState.QUIESCENT
@@ -249,7 +249,7 @@ class Quiescence:
             and offer.last_entry == raft.log.last_entry
             and self._is_idle()
             and self._has_enough_keepalives(raft)
-            and offer.keepalive.quiesce(self._wake, self._patience_seconds(raft))
+            and offer.keepalive.quiesce(self._wake, self._silence_seconds(raft))
         )
         if quiescent:
             self._accepted = offer.number
@@ -265,6 +265,10 @@ class Quiescence:
 
     def _patience_seconds(self, raft: Raft) -> float:
         return PATIENCE * raft.settings.election_timeout_seconds
+
+    def _silence_seconds(self, raft: Raft) -> float:
+        """Return how long an open stream may bring no keep-alive before this node wakes."""
+        return self._patience_seconds(raft) + raft.settings.patience_seconds
 
     def _has_enough_keepalives(self, raft: Raft) -> bool:
         return self._patience_seconds(raft) >= KEEPALIVES_MIN * self._keepalive_seconds
