@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from geraft import Client, Config, RaftNode, SqliteStorage, to_raft_app
+from geraft import Client, RaftNode, SqliteStorage, to_raft_app
 from geraft.admin.command import Failed
 from geraft.cli import main, run_for_site
 from geraft.kv import KeyValueApp
@@ -29,8 +29,7 @@ def start(tmp_path: Path) -> Iterator[Start]:
 
         def start(id: str, members: dict[str, str]) -> RaftNode:
             storage = SqliteStorage(str(tmp_path / f"{id}.db"))
-            config = Config(acceptable_pause_seconds=5.0)
-            node = RaftNode(to_raft_app(KeyValueApp()), storage, id=id, bootstrap=members, config=config)
+            node = RaftNode(to_raft_app(KeyValueApp()), storage, id=id, bootstrap=members)
             return running.enter_context(node)
 
         yield start

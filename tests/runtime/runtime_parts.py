@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import os
 import subprocess
 import threading
@@ -26,14 +25,14 @@ QUICK = Config(
     acceptable_pause_seconds=0.2,
     apply_retry_seconds=0.02,
     apply_retry_max_seconds=0.1,
+    storage_stall_seconds=60.0,
+    stop_timeout_seconds=60.0,
 )
-PATIENT = dataclasses.replace(QUICK, acceptable_pause_seconds=2.0)
-"""For clusters without elections, though a busy machine may stall a thread."""
-ALONE = dataclasses.replace(QUICK, acceptable_pause_seconds=60.0, stop_timeout_seconds=60.0)
-"""For a single node that must log no warnings and complete all work on a busy machine."""
+FOREVER_SECONDS = 3600.0
+"""A time limit that must not be waited for. It exceeds that of the test, so a call that returns has not waited."""
 
 
-def wait_until(condition: Callable[[], Any], timeout_seconds: float = 30.0) -> Any:
+def wait_until(condition: Callable[[], Any], timeout_seconds: float = cluster.WAIT_SECONDS) -> Any:
     return cluster.wait_until("the condition", condition, timeout_seconds)
 
 
@@ -50,6 +49,14 @@ def wait_until_log_is_idle(leader: RaftNode) -> None:
         return knows_stores and is_applied and max(status.feature_level, 1) >= status.feature_level_allowed
 
     wait_until(is_idle)
+
+
+def wait_for_heartbeats(leader: RaftNode, count: int) -> None:
+    """Wait until the leader has begun so many more rounds of heartbeats. Its timers have run in each of them."""
+    leadership = leader._runtime.parts.raft.leadership
+    assert leadership is not None
+    last_round = leadership.round + count
+    wait_until(lambda: leadership.round >= last_round)
 
 
 def wait_until_stopped(call: Callable[[], Any]) -> NodeStopped:

@@ -35,7 +35,7 @@ def test_no_other_node_leads_before_the_announced_end_of_the_lease(end: Callable
             term = leader.status().term  # the signal of this election may still be on its way
             if until <= monotonic():
                 return None  # it does not lead yet, or its process has stalled
-            end(leader)  # a transfer may fail on a busy machine
+            end(leader)
             assert leader.lease_seconds() == 0.0
             return leader, until, term
 

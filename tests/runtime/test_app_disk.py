@@ -12,6 +12,7 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
+from runtime_parts import in_thread, wait_until
 
 from geraft import MakeSnapshot, MemoryStorage, RaftNode, SqliteStorage
 from geraft.app import DiskRaftApp
@@ -139,9 +140,10 @@ def test_restart_applies_entries_that_the_app_could_not_commit(tmp_path: Path, a
     with started(first, tmp_path, address) as node:
         assert node.apply(b"a", 20) == b"1"
         first.fail_next = 10**9
-        with pytest.raises(OutcomeUnknown):
-            node.apply(b"b", 0.5)
-        assert "commit of entry" in node.status().apply_error
+        thread, outcome = in_thread(lambda: node.apply(b"b"))
+        wait_until(lambda: "commit of entry" in node.status().apply_error)
+    thread.join(60)
+    assert isinstance(outcome[0], OutcomeUnknown)
     second = Journal(tmp_path / "app")
     with started(second, tmp_path, address) as node:
         assert node.apply(b"c", 20) == b"3"

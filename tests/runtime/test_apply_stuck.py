@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import logging
-import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
-from runtime_parts import PATIENT, Gate, Journal, lone_node, wait_until
+from quiescent_nodes import Queue, World, write
+from runtime_parts import QUICK, Gate, Journal, lone_node, wait_until
 from test_runtime_rules import Servers
 
 from geraft import Client, MemoryStorage, RaftNode, signals
+from geraft.core.events import TransferRequested
 from geraft.errors import GeraftError, ProposalDropped
 from geraft.testing.cluster import free_addresses
 
@@ -34,13 +35,12 @@ def refuse(command: bytes, index: int) -> None:
         raise OSError("the database is down")
 
 
-def begin(servers: Servers, apply_stuck_seconds: float = 0.4) -> int:
-    """Apply a first write on all nodes, and set apply_stuck_seconds everywhere. Returns the number of the leader."""
+def begin(servers: Servers) -> int:
+    """Apply a first write on all nodes, and shorten the leader's apply_stuck_seconds. Returns its number."""
     number = servers.leader()
     servers.nodes[number].apply(b"before", timeout_seconds=20)
     wait_until(lambda: all(app.commands == [b"before"] for app in servers.apps))
-    for node in servers.nodes:
-        node.tune(apply_stuck_seconds=apply_stuck_seconds)
+    servers.nodes[number].tune(apply_stuck_seconds=0.4)
     return number
 
 
@@ -56,23 +56,22 @@ def test_leader_with_a_stuck_app_transfers_leadership_to_a_node_with_a_working_o
     three.apps[number].on_write = refuse if how == "raises" else hang(gate)
     try:
         three.nodes[number].commit(POISON, timeout_seconds=20)
-        wait_until(lambda: three.role(number) == "follower", 20)
+        wait_until(lambda: three.role(number) == "follower")
         leader = three.leader(*({0, 1, 2} - {number}))
-        with three.nodes[leader].session() as session:  # exactly once, though a slow app is soon taken for stuck
-            assert session.apply(b"after", timeout_seconds=20)
+        assert three.nodes[leader].apply(b"after")
         # It follows the new leader, and has the write that its app has not applied.
-        wait_until(lambda: three.nodes[number].status().commit_index >= three.nodes[leader].status().last_applied, 20)
+        wait_until(lambda: three.nodes[number].status().commit_index >= three.nodes[leader].status().last_applied)
         status = three.nodes[number].status()
         assert status.last_applied < status.commit_index
         assert three.apps[number].commands == [b"before"]
-        wait_until(lambda: three.apps[leader].commands == [b"before", POISON, b"after"], 20)
+        wait_until(lambda: three.apps[leader].commands == [b"before", POISON, b"after"])
         if how == "raises":
-            wait_until(lambda: says_that_the_database_is_down(three.nodes[number]), 20)
+            wait_until(lambda: says_that_the_database_is_down(three.nodes[number]))
     finally:
         three.apps[number].on_write = None
         gate.open()
-    wait_until(lambda: three.apps[number].commands == [b"before", POISON, b"after"], 20)
-    wait_until(lambda: three.nodes[number].status().apply_error == "", 20)
+    wait_until(lambda: three.apps[number].commands == [b"before", POISON, b"after"])
+    wait_until(lambda: three.nodes[number].status().apply_error == "")
 
 
 def says_that_the_database_is_down(node: RaftNode) -> bool:
@@ -90,38 +89,38 @@ def test_leader_stays_and_commits_if_no_app_can_apply_the_entry(
         app.on_write = refuse
     with caplog.at_level(logging.INFO, "geraft"):
         three.nodes[number].commit(POISON, timeout_seconds=20)
-        wait_until(lambda: caplog.text.count("leadership was not transferred") >= 2, 20)
+        wait_until(lambda: caplog.text.count("leadership was not transferred") >= 2)
     assert three.role(number) == "leader"
     assert three.nodes[number].commit(b"after", timeout_seconds=20)
 
 
-@pytest.mark.slow
+def leader_with_a_held_write(apply_stuck_seconds: float) -> World:
+    """Return a cluster on virtual time. Its leader has committed a write, and the app does not complete it."""
+    world = World(idle_seconds=0.0)
+    parts = world.leader.parts
+    parts.watchdog.apply_stuck_seconds = apply_stuck_seconds
+    parts.applier.queue = Queue(lambda work: None)
+    world.leader.take(write(world))
+    world.pass_until(lambda: parts.raft.applying)
+    return world
+
+
 def test_apply_stuck_seconds_of_zero_disables_the_transfer() -> None:
-    servers = Servers(3)
-    try:
-        for node in servers.nodes:
-            node.start()
-        number = begin(servers, apply_stuck_seconds=0.0)
-        servers.apps[number].on_write = refuse
-        servers.nodes[number].commit(POISON, timeout_seconds=20)
-        time.sleep(1.5)
-        assert servers.role(number) == "leader"
-    finally:
-        servers.close()
+    world = leader_with_a_held_write(0.0)
+    world.pass_seconds(40.0)
+    assert world.leader.parts.watchdog.app_silent_seconds > 39.0
+    assert not world.leader.stepped(TransferRequested)
 
 
-@pytest.mark.slow
-def test_slow_app_that_makes_progress_is_not_stuck(three: Servers) -> None:
+def test_slow_app_that_makes_progress_is_not_stuck() -> None:
     """The limit applies to a single entry, not to the work before it."""
-    number = begin(
-        three, apply_stuck_seconds=3.0
-    )  # less than all entries take together, and more than the machine stalls
-    three.apps[number].on_write = lambda command, index: time.sleep(0.1)
-    term = three.nodes[number].status().term
-    for count in range(40):
-        three.nodes[number].commit(b"%d" % count, timeout_seconds=20)
-    wait_until(lambda: len(three.apps[number].commands) == 41, 20)
-    assert (three.role(number), three.nodes[number].status().term) == ("leader", term)
+    world = leader_with_a_held_write(3.0)
+    for _ in range(5):
+        world.leader.parts.applier._progress.position += 1
+        world.pass_seconds(2.8)
+    assert not world.leader.stepped(TransferRequested)
+    world.pass_seconds(0.4)
+    assert world.leader.stepped(TransferRequested)
 
 
 def test_app_failure_appears_in_log_signal_and_status_but_a_refusal_is_an_answer(
@@ -150,7 +149,7 @@ def test_app_failure_appears_in_log_signal_and_status_but_a_refusal_is_an_answer
 def test_caller_that_does_not_wait_for_a_leader_gets_the_error_of_a_stuck_app_at_once() -> None:
     """Calls without the app succeed: commits, and reads of the state as it is."""
     app, (address,) = Journal(), free_addresses(1)
-    with RaftNode(app, MemoryStorage(), id="n1", bootstrap={"n1": address}, config=PATIENT) as node:
+    with RaftNode(app, MemoryStorage(), id="n1", bootstrap={"n1": address}, config=QUICK) as node:
         node.wait_for_leader(20)
         app.on_write = refuse
         node.commit(POISON, timeout_seconds=20)

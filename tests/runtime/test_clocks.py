@@ -9,9 +9,7 @@ from typing import Any
 
 import gevent
 import pytest
-from quiescent_nodes import World
-from runtime_parts import wait_until
-from test_runtime_rules import Servers
+from quiescent_nodes import STEP_SECONDS, World
 
 from geraft.calls.requests import Call, CallKind, Consistency
 from geraft.core.messages import Heartbeat
@@ -122,7 +120,7 @@ def test_sleeping_ticker_can_be_made_to_tick_at_once(monkeypatch: pytest.MonkeyP
     ticks = Ticker(desk, desk, schedule, interval_seconds=0.025, stall_seconds=10.0, stalled=[].append, pulse=PULSE)
     sleeper = gevent.spawn(ticks.run)
     try:
-        gevent.sleep(0.05)
+        gevent.idle()
         assert desk.ticks == 0
         due[0] = 0.0
         schedule.tick_now()
@@ -133,37 +131,13 @@ def test_sleeping_ticker_can_be_made_to_tick_at_once(monkeypatch: pytest.MonkeyP
         sleeper.kill()
 
 
-@pytest.mark.slow
-def test_idle_follower_wakes_once_per_heartbeat(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_idle_follower_wakes_once_per_heartbeat() -> None:
     """It ticks in the same turn of the loop: each further wake-up would cost as much again."""
-    servers = Servers(3)
-    try:
-        for node in servers.nodes:
-            node.start()
-        leader = servers.leader()
-        servers.nodes[leader].apply(b"x", timeout_seconds=30)
-        follower = servers.nodes[leader - 1]
-        wait_until(lambda: follower.status().last_applied >= servers.nodes[leader].status().last_applied)
-        parts = follower._runtime.parts
-        turns, heartbeats = [0], [0]
-        start, arrived = parts.calls.start, parts.events.message_arrived
-
-        def turn() -> None:
-            turns[0] += 1
-            start()
-
-        def heard(message: Any) -> None:
-            heartbeats[0] += isinstance(message, Heartbeat)
-            arrived(message)
-
-        monkeypatch.setattr(parts.calls, "start", turn)
-        monkeypatch.setattr(parts.events, "message_arrived", heard)
-
-        def in_step() -> bool:
-            turns[0] = heartbeats[0] = 0
-            wait_until(lambda: heartbeats[0] >= 40)
-            return heartbeats[0] * 0.7 < turns[0] < heartbeats[0] * 1.5
-
-        assert any(in_step() for _ in range(5)), "not even while the machine is idle for once"
-    finally:
-        servers.close()
+    world = World(idle_seconds=0.0)
+    world.pass_seconds(1.0)
+    follower = world.nodes["2"]
+    follower.ticking = False
+    follower.forget()
+    while len(follower.stepped(Heartbeat)) < 40:
+        assert follower.parts.ticks.due_seconds() > STEP_SECONDS, "the ticker would wake the loop"
+        world.pass_seconds(STEP_SECONDS)

@@ -12,7 +12,6 @@ from geraft import MakeSnapshot, MemoryStorage, RaftNode
 from geraft.core.entries import Ballot, EntryBatch, EntryId, EntryKind
 from geraft.core.membership import Configuration, Member
 from geraft.core.snapshots import Snapshot
-from geraft.errors import OutcomeUnknown
 from geraft.replicated.cluster_state import ClusterState, need_higher_level
 from geraft.replicated.costly_commands import CostlyCommand, Exhausted, LeaderFirst
 from geraft.replicated.encoding import EntryVerdict, encode_level, encode_verdict
@@ -223,8 +222,7 @@ def test_rule_22_progress_of_another_store_is_no_verdict() -> None:
         with RaftNode(Failing(), MemoryStorage(), id="n1", bootstrap={"n1": first}) as founder:
             learner.start()
             wait_until(lambda: learner.status().last_applied == founder.status().last_log_index)
-            with pytest.raises(OutcomeUnknown):
-                founder.apply(b"costly", 0.3)
+            founder.commit(b"costly")
             wait_until(lambda: learner.status().commit_index == founder.status().last_log_index)
         with RaftNode(App(), MemoryStorage(), id="n1", bootstrap={"n1": first}) as emptied:
             while emptied.status().last_log_index < learner.status().last_log_index:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 from runtime_parts import (
-    PATIENT,
+    QUICK,
     Journal,
     TamedStorage,
     in_thread,
@@ -41,7 +41,7 @@ def test_leader_with_a_hanging_disk_stops_and_another_node_leads(
     ids = ["n1", "n2", "n3"]
     voters = dict(zip(ids, free_addresses(3), strict=True))
     stores = {id: TamedStorage(make(tmp_path / id)) for id in ids}
-    nodes = {id: RaftNode(Journal(), stores[id], id=id, bootstrap=voters, config=PATIENT) for id in ids}
+    nodes = {id: RaftNode(Journal(), stores[id], id=id, bootstrap=voters, config=QUICK) for id in ids}
     try:
         for node in nodes.values():
             node.start()
@@ -75,16 +75,16 @@ def test_leader_with_a_hanging_disk_stops_and_another_node_leads(
 
         time.sleep(max(0.0, HANG_SECONDS - (time.monotonic() - hung_since)))
         stores[leader].write_gate.open()  # completes the write that was hanging
-        nodes[leader].stop(10)
+        nodes[leader].stop()
         wait_until(lambda: not stores[leader].is_open)
-        nodes[leader] = RaftNode(Journal(), stores[leader], id=leader, bootstrap=voters, config=PATIENT).start()
+        nodes[leader] = RaftNode(Journal(), stores[leader], id=leader, bootstrap=voters, config=QUICK).start()
         nodes[leader].apply(b"back", 30)
         acknowledged.append(b"back")
     finally:
         for store in stores.values():
             store.write_gate.open()
         for node in nodes.values():
-            node.stop(10)
+            node.stop()
     logs = [stores[id].commands() for id in ids]
     longest = max(logs, key=len)
     assert all(log == longest[: len(log)] for log in logs)

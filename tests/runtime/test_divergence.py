@@ -8,7 +8,7 @@ from contextlib import suppress
 
 import pytest
 from click.testing import CliRunner
-from runtime_parts import PATIENT, wait_until
+from runtime_parts import QUICK, wait_until
 
 from geraft import MemoryStorage, RaftNode, SimpleRaftApp, signals
 from geraft.cli import main
@@ -27,7 +27,7 @@ class Three:
         ids = ("n1", "n2", "n3")
         self.members = dict(zip(ids, free_addresses(3), strict=True))
         self.apps = {id: make() for id in ids}
-        config = dataclasses.replace(PATIENT, state_check_entries=EVERY)
+        config = dataclasses.replace(QUICK, state_check_entries=EVERY)
         self.nodes = {
             id: RaftNode(to_raft_app(self.apps[id]), MemoryStorage(), id=id, bootstrap=self.members, config=config)
             for id in ids

@@ -39,7 +39,7 @@ def aside(run, *args):
         with contextlib.suppress(GeraftError):
             run(*args)
     threading.Thread(target=call, daemon=True).start()
-    time.sleep(10)  # the exit must end this wait
+    time.sleep(3600)  # the exit must end this wait
 
 class Pair(geraft.ReplicatedObject):
     def __init__(self): self.left = self.right = 0
@@ -103,7 +103,7 @@ def receiver():
     signals.node_started.connect(lambda *_, **__: strike("receiver"), weak=False)
     arm("receiver")
     with make_node():
-        time.sleep(10)  # the exit must end this wait
+        time.sleep(3600)  # the exit must end this wait
 
 def worker_thread():
     with open_object(Structures) as store:
@@ -115,26 +115,24 @@ def plugin_thread_while_main_greenlet_runs_a_job():
     def job(slot):
         arm("thread")
         threading.Thread(target=forwards_exit(strike), args=["thread"]).start()
-        time.sleep(10)  # the exit must end this wait
+        time.sleep(3600)  # the exit must end this wait
     with open_object(Structures) as store:
-        gevent.spawn_later(10, (once := store.once("job", 0.05)).stop)
-        once.run(job)
+        store.once("job", 0.05).run(job)
 
 def handler_of_gevent_while_main_greenlet_runs_a_job():
     def job(slot):
         signal.raise_signal(signal.SIGUSR1)
-        time.sleep(10)  # the exit must end this wait
+        time.sleep(3600)  # the exit must end this wait
     watcher = gevent.signal_handler(signal.SIGUSR1, sys.exit, 7)
     with open_object(Structures) as store:
-        gevent.spawn_later(10, (once := store.once("job", 0.05)).stop)
-        once.run(job)
+        store.once("job", 0.05).run(job)
 
 def ctrl_c_in_a_job():
     with open_object(Structures) as store:
         store.queue("jobs").put(1)
         arm("job", signal.SIGINT)
         try:
-            gevent.spawn(Worker([store.queue("jobs")], lambda message: strike("job")).run).join(10)
+            gevent.spawn(Worker([store.queue("jobs")], lambda message: strike("job")).run).join()
         except KeyboardInterrupt:
             sys.exit(7)
 

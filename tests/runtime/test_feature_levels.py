@@ -6,7 +6,7 @@ import dataclasses
 from collections.abc import Callable, Iterator
 
 import pytest
-from runtime_parts import ALONE, QUICK, Journal, TamedStorage, applier_events, wait_until, wait_until_log_is_idle
+from runtime_parts import QUICK, Journal, TamedStorage, applier_events, wait_until, wait_until_log_is_idle
 
 from geraft import MakeSnapshot, RaftNode
 from geraft.core.entries import EntryBatch, EntryId, EntryKind
@@ -185,7 +185,7 @@ def _no_write(command: bytes, index: int) -> bytes:
 def test_read_waits_for_the_entry_with_which_the_leader_raises_the_level() -> None:
     """Otherwise the first call of a new cluster could be refused for a level that none of its writes will have."""
     app, storage = Levelled(), TamedStorage()
-    config = dataclasses.replace(ALONE, feature_level_max=1)
+    config = dataclasses.replace(QUICK, feature_level_max=1)
     with RaftNode(app, storage, id="n1", bootstrap={"n1": free_addresses(1)[0]}, config=config) as node:
         node.apply(b"a", 30)
         wait_until_log_is_idle(node)

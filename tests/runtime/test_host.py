@@ -2,24 +2,24 @@
 
 from __future__ import annotations
 
-import contextlib
 import socket
 import threading
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
+from unittest.mock import Mock
 
 import gevent
 import grpc
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
-from runtime_parts import PATIENT, QUICK, Journal, in_thread, wait_until
+from runtime_parts import QUICK, Journal, in_thread, wait_for_heartbeats, wait_until
 
 from geraft import Client, Config, MemoryStorage, RaftHost, RaftNode, raft_server_options, to_raft_app
 from geraft.calls.requests import Call, CallKind, TransferRequest
 from geraft.core import reads
 from geraft.core.effects import Role
-from geraft.errors import AddressInUse, ConfigError, NodeStopped, NoLeader, TransferFailed, UnknownGroup, Unreachable
+from geraft.errors import AddressInUse, ConfigError, NodeStopped, NoLeader, UnknownGroup
 from geraft.objects.app import ObjectApp
 from geraft.pb import geraft_pb2 as pb
 from geraft.service import grpc_executor
@@ -31,7 +31,7 @@ IDS = ["n1", "n2", "n3"]
 
 
 def wait_until_quiescent(nodes: list[RaftNode]) -> None:
-    """On a busy machine some offers fail, and the next one follows after a pause."""
+    """Wait until all these nodes are quiescent. The error names those that are awake, with their explanations."""
 
     def awake() -> list[str]:
         reported = [(node.id, node.status().explanation) for node in nodes]
@@ -43,13 +43,24 @@ def wait_until_quiescent(nodes: list[RaftNode]) -> None:
         raise AssertionError(f"awake: {awake()}") from None
 
 
+def wait_for_keepalives(host: RaftHost, count: int) -> None:
+    """Wait until so many more keep-alives have been answered on each stream that the host has opened."""
+    for link in list(host._shared.multiplexer._links.values()):
+        wait_for_keepalives_of(link, count)
+
+
+def wait_for_keepalives_of(link: Any, count: int) -> None:
+    keepalive, times = wait_until(lambda: link.keepalive), set[float]()
+    wait_until(lambda: times.add(keepalive.seen_at) or len(times) > count)
+
+
 class Hosts:
     """Three hosts in one process. nodes: by group and id."""
 
     def __init__(self, quiesce_after_seconds: float = 0.15) -> None:
         self.members = dict(zip(IDS, free_addresses(3), strict=True))
         self.hosts = {
-            id: RaftHost(address, config=PATIENT, quiesce_after_seconds=quiesce_after_seconds).start()
+            id: RaftHost(address, config=QUICK, quiesce_after_seconds=quiesce_after_seconds).start()
             for id, address in self.members.items()
         }
         self.apps: dict[tuple[str, str], Journal] = {}
@@ -81,7 +92,7 @@ class Hosts:
 
     def stop(self) -> None:
         for host in self.hosts.values():
-            host.stop(5.0)
+            host.stop()
 
 
 @pytest.fixture
@@ -138,17 +149,14 @@ def test_quiescent_group_sends_no_messages(hosts: Hosts, monkeypatch: pytest.Mon
         put_item(stream, kind, encoded)
 
     monkeypatch.setattr(ProcessStream, "put_item", note)
-    for _ in range(10):  # a machine that stalls for longer than the patience wakes them
-        hosts.quiesce("a")
-        sent.clear()
-        steps = {id: hosts.node("a", id)._runtime.parts.raft.now for id in IDS}
-        threading.Event().wait(1.0)
-        reported, later = list(sent), {id: hosts.node("a", id)._runtime.parts.raft.now for id in IDS}
-        if set(reported) == {pb.ITEM_KIND_KEEPALIVE_REQ} and len(reported) < 6 * 30 and steps == later:
-            break
-    assert set(reported) == {pb.ITEM_KIND_KEEPALIVE_REQ}
-    assert len(reported) < 6 * 30  # one keep-alive to each of two others, every 50 ms
-    assert steps == later, "the core gets no event"
+    hosts.quiesce("a")
+    began = monotonic()
+    sent.clear()
+    steps = {id: hosts.node("a", id)._runtime.parts.raft.now for id in IDS}
+    wait_until(lambda: len(sent) >= 6 * 20)
+    assert set(sent) == {pb.ITEM_KIND_KEEPALIVE_REQ}
+    assert monotonic() - began > 0.65, "one keep-alive to each of two others, every 50 ms"
+    assert steps == {id: hosts.node("a", id)._runtime.parts.raft.now for id in IDS}, "the core gets no event"
 
 
 @pytest.mark.slow
@@ -183,21 +191,22 @@ def test_host_that_does_not_stop_in_time_releases_its_port(monkeypatch: pytest.M
     (address,) = free_addresses(1)
     name, _, port = address.rpartition(":")
     host = RaftHost(address, config=QUICK).start()
-    socket.create_connection((name, int(port)), 5).close()
+    socket.create_connection((name, int(port)), 60).close()
     monkeypatch.setattr(gevent, "killall", lambda greenlets: gevent.sleep(2))
     host.stop(2.0)
 
     def refused() -> bool:
         try:
-            socket.create_connection((name, int(port)), 5).close()
+            socket.create_connection((name, int(port)), 60).close()
         except ConnectionRefusedError:
             return True
         return False
 
-    wait_until(refused, timeout_seconds=20)
+    wait_until(refused)
 
 
 @pytest.mark.slow
+@pytest.mark.real_limits("member_patience_seconds")  # the connections of the failed node stay open
 def test_failing_leader_of_a_quiescent_group_notifies_its_followers(hosts: Hosts) -> None:
     """Its process lives and sends keep-alives, but they do not stand for this node any more."""
     hosts.add("a")
@@ -206,7 +215,8 @@ def test_failing_leader_of_a_quiescent_group_notifies_its_followers(hosts: Hosts
     others = [hosts.node("a", id) for id in IDS if id != leader.id]
     leader._runtime.failed(RuntimeError("as if a part of it had died"))
     wait_until(lambda: any(node.status().role == "leader" for node in others))
-    assert others[0].apply(b"x", timeout_seconds=20)
+    with others[0].session() as session:
+        assert session.apply(b"x")
 
 
 @pytest.mark.slow
@@ -217,11 +227,11 @@ def test_two_of_three_nodes_quiesce_without_the_third_and_accept_its_return(host
     hosts.quiesce("a")
     storage = hosts.node("a", gone)._runtime.parts.storage
     assert isinstance(storage, MemoryStorage)
-    hosts.hosts[gone].stop(5.0)
+    hosts.hosts[gone].stop()
     left = [hosts.node("a", id) for id in IDS if id != gone]
     left[0].apply(b"missed", timeout_seconds=20)
     wait_until_quiescent(left)
-    hosts.hosts[gone] = RaftHost(hosts.members[gone], config=PATIENT, quiesce_after_seconds=0.15).start()
+    hosts.hosts[gone] = RaftHost(hosts.members[gone], config=QUICK, quiesce_after_seconds=0.15).start()
     hosts.add_one("a", gone, storage)
     wait_until(lambda: hosts.apps["a", gone].commands == [b"missed"])
     hosts.quiesce("a")
@@ -272,9 +282,7 @@ def test_client_names_its_group(hosts: Hosts) -> None:
         assert hosts.apps["a", "n1"].commands == []
     for group, said in (("c", "which has a, b"), ("", "name the one")):
         with Client(hosts.members.values(), group=group) as client, pytest.raises(UnknownGroup, match=said):
-            for _ in range(10):
-                with contextlib.suppress(Unreachable):  # one of them had not reported it in time
-                    client.apply(b"x", timeout_seconds=2)
+            client.apply(b"x")
 
 
 def test_health_service_reports_the_host_and_each_group(hosts: Hosts) -> None:
@@ -285,7 +293,7 @@ def test_health_service_reports_the_host_and_each_group(hosts: Hosts) -> None:
         check = health_pb2_grpc.HealthStub(channel).Check  # type: ignore[attr-defined]
 
         def status(service: str) -> int:
-            return int(check(health_pb2.HealthCheckRequest(service=service), timeout=5).status)
+            return int(check(health_pb2.HealthCheckRequest(service=service), timeout=60).status)
 
         assert status("") == health_pb2.HealthCheckResponse.SERVING
         wait_until(lambda: status("geraft.Raft/a") == health_pb2.HealthCheckResponse.SERVING)
@@ -309,9 +317,7 @@ def test_group_without_quiescence_stays_awake() -> None:
     try:
         made.add("a")
         leader = made.leader("a")
-        before = leader._runtime.parts.raft.leadership.round
-        threading.Event().wait(0.5)
-        wait_until(lambda: leader._runtime.parts.raft.leadership.round > before)
+        wait_for_heartbeats(leader, 10)
         assert "is quiescent" not in leader.status().explanation
     finally:
         made.stop()
@@ -371,17 +377,13 @@ def test_message_that_a_node_cannot_handle_does_not_end_the_stream_of_others(
     leader.apply(b"x", timeout_seconds=20)  # forwarded by the third node
     wait_until(lambda: "internal error of node" in refusals_of(leader, other))
     raft = hosts.node("a", other)._runtime.parts.raft
+    raft.watch.patient_until_seconds = 0.0  # only this node gives up on its silent leader
     wait_until(lambda: raft.role is Role.PRE_CANDIDATE)  # as it gets no answers, nor do its requests get through
-
-    def stay_up() -> bool:
-        """All are connected, for longer than a broken stream is down; on a busy machine one may break by itself."""
-        before = set(multiplexer._inbound), [link.keepalive for link in multiplexer._links.values()]
-        threading.Event().wait(1.1)
-        assert not any(each.error for each in arrivals | before[0]), "ended by us"
-        after = set(multiplexer._inbound), [link.keepalive for link in multiplexer._links.values()]
-        return before == after and len(before[0]) == len(arrivals) and None not in before[1]
-
-    wait_until(stay_up)
+    keepalives = [link.keepalive for link in multiplexer._links.values()]
+    wait_for_keepalives(hosts.hosts[other], 10)
+    assert not any(each.error for each in arrivals), "ended by us"
+    assert set(multiplexer._inbound) == arrivals
+    assert [link.keepalive for link in multiplexer._links.values()] == keepalives
     assert "the stream /geraft.Raft/Carry to" not in caplog.text, "failed by what came back"
     hosts.node("b", other).apply(b"y", timeout_seconds=20)
 
@@ -398,18 +400,10 @@ def test_unreachable_process_does_not_affect_keepalives_to_others(
     hosts.quiesce("a")
     multiplexer = hosts.hosts["n1"]._shared.multiplexer
     links = list(multiplexer._links.values())
-    monkeypatch.setattr(links[0], "send_sign_of_life", fault)
-
-    def beats() -> bool:
-        keepalive = links[1].keepalive
-        if keepalive is None:
-            return False
-        before = keepalive.seen_at
-        threading.Event().wait(0.2)
-        return keepalive.seen_at > before
-
-    threading.Event().wait(0.2)
-    wait_until(beats, timeout_seconds=20)
+    failing = Mock(side_effect=fault)
+    monkeypatch.setattr(links[0], "send_sign_of_life", failing)
+    wait_until(lambda: failing.called)
+    wait_for_keepalives_of(links[1], 4)
 
 
 class SlowDisk(MemoryStorage):
@@ -531,15 +525,15 @@ def test_times_too_short_for_keepalives_keep_a_group_awake() -> None:
     made = {id: RaftHost(each, config=slow, quiesce_after_seconds=0.1).start() for id, each in members.items()}
     try:
         nodes = [
-            host.node("a", Journal(), MemoryStorage(), id=id, bootstrap=members, config=PATIENT).start()
+            host.node("a", Journal(), MemoryStorage(), id=id, bootstrap=members, config=QUICK).start()
             for id, host in made.items()
         ]
         nodes[0].apply(b"x", timeout_seconds=20)
-        threading.Event().wait(1.0)
+        wait_for_heartbeats(next(node for node in nodes if node.status().role == "leader"), 20)
         assert not any("is quiescent" in node.status().explanation for node in nodes)
     finally:
         for host in made.values():
-            host.stop(5.0)
+            host.stop()
 
 
 @pytest.mark.slow
@@ -548,17 +542,14 @@ def test_returned_forwarded_calls_wake_a_quiescent_node(hosts: Hosts) -> None:
     hosts.add("a")
     hosts.quiesce("a")
     follower = next(hosts.node("a", id) for id in IDS if hosts.node("a", id).status().role != "leader")
-    call = Call(CallKind.APPLY, b"came back", deadline=monotonic() + 20)
+    call = Call(CallKind.APPLY, b"came back", deadline=monotonic() + 60)
     follower._runtime.services.resubmit([call])
-    assert call.wait(10)
+    assert call.wait(60)
     assert call.error is None
-    for _ in range(10):  # on a busy machine a transfer may take too long and fail
-        hosts.quiesce("a")
-        admin_request = TransferRequest("", monotonic() + 20, forwarded=False)
-        follower._runtime.services.resubmit_admin_request(admin_request)
-        assert admin_request.wait(10)
-        if not isinstance(admin_request.error, TransferFailed):
-            break
+    hosts.quiesce("a")
+    admin_request = TransferRequest("", monotonic() + 60, forwarded=False)
+    follower._runtime.services.resubmit_admin_request(admin_request)
+    assert admin_request.wait(60)
     assert admin_request.error is None
 
 
@@ -576,14 +567,14 @@ def test_host_runs_on_a_grpc_server_of_the_user() -> None:
                 host.node(group, Journal(), MemoryStorage(), id="n1", bootstrap={"n1": address}).start()
             with Client(address, group="b") as client, grpc.insecure_channel(address) as channel:
                 client.apply(b"x", timeout_seconds=20)
-                assert channel.unary_unary("/example.Echo/Say")(b"hello", timeout=10) == b"hello"
+                assert channel.unary_unary("/example.Echo/Say")(b"hello", timeout=60) == b"hello"
         with (
             grpc.insecure_channel(address) as channel,
             pytest.raises(grpc.RpcError, match="no node runs on this server"),
         ):
-            channel.unary_unary("/geraft.Raft/Status")(b"", timeout=10)
+            channel.unary_unary("/geraft.Raft/Status")(b"", timeout=60)
     finally:
-        server.stop(0.5).wait(10)
+        server.stop(0.5).wait(60)
 
 
 @pytest.mark.slow
@@ -621,4 +612,4 @@ def test_log_time_runs_in_a_group_with_shorter_times_than_the_ticks_of_its_host(
             gevent.sleep(1)  # calls cause ticks, so frequent ones would hide the fault
             return "key" not in values
 
-        wait_until(has_expired, timeout_seconds=15.0)
+        wait_until(has_expired)

@@ -12,7 +12,7 @@ from typing import Any
 import grpc
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
-from runtime_parts import PATIENT, Journal, in_thread, wait_until
+from runtime_parts import QUICK, Journal, in_thread, wait_until
 
 from geraft import MemoryStorage, RaftHost, RaftNode, SqliteStorage
 from geraft.errors import GeraftError, NodeStopped, StorageFailed
@@ -86,7 +86,7 @@ def host(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Host]:
     """A host in which the group ann is ready, and the group bob has no node yet."""
     (address,) = free_addresses(1)
     with (
-        RaftHost(address, config=PATIENT).start(groups=getattr(request, "param", ("ann", "bob"))) as running,
+        RaftHost(address, config=QUICK).start(groups=getattr(request, "param", ("ann", "bob"))) as running,
         grpc.insecure_channel(address) as channel,
     ):
         made = Host(running, channel, tmp_path)
@@ -200,7 +200,7 @@ def test_watch_reports_each_change_of_the_host(host: Host) -> None:
 def test_node_that_was_removed_from_its_cluster_does_not_count(host: Host) -> None:
     (address,) = free_addresses(1)
     members = {"n1": host.host.address, "n2": address}
-    with RaftHost(address, config=PATIENT) as other:
+    with RaftHost(address, config=QUICK) as other:
         remaining = other.node("bob", Journal(), MemoryStorage(), id="n2", bootstrap=members).start()
         host.start("bob", bootstrap=members).apply(b"first", 30)
         remaining.remove_server("n1", timeout_seconds=30)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import dataclasses
 import logging
+import re
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
@@ -16,7 +17,7 @@ from typing import Any
 
 import gevent.event
 import pytest
-from runtime_parts import ALONE, PATCH, Gate, TamedStorage, in_thread, lone_node, run_script, wait_until
+from runtime_parts import PATCH, QUICK, Gate, TamedStorage, in_thread, lone_node, run_script, wait_until
 
 import geraft
 import geraft.db
@@ -30,7 +31,7 @@ from geraft.testing.cluster import free_addresses
 from geraft.testing.idle import wait_until_idle
 from geraft.threads.native import monotonic
 
-CONFIG = dataclasses.replace(ALONE, trailing_entries=0)
+CONFIG = dataclasses.replace(QUICK, trailing_entries=0)
 
 
 class Words(SimpleRaftApp):
@@ -93,8 +94,14 @@ def members() -> Iterator[list[Member]]:
 
 
 def assert_busy(reason: str, *nodes: object) -> None:
-    with pytest.raises(AssertionError, match=f"not idle within 0.05 s: .*{reason}"):
-        wait_until_idle(*nodes, timeout_seconds=0.05)
+    """Assert that each wait fails, until the other components have answered in time and the error has this reason."""
+
+    def has_reason() -> bool:
+        with pytest.raises(AssertionError, match=r"not idle within 0\.05 s: ") as raised:
+            wait_until_idle(*nodes, timeout_seconds=0.05)
+        return re.search(reason, str(raised.value)) is not None
+
+    wait_until(has_reason)
 
 
 @contextmanager
@@ -381,12 +388,12 @@ def test_wait_in_a_patched_process_lets_the_greenlets_of_the_node_run() -> None:
 import threading
 from geraft import signals
 from geraft.testing.idle import wait_until_idle
-from runtime_parts import ALONE, Journal, lone_node
+from runtime_parts import QUICK, Journal, lone_node
 
 app, released, received = Journal(), threading.Event(), []
 app.on_write = lambda request, index: released.wait()
 signals.applied.connect(lambda node, last_index, **_: received.append(last_index), weak=False)
-with lone_node(app, config=ALONE) as node:
+with lone_node(app, config=QUICK) as node:
     node.commit(b"a", 60)
     try:
         wait_until_idle(node, timeout_seconds=0.05)

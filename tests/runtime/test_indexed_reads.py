@@ -63,12 +63,12 @@ def test_read_with_an_allowed_age_asks_the_leader_once_in_that_time() -> None:
     with lone_node(app) as node, Client(node.address, 30.0) as client:
         assert node.apply(b"first", 30.0)
         for way in (node, client):
-            assert way.read(b"", max_age_seconds=60) == b"1"  # type: ignore[attr-defined]
+            assert way.read(b"", max_age_seconds=3600) == b"1"  # type: ignore[attr-defined]
         gate.close()
         index = node.commit(b"second", 30.0)
         assert gate.held.wait(30)
         for way in (node, client):
-            assert way.read(b"", max_age_seconds=60) == b"1"  # type: ignore[attr-defined]
+            assert way.read(b"", max_age_seconds=3600) == b"1"  # type: ignore[attr-defined]
             with pytest.raises(ReadTimeout):
                 way.read(b"", timeout_seconds=0.2, max_age_seconds=0)  # type: ignore[attr-defined]
         gate.open()

@@ -6,7 +6,6 @@ import json
 import os
 import subprocess
 import sys
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -25,24 +24,21 @@ from gevent import monkey
 from geraft import Client, MemoryStorage, RaftNode
 from geraft.errors import GeraftError, NothingHappened
 from geraft.testing.cluster import free_addresses
-from runtime_parts import ALONE, Journal
+from runtime_parts import QUICK, Journal
 
 (address,) = free_addresses(1)
-node = RaftNode(Journal(), MemoryStorage(), id="n1", bootstrap={"n1": address}, config=ALONE)
+node = RaftNode(Journal(), MemoryStorage(), id="n1", bootstrap={"n1": address}, config=QUICK)
 used, unused = Client(address), Client(address)
 
 def last():
-    began = time.monotonic()
     for caller in (node, used, unused):
         try:
-            caller.apply(b"x", 60)
+            caller.apply(b"x", 3600)  # the test ends long before
         except NothingHappened:
             if caller is node or not monkey.is_module_patched("threading"):
                 raise
     for end in (used.close, unused.close, node.stop):
         end()
-    if time.monotonic() - began > 40:
-        print("took long", file=sys.stderr)
     print("ended", flush=True)
 
 if BEFORE:
@@ -104,10 +100,10 @@ import gc, threading
 from concurrent.futures import ThreadPoolExecutor
 from geraft import Client, MemoryStorage, RaftNode
 from geraft.testing.cluster import free_addresses, wait_until
-from runtime_parts import ALONE, Journal
+from runtime_parts import QUICK, Journal
 
 (address,) = free_addresses(1)
-node = RaftNode(Journal(), MemoryStorage(), id="n1", bootstrap={"n1": address}, config=ALONE).start()
+node = RaftNode(Journal(), MemoryStorage(), id="n1", bootstrap={"n1": address}, config=QUICK).start()
 clients = [Client(address)]
 clients[0].status(address)  # gRPC has a connection, and ends its thread when nothing is under way
 
@@ -141,13 +137,13 @@ import atexit, os, sys
 from geraft import Client, MemoryStorage, RaftNode
 from geraft.errors import GeraftError
 from geraft.testing.cluster import free_addresses
-from runtime_parts import ALONE, Journal
+from runtime_parts import QUICK, Journal
 
 child = os.fork()
 if child:
     sys.exit(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
 (address,) = free_addresses(1)
-node = RaftNode(Journal(), MemoryStorage(), id="n1", bootstrap={"n1": address}, config=ALONE)
+node = RaftNode(Journal(), MemoryStorage(), id="n1", bootstrap={"n1": address}, config=QUICK)
 client = Client(address)
 
 def last():
@@ -188,8 +184,7 @@ from runtime_parts import QUICK, Journal
 def tell(node, *, error, **_):
     print(f"handed over{error}", flush=True)
 
-config = replace(QUICK, election_timeout_seconds=5.0)  # which is the time limit of the transfer
-node = RaftNode(Journal(), MemoryStorage(), id="n1", bootstrap=json.loads(sys.argv[1]), config=config).start()
+node = RaftNode(Journal(), MemoryStorage(), id="n1", bootstrap=json.loads(sys.argv[1]), config=QUICK).start()
 signals.transfer_ended.connect(tell)
 wait_until("it leads", lambda: node.wait_for_leader() == "n1" and node.apply(b"x"), 60.0)
 wait_until("the others follow", lambda: all(peer.match_index for peer in node.status().peers), 60.0)
@@ -200,9 +195,8 @@ wait_until("the others follow", lambda: all(peer.match_index for peer in node.st
 @pytest.mark.parametrize("patch", ["", PATCH], ids=["unpatched", "patched"])
 def test_leader_whose_process_exits_without_stop_transfers_leadership(patch: str) -> None:
     members = dict(zip(("n1", "n2", "n3"), free_addresses(3), strict=True))
-    config = replace(QUICK, acceptable_pause_seconds=10.0)  # no election must precede the transfer
     n2, n3 = (
-        RaftNode(Journal(), MemoryStorage(), id=id, bootstrap=members, config=config).start() for id in ("n2", "n3")
+        RaftNode(Journal(), MemoryStorage(), id=id, bootstrap=members, config=QUICK).start() for id in ("n2", "n3")
     )
     with n2, n3:
         process = subprocess.Popen(

@@ -10,27 +10,22 @@ from pathlib import Path
 
 import gevent
 import pytest
-from runtime_parts import PATIENT, Journal, TamedStorage, in_thread, lone_node, wait_until
+from runtime_parts import QUICK, Journal, TamedStorage, in_thread, lone_node, wait_until
 
 from geraft import MakeSnapshot, RaftNode, SqliteStorage
+from geraft.calls.requests import Call, CallKind
 from geraft.config import MIB
-from geraft.errors import OutcomeUnknown, ProposalDropped
+from geraft.errors import ProposalDropped
 from geraft.testing.cluster import free_addresses
+from geraft.threads.native import monotonic
 
 LARGE = [bytes([number]) * MIB for number in range(10)]
-
-
-def is_notified(node: RaftNode) -> bool:
-    """Whether a large write that gets no turn fails before its deadline; on a busy machine it may be late."""
-    with pytest.raises((ProposalDropped, OutcomeUnknown)) as ended:
-        node.apply(bytes(MIB + 1), 0.5)
-    return ended.type is ProposalDropped and "nothing was proposed" in str(ended.value)
 
 
 def test_small_writes_pass_large_ones_while_too_much_is_uncommitted() -> None:
     storage = TamedStorage()
     with lone_node(storage=storage) as node:
-        node.apply(b"first", 10)
+        node.apply(b"first")
         storage.write_gate.close()
         try:
             threads = []
@@ -39,7 +34,10 @@ def test_small_writes_pass_large_ones_while_too_much_is_uncommitted() -> None:
                 wait_until(lambda number=number: node.status().writes_waiting == number + 1)  # type: ignore[misc]
             threads.append(in_thread(lambda: node.apply(b"small", 30)))
             wait_until(lambda: node.status().writes_waiting == len(LARGE) + 1)
-            assert any(is_notified(node) for _ in range(10))
+            without_a_turn = Call(CallKind.APPLY, bytes(MIB + 1), deadline=monotonic() + 0.1)
+            node._runtime.put(without_a_turn)
+            with pytest.raises(ProposalDropped, match="nothing was proposed"):
+                without_a_turn.result(60, TimeoutError)
         finally:
             storage.write_gate.open()
         for thread, outcome in threads:
@@ -93,9 +91,7 @@ def test_few_copies_of_a_large_command_are_in_memory_and_none_afterwards(tmp_pat
     # A new thread makes the calls: whether the thread of the tests has a hub depends on earlier tests.
     with ExitStack() as stack, ThreadPoolExecutor(1) as caller:
         nodes = {
-            id: stack.enter_context(
-                RaftNode(app, SqliteStorage(tmp_path / id), id=id, bootstrap=members, config=PATIENT)
-            )
+            id: stack.enter_context(RaftNode(app, SqliteStorage(tmp_path / id), id=id, bootstrap=members, config=QUICK))
             for id, app in zip(members, apps, strict=True)
         }
         peak_bytes = caller.submit(measure_peak_bytes, nodes[nodes["n1"].wait_for_leader(30.0)]).result()

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-import dataclasses
 import logging
 import threading
 import time
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
 import gevent
 import pytest
 from runtime_parts import (
+    FOREVER_SECONDS,
     QUICK,
     Gate,
     Journal,
@@ -45,14 +46,21 @@ from geraft.testing.cluster import free_addresses
 
 pytestmark = pytest.mark.interpreter
 
-AT_ONCE_SECONDS = 2.5
-"""Less than stop() waits for a single hanging component, and more than a busy machine takes without one."""
 
+def note_vain_waits(node: RaftNode) -> list[float]:
+    """Return a list that gets the time limit of each wait for the end of a component that runs out."""
+    limits: list[float] = []
 
-def timed(run) -> float:
-    began = time.monotonic()
-    run()
-    return time.monotonic() - began
+    def wait(original: Callable[[float], bool], timeout_seconds: float) -> bool:
+        has_ended = original(timeout_seconds)
+        if not has_ended:
+            limits.append(timeout_seconds)
+        return has_ended
+
+    for name in [*lifecycle.HANG_MESSAGES, "log_writer"]:
+        component = getattr(node._runtime.parts, name)
+        component.wait_until_ended = partial(wait, component.wait_until_ended)
+    return limits
 
 
 # Start and stop
@@ -100,7 +108,7 @@ def test_stop_can_be_repeated_and_called_by_several_threads() -> None:
     for thread, outcome in stoppers:
         thread.join(20)
         assert outcome == [None]
-    assert timed(node.stop) < AT_ONCE_SECONDS
+    node.stop(FOREVER_SECONDS)
 
 
 def test_second_call_of_stop_returns_once_the_node_has_stopped() -> None:
@@ -114,7 +122,7 @@ def test_second_call_of_stop_returns_once_the_node_has_stopped() -> None:
     first, _ = in_thread(node.stop)
     wait_until(lambda: "is stopping" in repr(node))
     second, _ = in_thread(node.stop)
-    second.join(0.2)
+    wait_until(lambda: node._runtime.life._transition_waiters)
     assert second.is_alive() and storage.is_open
     gate.open()
     second.join(20)
@@ -137,14 +145,14 @@ def test_stop_works_in_a_greenlet_that_did_not_start_the_node() -> None:
 @pytest.mark.parametrize("where", ["process_write", "process_read", "receiver"])
 def test_stop_works_in_callbacks_of_the_node(where: str) -> None:
     """The node's own threads may stop it: then stop() does not wait for them."""
-    app, storage, took = Journal(), TamedStorage(), []
+    app, storage, returned = Journal(), TamedStorage(), []
     app.reads_in_callers = False
-    config = dataclasses.replace(QUICK, stop_timeout_seconds=60.0)
-    node = lone_node(app, storage, config=config).start()
+    node = lone_node(app, storage).start()
     node.wait_for_leader(30)
 
     def stop(*_: object, **__: object) -> bytes:
-        took.append(timed(node.stop))
+        node.stop(FOREVER_SECONDS)
+        returned.append(True)
         return b"stopped"
 
     if where == "process_write":
@@ -157,8 +165,7 @@ def test_stop_works_in_callbacks_of_the_node(where: str) -> None:
         signals.committed.connect(stop, sender=node)
         thread, outcome = in_thread(lambda: node.apply(b"x", 20))
     thread.join(60)
-    wait_until(lambda: took)
-    assert took[0] < config.stop_timeout_seconds / 2
+    wait_until(lambda: returned)
     assert not storage.is_open
     if where == "process_read":
         assert outcome == [b"stopped"]
@@ -172,22 +179,22 @@ def test_signal_handler_can_stop_a_starting_node() -> None:
     """As with SIGTERM in the main thread: the handler returns at once, and the start is abandoned."""
     app, storage = Journal(), TamedStorage()
     node = lone_node(app, storage)
-    took = []
     original = storage.open
 
     def open_and_be_interrupted():  # type: ignore[no-untyped-def]
         state = original()
-        thread, _ = in_thread(lambda: took.append(timed(node.stop)))  # another thread waits for the start to end
+        stopper = in_thread(node.stop)  # another thread waits for the start to end
         wait_until(lambda: node._runtime.life.stop_wanted)
-        waiting.append(thread)
+        waiting.append(stopper)
         return state
 
-    waiting: list[threading.Thread] = []
+    waiting: list[tuple[threading.Thread, list[object]]] = []
     storage.open = open_and_be_interrupted  # type: ignore[method-assign]
     with pytest.raises(NodeStopped, match="stopped while it started"):
         node.start()
-    waiting[0].join(20)
-    assert took and not storage.is_open
+    ((thread, outcome),) = waiting
+    thread.join(60)
+    assert outcome == [None] and not storage.is_open
     assert "was stopped" in repr(node)
 
 
@@ -281,7 +288,7 @@ def test_failed_start_with_a_taken_address_releases_everything(tmp_path: Path) -
         other = RaftNode(Journal(), SqliteStorage(tmp_path / "n2.db"), id="n2", bootstrap={"n2": address})
         with pytest.raises(AddressInUse, match=address.rpartition(":")[2]):
             other.start()
-        assert timed(other.stop) < AT_ONCE_SECONDS
+        other.stop(FOREVER_SECONDS)
         SqliteStorage(tmp_path / "n2.db").open()  # not locked
         wait_until(lambda: threads() <= before)
 
@@ -313,7 +320,7 @@ def test_app_that_fails_to_start_is_distinguished_from_a_node_that_fails() -> No
     with pytest.raises(KeyError, match="no table"):
         node.start()
     assert not storage.is_open
-    assert timed(node.stop) < AT_ONCE_SECONDS
+    node.stop(FOREVER_SECONDS)
 
 
 def test_rejected_start_does_not_close_the_store_of_another_node() -> None:
@@ -369,7 +376,7 @@ def test_failing_store_stops_the_node_and_is_released(tmp_path: Path, caplog: py
         node.apply(b"y", 30)
     stopped = wait_until_stopped(lambda: node.apply(b"z", 30))
     assert "No space left on device" in str(stopped) and isinstance(stopped.cause, StorageFailed)
-    assert timed(node.stop) < 5
+    node.stop(FOREVER_SECONDS)
     wait_until(lambda: reported)
     assert reported == [stopped.cause]
     storage.fail_writes = None
@@ -408,7 +415,9 @@ def test_hanging_store_stops_the_node_in_time(caplog: pytest.LogCaptureFixture) 
     with caplog.at_level(logging.CRITICAL):
         with pytest.raises(OutcomeUnknown, match="has hung"):
             node.apply(b"y", 30)
-        assert timed(node.stop) < 6  # the default time limit would take 8 s
+        vain_waits = note_vain_waits(node)
+        node.stop()
+    assert 0 < sum(vain_waits) < 2.5  # the limit, and the 0.05 s that each component gets in any case
     assert storage.is_open  # the hanging thread still uses it
     storage.write_gate.open()
     wait_until(lambda: not storage.is_open)
@@ -441,7 +450,9 @@ def test_stop_returns_in_time_although_everything_hangs() -> None:
     storage.write_gate.close()
     unwritten = in_thread(lambda: node.apply(b"unwritten", 60))[1]
     assert storage.write_gate.held.wait(20)
-    assert timed(lambda: node.stop(2.0)) < 6  # the default time limit would take 8 s or more
+    vain_waits = note_vain_waits(node)
+    node.stop(2.0)
+    assert 0 < sum(vain_waits) < 2.5  # the limit, and the 0.05 s that each component gets in any case
     # All calls that no hanging component holds have an answer.
     wait_until(lambda: queued and unwritten and all(reads))
     assert isinstance(queued[0], OutcomeUnknown) and isinstance(unwritten[0], OutcomeUnknown)
@@ -547,7 +558,7 @@ def test_call_between_the_check_and_the_closed_inbox_gets_an_error() -> None:
     node.apply(b"x", 30)
     stop_before_next_put(node)
     with pytest.raises(NodeStopped):
-        node.apply(b"y", 5)
+        node.apply(b"y")
 
 
 def test_remote_calls_between_the_check_and_the_closed_inbox_get_an_error() -> None:
@@ -559,7 +570,7 @@ def test_remote_calls_between_the_check_and_the_closed_inbox_get_an_error() -> N
     life.put_all(calls)
     for call in calls:
         with pytest.raises(NodeStopped):
-            call.result(5, lambda: AssertionError("nobody answers"))
+            call.result(60, lambda: AssertionError("nobody answers"))
 
 
 def test_forwarded_call_that_returns_after_the_end_gets_an_answer() -> None:
@@ -569,10 +580,10 @@ def test_forwarded_call_that_returns_after_the_end_gets_an_answer() -> None:
     node = lone_node().start()
     node.apply(b"x", 30)
     call = Call(CallKind.APPLY, b"late", deadline=monotonic() + 20)
-    node._runtime.hub.call(node._runtime.life.go_offline, 1.0)  # type: ignore[union-attr]
+    node._runtime.hub.call(node._runtime.life.go_offline, 60.0)  # type: ignore[union-attr]
     node._runtime.services.resubmit([call])
     with pytest.raises(NothingHappened):
-        call.result(5, lambda: AssertionError("not answered"))
+        call.result(60, lambda: AssertionError("not answered"))
     node.stop()
 
 

@@ -15,7 +15,6 @@ import pytest
 from runtime_parts import QUICK, wait_until
 
 from geraft import FileRepository, MemoryStorage, RaftNode, RaftStorage, SqliteStorage, kv, to_raft_app
-from geraft.common.time_limits import time_limits
 from geraft.core.entries import Ballot
 from geraft.errors import BootstrapRefused, ConfigError, NodeStopped, NoLeader
 from geraft.security.secret import new_secret
@@ -60,8 +59,7 @@ class Machines:
         self.nodes[id].apply(kv.put("color", b"green"), 20)
 
     def lead(self, id: str) -> None:
-        """Make the node the leader. A transfer has one election timeout, so it may fail on a busy machine."""
-        wait_until(lambda: self.nodes[id].transfer_leadership(id, 20) or True)
+        self.nodes[id].transfer_leadership(id)
 
     def wait_for_reason(self, id: str, reason: str) -> None:
         wait_until(lambda: reason in self.nodes[id].status().explanation)
@@ -303,7 +301,6 @@ def test_two_machines_with_their_own_data_that_start_together_do_not_both_run(
     machines.start("n2", bootstrap={"n2": machines.listed["n2"]})
     machines.write("n2")
     machines.stop("n2")
-    monkeypatch.setattr(time_limits, "member_standing_seconds", 5.0)  # for a busy machine
     together, start = threading.Barrier(2, timeout=30), Transport.start
     monkeypatch.setattr(Transport, "start", lambda transport: (together.wait(), start(transport)))
     with ThreadPoolExecutor(2) as pool:

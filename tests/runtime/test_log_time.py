@@ -9,7 +9,7 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
-from runtime_parts import Journal, applier_events, wait_until
+from runtime_parts import Journal, applier_events, wait_for_heartbeats, wait_until
 
 import geraft
 from geraft import LogTime, SimpleRaftApp
@@ -29,6 +29,7 @@ from geraft.simple import MemoryRepository, to_raft_app
 from geraft.storage import MemoryStorage
 from geraft.storage.base import Identity
 from geraft.testing.cluster import free_addresses
+from geraft.testing.idle import wait_until_idle
 from geraft.testing.virtual import bootstrap_batch, configuration_of
 
 SECOND = 1_000_000
@@ -301,6 +302,7 @@ def test_leases_expire_in_time_without_writes(tmp_path: Any) -> None:
     members = {"n1": free_addresses(1)[0]}
     with geraft.open(tmp_path, Seats, id="n1", members=members) as seats:
         seats.hold("b", 1000.0)
+        wait_until_idle(seats)
         before = time.time()
         reported, _, index = seats.hold("a", 0.3)
         assert before - 1.0 < reported < time.time() + 1.0
@@ -312,6 +314,7 @@ def test_leases_expire_in_time_without_writes(tmp_path: Any) -> None:
     with geraft.open(tmp_path, Seats, id="n1", members=members) as seats:
         wait_until(lambda: seats.all()[0] == ["b"])
         assert len(seats.all()[1]) == 2
+        wait_until_idle(seats)
         last = seats.node.status().commit_index
-        time.sleep(0.5)
+        wait_for_heartbeats(seats.node.raft_node, 5)
         assert seats.node.status().commit_index == last, "nothing is due, so nothing is written"

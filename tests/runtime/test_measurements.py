@@ -6,7 +6,7 @@ import time
 from collections.abc import Iterator
 
 import pytest
-from runtime_parts import PATIENT, Journal, TamedStorage, lone_node, wait_until
+from runtime_parts import QUICK, Journal, TamedStorage, lone_node, wait_until, wait_until_log_is_idle
 
 from geraft import RaftNode
 from geraft.errors import CommandTooLarge, OutcomeUnknown
@@ -18,6 +18,7 @@ from geraft.runtime.reports.measurements import (
     decode_measurements,
     encode_measurements,
 )
+from geraft.testing.idle import wait_until_idle
 from geraft.threads import waiters
 
 
@@ -28,7 +29,7 @@ def nobody_has_asked(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def node() -> Iterator[RaftNode]:
-    with lone_node(Journal(), TamedStorage(), config=PATIENT) as node:
+    with lone_node(Journal(), TamedStorage(), config=QUICK) as node:
         node.wait_for_leader(20)
         yield node
 
@@ -57,12 +58,14 @@ def test_nothing_is_measured_before_the_first_request(node: RaftNode) -> None:
 
 
 def test_delay_of_a_batch_is_measured_at_the_slow_step(node: RaftNode) -> None:
-    node.apply(b"x", 20)  # after the entries that a new leader appends by itself
+    node.apply(b"x", 20)
+    wait_until_log_is_idle(node)
     node.measurements()
     for _ in range(5):
         node.apply(b"x", 20)
-    wait_until(lambda: sum(node.measurements().apply.counts) >= 5)
+    wait_until_idle(node)
     found = node.measurements()
+    assert sum(found.apply.counts) >= 5
     assert decode_measurements(pb.MeasureRep.FromString(encode_measurements(found).SerializeToString())) == found
     assert sum(found.commit.counts) == 5 and sum(found.log_write.counts) >= 5
     parts = node._runtime.parts

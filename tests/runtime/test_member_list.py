@@ -12,7 +12,6 @@ import pytest
 from runtime_parts import QUICK, Journal, wait_until
 
 from geraft import RaftNode, SqliteStorage
-from geraft.common.time_limits import time_limits
 from geraft.core.entries import Ballot, EntryId
 from geraft.core.membership import Configuration, Member, initial_cluster_id
 from geraft.errors import BootstrapRefused
@@ -22,12 +21,6 @@ from geraft.storage.base import Identity, StoredState, new_store_id
 from geraft.testing.cluster import free_addresses
 
 FOUNDERS = {"n1": "a:1", "n2": "b:1", "n3": "c:1"}
-
-
-@pytest.fixture(autouse=True)
-def starts_wait_for_slow_servers(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A node starts without the objection of a server that answers late, as it may on a busy machine."""
-    monkeypatch.setattr(time_limits, "member_standing_seconds", 5.0)
 
 
 def members(ids: str, **addresses: str) -> dict[str, str]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -13,7 +13,8 @@ import pytest
 from runtime_parts import QUICK, Journal, lone_node, wait_until
 
 from geraft import Config, MemoryStorage, RaftNode, SqliteStorage
-from geraft.calls.requests import Call, CallKind, SessionWrite
+from geraft.calls.requests import Call, CallKind, MembershipRequest, SessionWrite, TransferRequest
+from geraft.core.membership import RemoveServer
 from geraft.errors import (
     CommandTooLarge,
     ConfigError,
@@ -26,6 +27,7 @@ from geraft.errors import (
     Rejected,
     TransferFailed,
 )
+from geraft.testing.cluster import free_addresses
 from geraft.threads.native import monotonic
 
 
@@ -39,8 +41,8 @@ def node() -> Iterator[RaftNode]:
 @pytest.fixture
 def lonely() -> Iterator[RaftNode]:
     """One of three nodes, of which the others never start."""
-    voters = {"n1": "127.0.0.1:0", "n2": "127.0.0.1:9", "n3": "127.0.0.1:10"}
-    with RaftNode(Journal(), MemoryStorage(), id="n1", listen="127.0.0.1:0", bootstrap=voters, config=QUICK) as node:
+    voters = dict(zip(("n1", "n2", "n3"), free_addresses(3), strict=True))
+    with RaftNode(Journal(), MemoryStorage(), id="n1", bootstrap=voters, config=QUICK) as node:
         yield node
 
 
@@ -144,7 +146,8 @@ def test_exception_of_process_read_reaches_the_caller() -> None:
 
 
 def test_without_a_quorum_every_error_has_the_reason_and_the_possible_effect(lonely: RaftNode) -> None:
-    why = r"1 of 3 voters answers, and it takes 2 to found a cluster \(n2 at 127.0.0.1:9: .+; n3 at 127.0.0.1:10: .+\)"
+    why = r"1 of 3 voters answers, and it takes 2 to found a cluster \(n2 at [\d.:]+: .+; n3 at [\d.:]+: .+\)"
+    wait_until(lambda: re.search(why, lonely.status().explanation))
     with pytest.raises(NoLeader, match=why):
         lonely.apply(b"x", wait_for_leader=False)
     with pytest.raises(NoLeader, match=why):
@@ -155,25 +158,17 @@ def test_without_a_quorum_every_error_has_the_reason_and_the_possible_effect(lon
         lonely.apply(b"x", 0.1)
     with pytest.raises((NoLeader, ReadTimeout), match=why):
         lonely.read(b"x", timeout_seconds=0.1)
-    assert re.search(why, in_time(lambda: lonely.apply(b"x", 0.3), OutcomeUnknown))
-    assert re.search(why, in_time(lambda: lonely.transfer_leadership(timeout_seconds=0.1), TransferFailed))
-    assert re.search(why, in_time(lambda: lonely.remove_server("n3", timeout_seconds=0.1), OutcomeUnknown))
+    deadline = monotonic() + 0.1
+    for request in (
+        Call(CallKind.APPLY, b"x", deadline=deadline),
+        TransferRequest("", deadline, forwarded=False),
+        MembershipRequest(RemoveServer(id="n3"), deadline),
+    ):
+        lonely._runtime.put(request)
+        with pytest.raises(NoLeader, match=why):  # the node's own error, for which a caller waits until its deadline
+            request.result(60, TimeoutError)
     assert lonely.read(b"", "stale") == b"0"
     assert issubclass(NoLeader, NothingHappened)
-
-
-def in_time(call: Callable[[], object], late: type[Exception]) -> str:
-    """The node's own error for calls without a leader: it says that nothing happened, shortly before the caller's
-    timeout.
-
-    On a busy machine it may come too late, and then the caller does not know.
-    """
-    for _ in range(10):
-        with pytest.raises((NoLeader, late)) as raised:
-            call()
-        if raised.type is NoLeader:
-            return str(raised.value)
-    raise AssertionError("it was late each time")
 
 
 def test_single_leader_can_not_transfer_leadership(node: RaftNode) -> None:
@@ -209,14 +204,15 @@ def test_status_shows_a_stuck_app() -> None:
 
     app.on_write = refuse
     with lone_node(app) as node:
+        node.commit(b"w")
+        wait_until(lambda: "database is down" in node.status().apply_error)
         with pytest.raises(OutcomeUnknown, match="database is down"):
-            node.apply(b"x", 3.0)
-        assert "database is down" in node.status().apply_error
+            node.apply(b"x", 0.1)
         assert node.commit(b"y", 30)  # commits continue meanwhile
         down.clear()
         assert node.apply(b"z", 30)
         wait_until(lambda: node.status().apply_error == "")
-        assert app.commands == [b"x", b"y", b"z"]
+        assert app.commands == [b"w", b"x", b"y", b"z"]
 
 
 # Writes that are applied once

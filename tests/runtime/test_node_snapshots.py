@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 from click.testing import CliRunner
-from runtime_parts import PATIENT, Gate, in_thread, wait_until
+from runtime_parts import QUICK, Gate, in_thread, wait_until
 
 from geraft import (
     Config,
@@ -36,7 +36,6 @@ from geraft.errors import (
     StorageCorrupt,
     StorageFailed,
     StorageLocked,
-    TransferFailed,
 )
 from geraft.runtime.applying import watchdog
 from geraft.runtime.snapshots.snapshot_manager import DeleteWork
@@ -97,7 +96,7 @@ class Member:
 
 
 def config(**changes: Any) -> Config:
-    return dataclasses.replace(PATIENT, **{"trailing_entries": 0, **changes})
+    return dataclasses.replace(QUICK, **{"trailing_entries": 0, **changes})
 
 
 @pytest.fixture
@@ -539,15 +538,7 @@ def test_repeated_write_gets_its_first_answer_from_a_restored_snapshot(members: 
     node = late.start()
     wait_until_idle(leader, node)
     assert late.app.words == held
-
-    def handed_over() -> bool:
-        try:
-            leader.transfer_leadership(late.id, 20)
-        except TransferFailed:
-            return False  # on a busy machine it may take too long
-        return True
-
-    wait_until(handed_over)
+    leader.transfer_leadership(late.id)
     wait_until(lambda: node.status().role == "leader")
     for name, command, answer in list(zip(names, (b"a", b"b", b"c", b"d", word), answers, strict=True))[3:]:
         assert again(node, command, name) == answer
@@ -602,7 +593,7 @@ def test_backup_of_the_leader_has_all_acknowledged_writes(
     wait_until(disk.held.is_set)
     backup = ["backup", str(tmp_path / "backup"), "--seeds", node.address]
     thread, outcome = in_thread(lambda: CliRunner().invoke(main, backup))
-    thread.join(0.5)
+    wait_until(lambda: outcome or node._runtime.parts.loop.callers.any_waiting)
     disk.open()
     thread.join(30)
     assert outcome[0].exit_code == 0, outcome[0].output

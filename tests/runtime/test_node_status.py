@@ -8,7 +8,7 @@ import re
 from collections.abc import Iterator
 
 import pytest
-from runtime_parts import PATIENT, Gate, in_thread, wait_until, wait_until_log_is_idle
+from runtime_parts import FOREVER_SECONDS, QUICK, Gate, in_thread, wait_until, wait_until_log_is_idle
 from test_runtime_rules import Servers
 
 from geraft.core.entries import VOTING_DISABLED, Ballot
@@ -21,7 +21,7 @@ from geraft.testing.virtual import VirtualServer, bootstrap_batch, configuration
 
 @pytest.fixture
 def three() -> Iterator[Servers]:
-    servers = Servers(3, dataclasses.replace(PATIENT, apply_stuck_seconds=0))
+    servers = Servers(3, dataclasses.replace(QUICK, apply_stuck_seconds=0))
     for node in servers.nodes:
         node.start()
     yield servers
@@ -34,8 +34,8 @@ def test_status_shows_lag_and_silence_of_each_member(three: Servers) -> None:
     number = three.leader()
     leader, gone = three.nodes[number], three.nodes[number - 1]
     leader.apply(b"x", timeout_seconds=20)
-    wait_until(lambda: leader.status().explanation == "leads, all members are up to date", 20)
-    gone.stop(5.0)
+    wait_until(lambda: leader.status().explanation == "leads, all members are up to date")
+    gone.stop()
     for _ in range(3):
         leader.apply(b"x", timeout_seconds=20)
     message = wait_until(
@@ -62,13 +62,13 @@ def test_new_leader_reports_nothing_about_members_without_a_message(three: Serve
     leader, gone = three.nodes[number], three.nodes[number - 1]
     heir = next(node for node in three.nodes if node not in (leader, gone))
     leader.apply(b"x", timeout_seconds=20)
-    wait_until(lambda: leader.status().explanation == "leads, all members are up to date", 20)
-    gone.stop(5.0)
+    wait_until(lambda: leader.status().explanation == "leads, all members are up to date")
+    gone.stop()
     leader.transfer_leadership(heir.id, timeout_seconds=20)
-    wait_until(lambda: heir.status().role == "leader", 20)
+    wait_until(lambda: heir.status().role == "leader")
     message = rf"leads; {gone.id} is not connected and was (heard \d+ s ago|never heard)(;|$)"
     wait_until(
-        lambda: re.match(message, heir.status().explanation), 20
+        lambda: re.match(message, heir.status().explanation)
     )  # once the former leader has reported what it holds
 
 
@@ -97,22 +97,22 @@ def test_status_shows_what_waits_for_the_app_and_for_a_quorum(three: Servers) ->
     leader, gate = three.nodes[number], Gate()
     leader.apply(b"x", timeout_seconds=20)
     wait_until_log_is_idle(leader)
-    wait_until(lambda: leader.status().explanation == "leads, all members are up to date", 20)
+    wait_until(lambda: leader.status().explanation == "leads, all members are up to date")
     gate.close()
     three.apps[number].on_write = lambda command, index: gate()
     try:
         for _ in range(3):
             leader.commit(b"x", timeout_seconds=20)
         reading, _ = in_thread(lambda: leader.read(b"", timeout_seconds=20))
-        explanation = wait_until(lambda: "with a read" in (said := leader.status().explanation) and said, 20)
+        explanation = wait_until(lambda: "with a read" in (said := leader.status().explanation) and said)
         assert "3 entries for the app, 1 caller with a read" in explanation
         assert leader.status().reads_waiting == 1
         for other in {0, 1, 2} - {number}:
             three.stores[other].write_gate.close()
         writing, _ = in_thread(lambda: leader.commit(b"y", timeout_seconds=20))
-        explanation = wait_until(lambda: "with a write" in (said := leader.status().explanation) and said, 20)
+        explanation = wait_until(lambda: "with a write" in (said := leader.status().explanation) and said)
         assert "1 caller with a write" in explanation
-        wait_until(lambda: "1 entry for a quorum" in leader.status().explanation, 20)  # the two are counted separately
+        wait_until(lambda: "1 entry for a quorum" in leader.status().explanation)  # the two are counted separately
         assert leader.status().writes_waiting == 1
     finally:
         gate.open()
@@ -127,11 +127,11 @@ def test_status_explains_a_missing_leader_and_counts_waiting_calls(three: Server
     survivor = three.nodes[0]
     survivor.wait_for_leader(20)
     for node in three.nodes[1:]:
-        node.stop(5.0)
-    wait_until(lambda: not survivor.status().leader_id, 20)
-    waiting, _ = in_thread(lambda: survivor.apply(b"x", timeout_seconds=10))
+        node.stop()
+    wait_until(lambda: not survivor.status().leader_id)
+    waiting, _ = in_thread(lambda: survivor.apply(b"x", FOREVER_SECONDS))
     said = wait_until(
-        lambda: "1 caller for a leader" in (text := survivor.status().explanation) and "1 of 3" in text and text, 20
+        lambda: "1 caller for a leader" in (text := survivor.status().explanation) and "1 of 3" in text and text
     )
     silent = r"at [\d.:]+: no answer(?: for \d+ s)?"  # two followers may never have exchanged a message
     assert re.search(
@@ -139,7 +139,8 @@ def test_status_explains_a_missing_leader_and_counts_waiting_calls(three: Server
     ), said
     assert "no answer for" in said, "one of them led"
     assert survivor.status().calls_parked == 1
-    waiting.join(20)
+    survivor.stop()
+    waiting.join(60)
 
 
 def test_store_that_lost_acknowledged_data_is_reported_with_the_remedy() -> None:

@@ -108,6 +108,7 @@ def check_story(): assert indexes[-1] > VISITORS * VISITS and indexes == sorted(
 
 
 @pytest.mark.slow
+@pytest.mark.real_limits("slow_receiver_seconds")
 def test_receiver_that_waits_long_does_not_block_others() -> None:
     run_site("""
 indexes, begun = [], []
@@ -218,7 +219,7 @@ signals.node_stopping.connect(receiver)
 with make() as node:
     node.commit(b"x")
     applied.wait()
-reported.wait(5)
+reported.wait(60)
 assert reported.is_set()
 try:
     Event().wait()
@@ -246,39 +247,33 @@ assert homes == {gevent.get_hub()}
 
 @pytest.mark.slow
 @pytest.mark.interpreter
+@pytest.mark.real_limits(slow_app_seconds=0.2, local_hub_seconds=0.2)
 def test_node_with_a_stalled_hub_reports_it_and_stops_in_time_from_a_signal_handler() -> None:
     run_alone("""
-import signal
-from gevent import monkey
-from geraft.runtime.applying import watchdog
-time_limits.slow_app_seconds = 1.0
+import os, signal
 reported = []
 def ask_natively():
     node.commit(b"x")  # from here, or the hub might apply the entry before it stands still
-    for _ in range(60):
+    while "the hub in which the node was started stands still" not in node.status().explanation:
         sleep(0.05)
-        reported.append(node.status().explanation)
+    reported.append(True)
 sleep = monkey.get_original("time", "sleep")
 node = make().start()
 node.apply(b"x")
 monkey.get_original("_thread", "start_new_thread")(ask_natively, ())
-sleep(2.0)  # as a view that computes, or a driver written in C
+while not reported:
+    sleep(0.05)  # as a view that computes, or a driver written in C
 assert node.read(b"") == b"2"
-assert any("the hub in which the node was started stands still" in each for each in reported), reported[-1]
+
 stopped = []
 def stop(*_):
-    began = time.monotonic()
-    node.stop(timeout_seconds=10)
-    stopped.append((time.monotonic() - began, gevent.getcurrent() is gevent.get_hub()))
+    node.stop(timeout_seconds=3600)  # the test ends long before
+    stopped.append(gevent.getcurrent() is gevent.get_hub())
 signal.signal(signal.SIGUSR1, stop)
-def knock():
-    sleep(0.2)
-    os.kill(os.getpid(), signal.SIGUSR1)
-monkey.get_original("_thread", "start_new_thread")(knock, ())
+gevent.get_hub().loop.run_callback(signal.raise_signal, signal.SIGUSR1)  # so it is the hub that handles the signal
 while not stopped:
-    gevent.sleep(1.0)  # so it is the hub that handles the signal
-((seconds, in_hub),) = stopped
-assert in_hub and seconds < 8, stopped
+    gevent.sleep(0.01)
+assert stopped == [True]
 assert not node.running
 """)
 
@@ -499,8 +494,10 @@ sleep_natively = monkey.get_original("time", "sleep")
 
 @atexit.register
 def end() -> None:
-    hub.post(log.error, "last words")
-    sleep_natively(0.2)  # our hub logs, and the host's does not come to it any more
+    logged = []
+    hub.post(lambda: logged.append(log.error("last words")))
+    while not logged:
+        sleep_natively(0.001)  # our hub logs, and the host's does not come to it any more
     for _ in range(3):
         gevent.spawn(sleep_natively, 0.05)  # it has other work when the end begins
 """

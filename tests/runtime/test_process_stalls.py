@@ -58,6 +58,7 @@ def test_leader_whose_process_stalls_repeatedly_transfers_leadership() -> None:
         servers.close()
 
 
+@pytest.mark.real_limits("slow_process_seconds")
 def test_acceptable_pause_does_not_count_as_a_stall(monkeypatch: pytest.MonkeyPatch) -> None:
     now = 100.0
     monkeypatch.setattr(watching, "monotonic", lambda: now)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import http.client
 import threading
-import time
 import urllib.request
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
@@ -15,6 +14,8 @@ import grpc
 import pytest
 from grpc_health.v1 import health_pb2
 from grpc_health.v1.health_pb2_grpc import HealthStub
+from quiescent_nodes import STEP_SECONDS, World, write
+from runtime_parts import wait_for_heartbeats, wait_until_log_is_idle
 
 from geraft import Config, MemoryStorage, RaftNode, to_raft_app
 from geraft.common.time_limits import time_limits
@@ -27,7 +28,7 @@ from geraft.web import readiness
 
 pytestmark = pytest.mark.slow
 
-CONFIG = Config(heartbeat_interval_seconds=0.05, election_timeout_seconds=0.5, acceptable_pause_seconds=2.0)
+CONFIG = Config(heartbeat_interval_seconds=0.05, election_timeout_seconds=0.5)
 Start = Callable[..., RaftNode]
 
 
@@ -129,7 +130,7 @@ def test_leader_stays_if_no_follower_could_be_elected(start: Start, monkeypatch:
             links.reset("followers", "all")
             for node in others:
                 wait_for(node, "can't connect")
-            time.sleep(1.0)  # a transfer would begin with the next heartbeat
+            wait_for_heartbeats(n1, 10)  # a transfer would begin with the next one
             n1.apply(put("a", b"1"), 20)
             assert n1.status().term == term
 
@@ -187,18 +188,26 @@ def test_node_whose_disk_hangs_is_not_ready(start: Start, monkeypatch: pytest.Mo
     wait_for(node, "")
 
 
-def test_busy_nodes_stay_ready_and_probes_append_nothing(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(checks, "UNCOMMITTED_SECONDS", 1.0)
+def test_leader_with_an_uncommitted_entry_at_each_check_is_ready_while_commits_advance() -> None:
+    world = World(idle_seconds=0.0)
+    leader = world.leader
+    for _ in range(round(2 * checks.UNCOMMITTED_SECONDS / STEP_SECONDS)):
+        leader.take(write(world))
+        world.pass_seconds(STEP_SECONDS)  # the tick precedes the acknowledgements
+        assert leader.parts.readiness.not_ready_reason == ""
+    for follower in world.followers:
+        follower.disk_works = False
+    leader.take(write(world))
+    world.pass_seconds(checks.UNCOMMITTED_SECONDS + 1.0)
+    assert leader.parts.readiness.not_ready_reason == "entries are not being committed"
+
+
+def test_probes_append_nothing(start: Start) -> None:
     listed = members(3)
-    config = replace(CONFIG, state_check_entries=0)  # a state check appends an entry shortly after the 1,000th write
-    nodes = [start(id, config, bootstrap=listed) for id in listed]
+    nodes = [start(id, bootstrap=listed) for id in listed]
     follow_n1(*nodes)
-    for node in nodes:
-        wait_for(node, "")
-    until = time.monotonic() + 1.5
-    while time.monotonic() < until:
-        nodes[1].apply(put("a", b"1"), 20)
-        assert [node.status().not_ready_reason for node in nodes] == ["", "", ""]
+    nodes[1].apply(put("a", b"1"))
+    wait_until_log_is_idle(nodes[0])
     last_index = nodes[0].status().last_log_index
     for node in nodes * 5:
         wait_for(node, "")

@@ -6,14 +6,12 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from geraft import Config, MemoryStorage, RaftNode
+from geraft import MemoryStorage, RaftNode
 from geraft.kv import KeyValueApp, get, put
 from geraft.runtime.applying import pauses
 from geraft.runtime.loop.node_loop import RESTING_ENTRIES_MAX
 from geraft.simple import MemoryRepository, to_raft_app
 from geraft.testing.cluster import free_addresses, wait_until
-
-PATIENT = Config(acceptable_pause_seconds=5.0)  # no elections because a busy machine delays a thread
 
 
 @pytest.fixture(scope="module")
@@ -21,9 +19,7 @@ def nodes() -> Iterator[dict[str, RaftNode]]:
     """Three nodes whose appliers rest until they are woken."""
     voters = dict(zip(["n1", "n2", "n3"], free_addresses(3), strict=True))
     nodes = {
-        id: RaftNode(
-            to_raft_app(KeyValueApp(), MemoryRepository()), MemoryStorage(), id=id, bootstrap=voters, config=PATIENT
-        )
+        id: RaftNode(to_raft_app(KeyValueApp(), MemoryRepository()), MemoryStorage(), id=id, bootstrap=voters)
         for id in voters
     }
     with pytest.MonkeyPatch.context() as patch:

@@ -188,7 +188,6 @@ def test_attached_process_reads_the_lock_file_only_after_a_failure(
         return holder_of(path)
 
     monkeypatch.setattr(attached_routes, "holder_of", look)
-    monkeypatch.setattr(time_limits, "client_home_read_seconds", SECONDS)
     route._home = free_addresses(1)[0]  # as after the node has moved
     node.wait_until_applied(1, SECONDS)
     assert looked
@@ -237,8 +236,8 @@ def test_forked_child_never_uses_the_session_of_its_parent() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.real_limits("member_patience_seconds")
 def test_other_members_answer_for_a_frozen_leader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(time_limits, "client_probe_seconds", SECONDS / 2)  # for a busy machine
     with Cluster(tmp_path) as cluster, ExitStack() as stack:
         leader = cluster.leader()
         clients = [stack.enter_context(cluster.client(SECONDS)) for _ in range(3)]

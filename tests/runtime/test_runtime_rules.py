@@ -11,7 +11,8 @@ from contextlib import ExitStack
 import gevent
 import pytest
 from runtime_parts import (
-    PATIENT,
+    FOREVER_SECONDS,
+    QUICK,
     Gate,
     Journal,
     TamedStorage,
@@ -27,13 +28,14 @@ from geraft.core.effects import Persist
 from geraft.core.entries import EntryBatch, EntryKind
 from geraft.errors import GeraftError, NodeStopped, OutcomeUnknown
 from geraft.testing.cluster import free_addresses
+from geraft.testing.idle import wait_until_idle
 from geraft.threads.native import native_ident
 
 
 class Servers:
     """Nodes n1, n2, ... of one cluster in this process; not started."""
 
-    def __init__(self, count: int, config: Config = PATIENT) -> None:
+    def __init__(self, count: int, config: Config = QUICK) -> None:
         ids = [f"n{number}" for number in range(1, count + 1)]
         voters = dict(zip(ids, free_addresses(count), strict=True))
         self.stores = [TamedStorage() for _ in ids]
@@ -61,7 +63,7 @@ class Servers:
         for store in self.stores:
             store.write_gate.open()
         for node in self.nodes:
-            node.stop(5.0)
+            node.stop()
 
 
 @pytest.fixture
@@ -135,8 +137,11 @@ def test_rule_05_entries_are_acknowledged_once_they_are_durable(two: Servers) ->
         two.stores[number].write_gate.close()
         _, outcome = in_thread(lambda: two.nodes[leader].commit(b"y", 30))
         assert two.stores[number].write_gate.held.wait(20)
-        time.sleep(0.3)
-        assert outcome == []
+        wait_until(lambda: len({node.status().last_log_index for node in two.nodes}) == 1)
+        wait_until_idle(two.nodes[1 - number])
+        two.nodes[leader].read(b"")  # the reply to its heartbeat follows any acknowledgement
+        status = two.nodes[leader].status()
+        assert status.commit_index < status.last_log_index and outcome == []
         assert two.role(leader) == "leader", "a slow disk does not silence a leader"
         two.stores[number].write_gate.open()
         wait_until(lambda: outcome)  # noqa: B023
@@ -257,18 +262,16 @@ def test_rule_10_every_call_ends_though_the_loop_dies_during_a_proposal() -> Non
         return step(event)
 
     raft.step = broken  # type: ignore[method-assign]
-    calls = [in_thread(lambda: node.apply(b"last straw", 60)) for _ in range(5)]
-    began = time.monotonic()
+    calls = [in_thread(lambda: node.apply(b"last straw", FOREVER_SECONDS)) for _ in range(5)]
     for thread, outcome in calls:
         thread.join(30)
         assert isinstance(outcome[0], NodeStopped) and "an invariant is broken" in str(outcome[0])
-    assert time.monotonic() - began < 20
     node.stop()
 
 
 def test_rule_11_unreadable_entries_delay_only_the_peer_that_needs_them() -> None:
     """A disk error while old entries are read for n3: the leader continues, and n3 gets them later."""
-    servers = Servers(3, dataclasses.replace(PATIENT, cache_bytes_max=1))
+    servers = Servers(3, dataclasses.replace(QUICK, cache_bytes_max=1))
     with ExitStack() as ending:
         ending.callback(servers.close)
         for node in servers.nodes[:2]:

@@ -8,12 +8,13 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from runtime_parts import PATIENT, Gate, lone_node, wait_until
+from runtime_parts import QUICK, Gate, lone_node, wait_until
 
 from geraft import RaftNode, signals
 from geraft.errors import NodeStopped
 from geraft.runtime.reports import signal_dispatcher as dispatcher
 from geraft.runtime.reports.signal_dispatcher import SignalDispatcher
+from geraft.testing.patience import patient_except, using_limits
 from geraft.threads.pool import ThreadPool
 
 # A test that is over within a moment drops what it has connected as fast as one who forgot to hold it.
@@ -162,6 +163,13 @@ def send(dispatcher: SignalDispatcher, *terms: int) -> None:
         dispatcher.send(signals.role_changed, old_role="", new_role="", term=term)
 
 
+def replace_blocked_thread(running: SignalDispatcher, gate: Gate) -> None:
+    """Wait until a receiver is blocked at the gate, and let its time run out. That of other receivers never does."""
+    assert gate.held.wait(60)
+    with using_limits(patient_except(slow_receiver_seconds=0.0)):
+        running.replace_blocked_thread()
+
+
 def test_blocking_receiver_gets_its_own_queue_and_others_continue(
     running: SignalDispatcher, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -172,7 +180,8 @@ def test_blocking_receiver_gets_its_own_queue_and_others_continue(
     assert slow.gate.held.wait(20)
     with caplog.at_level(logging.WARNING):
         send(running, *range(1, 21))
-        wait_until(lambda: running.replace_blocked_thread() or other.terms == list(range(21)))
+        replace_blocked_thread(running, slow.gate)
+        wait_until(lambda: other.terms == list(range(21)) and running.receivers[0].dropped >= 15)
         (reported,) = running.receivers
         assert reported.name == "test_signal_dispatcher.Heard.hear"
         assert (reported.waiting, reported.dropped, reported.failed) == (5, 15, 0) and reported.busy_seconds > 0
@@ -187,6 +196,7 @@ def test_blocking_receiver_gets_its_own_queue_and_others_continue(
 
 
 @pytest.mark.slow
+@pytest.mark.real_limits("slow_receiver_seconds")
 def test_several_blocking_receivers_do_not_keep_the_node_from_ending(running: SignalDispatcher) -> None:
     stuck = [Heard(running, signals.role_changed, signals.node_stopped) for _ in range(3)]
     other = Heard(running, signals.role_changed, signals.node_stopped)
@@ -236,10 +246,9 @@ def test_queued_progress_signals_of_a_slow_receiver_are_merged(running: SignalDi
 
     signals.applied.connect(slow, sender=running._sender)
     running.send(signals.applied, first_index=1, last_index=1)
-    assert gate.held.wait(20)
+    replace_blocked_thread(running, gate)
     for index in range(2, 500):
         running.send(signals.applied, first_index=index, last_index=index)
-        running.replace_blocked_thread()
     gate.open()
     wait_until(lambda: heard and heard[-1][1] == 499)
     assert heard[0] == (1, 1) and len(heard) < 10
@@ -250,7 +259,8 @@ def test_disconnected_receiver_gets_no_queued_signals(running: SignalDispatcher)
     slow, other = Heard(running), Heard(running)
     slow.gate.close()
     send(running, 1, 2)
-    wait_until(lambda: running.replace_blocked_thread() or other.terms == [1, 2])
+    replace_blocked_thread(running, slow.gate)
+    wait_until(lambda: other.terms == [1, 2])
     signals.role_changed.disconnect(slow.hear, sender=running._sender)
     slow.gate.open()
     wait_until(lambda: running.receivers == ())
@@ -268,8 +278,9 @@ def test_receiver_that_raised_appears_in_status(running: SignalDispatcher) -> No
 
 
 @pytest.mark.slow
+@pytest.mark.real_limits("slow_receiver_seconds")
 def test_flooding_or_blocking_receiver_causes_no_election_and_delays_no_commit() -> None:
-    node = lone_node(config=PATIENT)
+    node = lone_node(config=QUICK)
     heard: list[int] = []
     gate = Gate()
     gate.close()
@@ -294,7 +305,7 @@ def test_flooding_or_blocking_receiver_causes_no_election_and_delays_no_commit()
         wait_until(lambda: heard and heard[-1] >= 300)
         status = node.status()
         assert (status.role, status.term) == ("leader", term)
-        assert any("block" in receiver.name and receiver.busy_seconds > 0 for receiver in status.receivers)
+        wait_until(lambda: any("block" in one.name and one.busy_seconds > 0 for one in node.status().receivers))
         gate.open()
 
 

@@ -305,7 +305,7 @@ def test_copy_begins_once_the_app_has_prepared_it(desk: Desk) -> None:
     desk.app.copy_snapshot = copy  # type: ignore[method-assign, assignment]
     waiter, desk.applied = Waiter(), 3
     desk.snapshot_manager.make(waiter)
-    wait_until(lambda: desk.made, 20)
+    wait_until(lambda: desk.made)
     desk.record(3)
     assert waiter.result(20, TimeoutError) == 3
 

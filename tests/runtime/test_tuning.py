@@ -14,6 +14,7 @@ from geraft import Config, MemoryStorage, RaftNode
 from geraft.client import Client
 from geraft.errors import CommandTooLarge, ConfigError, NodeStopped, Unreachable
 from geraft.runtime.startup.settings import core_settings
+from geraft.testing.cluster import free_addresses
 
 
 @pytest.fixture
@@ -114,8 +115,9 @@ def test_settings_are_read_and_changed_over_the_wire(node: RaftNode) -> None:
             with pytest.raises(ConfigError):
                 client.tune_config({"acceptable_pause_seconds": 3, **wrong}, node.address)
         assert node.config.acceptable_pause_seconds == QUICK.acceptable_pause_seconds
+    (closed,) = free_addresses(1)
     with (
-        Client("127.0.0.1:1") as client,
+        Client(closed) as client,
         pytest.raises(Unreachable),
     ):  # no server listens there, so the settings are certainly unchanged
-        client.tune_config({"phi_threshold": 9}, "127.0.0.1:1", timeout_seconds=20)
+        client.tune_config({"phi_threshold": 9}, closed, timeout_seconds=20)

@@ -12,6 +12,8 @@ import pytest
 from listed_machines import run_seeds
 from listed_mutations import MUTATIONS, Mutation
 
+pytestmark = pytest.mark.real_limits
+
 MOVES = (
     *("emptied", "reset", "returned", "copied", "twin", "shorter list", "longer list", "secret named", "partition"),
     *("grown to 3", "grown to 5", "deployed", "away", "strayed", "restored", "recovered", "forgotten"),

@@ -26,6 +26,8 @@ from geraft.testing.objects import record
 from geraft.testing.simulation import Faults, Simulation, SimulationFailed
 from geraft.testing.simulation.mail import SimulatedMail
 
+pytestmark = pytest.mark.real_limits  # some tests advance virtual time without Simulation.run
+
 ROOT = Path(__file__).resolve().parent.parent.parent
 
 

@@ -17,7 +17,7 @@ from geraft.pages.leases.write_leases import WriteLeases
 from geraft.pages.leases.write_queue import WriteQueue
 from geraft.pages.state import DatabaseState
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.real_limits]
 LONG = [pytest.mark.long, pytest.mark.timeout(1800)]
 ORDINARY = (
     "committed",

@@ -153,6 +153,7 @@ def answered(history: Iterable[Operation], since: float = 0.0, until: float = in
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
+@pytest.mark.real_limits
 def test_answers_during_chaos_are_linearizable(tmp_path: Path) -> None:
     lines: list[str] = []
     setting = ChaosSetting(
@@ -197,6 +198,7 @@ def test_answers_during_chaos_are_linearizable(tmp_path: Path) -> None:
 @pytest.mark.long
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("tls", [False, True], ids=["plain", "tls"])
+@pytest.mark.real_limits
 def test_cluster_survives_every_kind_of_fault(tmp_path: Path, tls: bool) -> None:
     plans = ((seed, make_plan(seed, 150)) for seed in range(100))
     seed = next(seed for seed, plan in plans if {fault.kind for fault in plan} == set(KINDS))
@@ -206,6 +208,7 @@ def test_cluster_survives_every_kind_of_fault(tmp_path: Path, tls: bool) -> None
 
 @pytest.mark.extended
 @pytest.mark.timeout(300)
+@pytest.mark.real_limits
 def test_stale_reads_are_detected_and_all_files_kept(tmp_path: Path) -> None:
     geraft = [sys.executable, "-m", "geraft", "chaos"]
     options = "--seconds 12 --seed 1 --nodes 3 --callers 3 --calls-per-second 200 --reads stale --faults deafen,isolate"

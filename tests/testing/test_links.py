@@ -139,22 +139,22 @@ def test_nothing_connects_through_a_cut(ends: Ends, cut: tuple[str, str]) -> Non
 
 def test_a_slow_link_delays_and_keeps_the_order(ends: Ends) -> None:
     a, b = ends.connect()
-
-    def seconds_until_answered() -> float:
+    with ends.links.slow([("a", "b")], 0.1, 0.3):
         began = time.monotonic()
         for letter in b"abcdef":
             a.sendall(bytes([letter]))
-            time.sleep(0.01)
-        assert_passes(b, a)
-        answered = time.monotonic() - began
+            time.sleep(0.01)  # so that each letter gets a delay of its own
         assert take(b, 6) == b"abcdef"
         assert time.monotonic() - began > 0.15
-        return answered
-
-    with ends.links.slow([("a", "b")], 0.1, 0.3):
-        # A busy machine may need several attempts; over a slow direction all of them would fail.
-        assert any(seconds_until_answered() < 0.16 for _ in range(20)), "the other direction is as fast as ever"
     assert_passes(a, b)
+
+
+def test_a_slow_link_does_not_delay_the_other_direction(ends: Ends) -> None:
+    a, b = ends.connect()
+    with ends.links.slow([("a", "b")], 3600.0, 3600.0):
+        a.sendall(b"late")
+        assert_passes(b, a)
+        assert is_silent(b)
 
 
 def test_a_reset_is_seen_by_both(ends: Ends) -> None:

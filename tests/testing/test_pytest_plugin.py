@@ -120,8 +120,7 @@ from geraft.testing.cluster import wait_until
 def test_it(raft_cluster):
     assert sorted(raft_cluster.members) == ["n1", "n2"]
     with raft_cluster.client() as client:
-        # Again, if its outcome is unknown: their first leader may not stay.
-        wait_until("a write", lambda: client.apply(put("key", b"value"), timeout_seconds=10) is not None, 60)
+        client.apply(put("key", b"value"))
         raft_cluster.restart(raft_cluster.leader())
         assert decode_value(client.read(get("key"), timeout_seconds=60)) == b"value"
 """,

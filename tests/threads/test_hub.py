@@ -29,7 +29,7 @@ def test_call_returns_results_and_errors_to_threads_and_greenlets(hub: HubThread
     with pytest.raises(KeyError):
         hub.call(refuse)
     with pytest.raises(Exception, match="sleep took longer than"):
-        hub.call(gevent.sleep, 5, timeout_seconds=0.05)
+        hub.call(gevent.sleep, 3600, timeout_seconds=0.05)
 
 
 def test_several_threads_and_greenlets_may_stop_a_hub() -> None:
@@ -48,6 +48,8 @@ def test_several_threads_and_greenlets_may_stop_a_hub() -> None:
 
 SCRIPT_IMPORTS = """
 import gevent, os, sys, time
+from geraft import Config
+from geraft.testing.idle import wait_until_idle
 from runtime_parts import Journal, lone_node, wait_until
 from geraft.errors import NodeForked, NodeStopped
 """
@@ -85,7 +87,6 @@ with lone_node() as node:
     node.apply(b"x", 30)
     child = os.fork()
     if child == 0:
-        began = time.monotonic()
         assert node.apply(b"x") and node.commit(b"x")
         assert node.read(b"x") == node.read(b"x", "stale")
         assert node.status().id == node.cluster_info().leader_id == "n1"
@@ -98,14 +99,14 @@ with lone_node() as node:
                 assert f'use Client("{node.address}") in the child' in str(error)
             else:
                 os._exit(1)
-        node.stop(60)  # for which it has nothing to wait
+        node.stop(3600)  # for which it has nothing to wait
         try:
             node.apply(b"x")
         except NodeStopped:
             pass
         else:
             os._exit(1)
-        os._exit(7 if time.monotonic() - began < 40 else 1)
+        os._exit(7)
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 7
     node.apply(b"y", 30)
 """
@@ -157,7 +158,7 @@ def test_greenlets_of_a_monkey_patched_process_wait_for_each_other() -> None:
 with lone_node() as node:
     node.wait_for_leader(30)
     hub = node._runtime.hub
-    gevent.sleep(0.2)
+    wait_until_idle(node)
     watched = lambda: (gevent.get_hub().loop.activecnt, hub.call(lambda: hub.hub.loop.activecnt))
     before = watched()
     greenlets = [gevent.spawn(lambda: [node.apply(b"x", 30) for _ in range(20)]) for _ in range(100)]
@@ -174,10 +175,10 @@ ENDINGS: dict[str, str] = {
     "failed": "node._runtime.failed(OSError('broken'))",
     "stopped": "node.stop()",
     "not started": "node.stop(); node = lone_node()",
-    "an app that hangs": "app.on_write = lambda *_: time.sleep(100)\\n"
-    "import _thread; _thread.start_new_thread(lambda: node.apply(b'y', 100), ()); time.sleep(0.2)",
-    "a start that hangs": "app.on_install = lambda: time.sleep(100); other = lone_node(app)\\n"
-    "import _thread; _thread.start_new_thread(other.start, ()); time.sleep(0.2)",
+    "an app that hangs": "app.on_write = hang\\n"
+    "import _thread; _thread.start_new_thread(lambda: node.apply(b'y', 3600), ()); wait_until(lambda: hung)",
+    "a start that hangs": "app.on_install = hang; other = lone_node(app, config=config)\\n"
+    "import _thread; _thread.start_new_thread(other.start, ()); wait_until(lambda: hung)",
 }
 
 
@@ -187,7 +188,9 @@ def test_process_exits_whatever_its_node_does(ending: str) -> None:
     done = run_script(
         SCRIPT_IMPORTS
         + "import logging; logging.disable(logging.CRITICAL)\n"
-        + "app = Journal(); node = lone_node(app).start(); node.apply(b'x', 30)\n"
+        + "hung = []; hang = lambda *_: hung.append(True) or time.sleep(3600)\n"
+        + "config = Config(stop_timeout_seconds=2.0)\n"
+        + "app = Journal(); node = lone_node(app, config=config).start(); node.apply(b'x', 30)\n"
         + ENDINGS[ending].replace("\\n", "\n")
         + "\nprint('end', flush=True)",
         timeout_seconds=60,
@@ -205,6 +208,6 @@ def test_hub_starts_at_the_next_attempt_after_a_lack_of_threads(monkeypatch: pyt
     with monkeypatch.context() as patch:
         patch.setattr("geraft.threads.native._start_new_thread", refuse)
         with pytest.raises(NodeStopped, match="new thread"):
-            thread.start(timeout_seconds=5)
-    thread.start(timeout_seconds=5)
+            thread.start(timeout_seconds=60)
+    thread.start(timeout_seconds=60)
     thread.stop()

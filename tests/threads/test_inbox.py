@@ -69,7 +69,7 @@ def test_put_wakes_a_sleeping_loop(hub: HubThread) -> None:
     for _ in range(3000):
         waiter = Waiter()
         inbox.put(waiter)
-        assert waiter.wait(10), "a wake-up was lost"
+        assert waiter.wait(60), "a wake-up was lost"
 
 
 def test_item_put_without_waking_is_taken_with_the_next_one(hub: HubThread) -> None:

@@ -60,7 +60,7 @@ def on_a_hub(run: Callable[[], object]) -> None:
     hub = HubThread()
     hub.start()
     try:
-        hub.call(run, timeout_seconds=10)
+        hub.call(run, timeout_seconds=60)
     finally:
         hub.stop()
 
@@ -119,8 +119,6 @@ from geraft.kv import KeyValueApp, put
 from geraft.threads import log_queue
 
 log = Logger("geraft.site")
-time_limits.local_log_record_seconds = 0.3
-
 class App(KeyValueApp):
     def process_write(self, *args):
         log.info("of the applier")
@@ -135,7 +133,7 @@ def start():
 
 
 def run_site(kind: str, story: str) -> str:
-    done = subprocess.run([sys.executable, "-c", SITE + story, kind], capture_output=True, text=True, timeout=40)
+    done = subprocess.run([sys.executable, "-c", SITE + story, kind], capture_output=True, text=True, timeout=120)
     assert done.returncode == 0, done.stderr
     return done.stdout
 
@@ -163,6 +161,7 @@ logging.getLogger().addHandler(Hangs())
 @pytest.mark.interpreter
 @pytest.mark.parametrize("kind", ["plain", "patched"])
 @pytest.mark.parametrize("block", BLOCKS)
+@pytest.mark.real_limits(local_log_record_seconds=0.3)
 def test_node_starts_writes_and_exits_while_its_log_is_blocked(kind: str, block: str) -> None:
     assert run_site(kind, BLOCKS[block] + "start().stop()\nprint('done')") == "done\n"
 
@@ -178,7 +177,6 @@ class Slow(logging.Handler):
             time.sleep(0.05)  # the handler is slow
             os.write(1, f"{record.getMessage()}\\n".encode())
 logging.getLogger().addHandler(Slow())
-time_limits.local_log_record_seconds = 20
 def log_twice(node, name):
     for number in range(2):
         node._runtime.hub.call(log.info, "%s %d", name, number)

@@ -8,15 +8,13 @@ import time
 
 import pytest
 
-from geraft.common.time_limits import time_limits
 from geraft.threads import native
 
 pytestmark = pytest.mark.interpreter
 
 
-def test_fork_waits_for_ending_threads(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fork_waits_for_ending_threads() -> None:
     """A child forked while a thread ends would hang at its own exit (test_forks.py meets that now and then)."""
-    monkeypatch.setattr(time_limits, "local_ending_threads_seconds", 30.0)
     thread = threading.Thread(target=time.sleep, args=[0.1])
     thread.start()
     assert thread.native_id is not None

@@ -39,7 +39,7 @@ def test_greenlets_wait_for_the_one_that_creates_the_object() -> None:
 
     made = PerProcess(make)
     greenlets = [gevent.spawn(made.get) for _ in range(8)]
-    assert len(gevent.joinall(greenlets, timeout=10)) == 8
+    assert len(gevent.joinall(greenlets, timeout=60)) == 8
     assert {greenlet.value for greenlet in greenlets} == {made.made()}
 
 

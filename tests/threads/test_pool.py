@@ -46,7 +46,7 @@ class Hog:
 
 
 def run_on(worker: WorkerThread, run: Callable[[], Any]) -> Any:
-    return worker.run(run, 10.0, lambda: AssertionError("its turn did not come"))
+    return worker.run(run, 60.0, lambda: AssertionError("its turn did not come"))
 
 
 def test_busy_workers_share_the_threads_of_a_pool() -> None:

@@ -58,11 +58,11 @@ def test_taker_that_stops_waiting_leaves_the_item_to_the_next_one() -> None:
         gevent.sleep(0.01)
         queue.put("item")  # wakes the first taker, which is killed before it takes the item, unless it was faster
         first.kill(block=False)
-        first.join(10)
+        first.join(60)
         if first.value != "item":
             break
         second.kill()
-    assert second.get(timeout=10) == "item"
+    assert second.get(timeout=60) == "item"
 
 
 def test_lock_held_across_a_wait_blocks_only_its_waiters() -> None:
@@ -75,7 +75,7 @@ def test_lock_held_across_a_wait_blocks_only_its_waiters() -> None:
             gevent.sleep(0.01)
             order.append(name)
 
-    gevent.joinall([gevent.spawn(hold, name) for name in "abc"], timeout=10, raise_error=True)
+    gevent.joinall([gevent.spawn(hold, name) for name in "abc"], timeout=60, raise_error=True)
     assert order == list("aabbcc")
 
 
@@ -83,7 +83,6 @@ def test_user_hub_counts_as_stalled_only_while_work_waits(monkeypatch: pytest.Mo
     callbacks = HubCallbacks(gevent.get_hub(), ref=False)
     threads = UserHubGreenlets(callbacks)
     callbacks.post(lambda: None)
-    monkeypatch.setattr(time_limits, "local_hub_seconds", 60.0)
     assert threads.stall_reason == ""  # a busy hub always has posted functions
     time.sleep(0.1)
     monkeypatch.setattr(time_limits, "local_hub_seconds", 0.1)

@@ -23,7 +23,7 @@ from geraft.threads.hub import HubThread
 from geraft.threads.native import native_ident
 from geraft.threads.stalls import CpuTime, Stall, StallDetector, WatchedHub
 
-pytestmark = pytest.mark.interpreter
+pytestmark = [pytest.mark.interpreter, pytest.mark.real_limits("slow_process_seconds")]
 
 
 @pytest.fixture
@@ -68,14 +68,15 @@ def test_blocked_hub_is_reported_once_with_its_cause(hub: HubThread, caplog: pyt
     detector.add(watched)
 
     def compute_in_the_hub() -> None:
-        while not any(stall.what == "hub" for stall in stalls):
+        watched.beat(0.0)
+        watched.reported.clear()  # a busy machine may have delayed the hub just before
+        while not any("compute_in_the_hub" in stall.stack and stall.what == "hub" for stall in stalls):
             time.sleep(0.01)  # blocks the whole thread, because this process is not monkey-patched
         time.sleep(2 * stall_module.CHECK_SECONDS)
 
     hub.call(compute_in_the_hub, timeout_seconds=60)
-    (stall,) = [stall for stall in stalls if stall.what == "hub"]
+    (stall,) = [stall for stall in stalls if "compute_in_the_hub" in stall.stack and stall.what == "hub"]
     assert stall.seconds >= time_limits.slow_process_seconds
-    assert "compute_in_the_hub" in stall.stack
     assert f"held by\n{stall.stack}" in caplog.text, "the stack keeps its line breaks"
     detector.discard(watched)
     wait_until("the thread ends with the last pulse", lambda: not detector._running)
@@ -83,8 +84,9 @@ def test_blocked_hub_is_reported_once_with_its_cause(hub: HubThread, caplog: pyt
 
 def test_hub_without_cpu_time_is_reported_without_a_cause(hub: HubThread) -> None:
     """On a busy machine, or after it was suspended, the hub waits in its event loop. Its stack would say nothing."""
-    hub.call(lambda: None)
-    stalls = stall_module._new_stalls(WatchedHub(hub.call(native_ident), print), stall_module.monotonic() + 60)
+    thread = hub.call(native_ident)
+    wait_until("the hub is back in its event loop", lambda: not stall_module.stack_of(thread))
+    stalls = stall_module._new_stalls(WatchedHub(thread, print), stall_module.monotonic() + 60)
     assert [(stall.what, stall.stack) for stall in stalls] == [("hub", "")]
 
 
@@ -237,9 +239,10 @@ def test_user_hub_of_a_monkey_patched_process_is_watched() -> None:
     """There the app runs in the user hub, which a view may block."""
     program = """
         import geraft.testing.patched
-        import time, gevent
+        import gevent
         from geraft import MemoryStorage, RaftNode, signals, to_raft_app
         from geraft.kv import KeyValueApp, put
+        from geraft.testing.idle import wait_until_idle
 
         heard = []
         hear = lambda node, **stall: heard.append(stall)
@@ -250,12 +253,14 @@ def test_user_hub_of_a_monkey_patched_process_is_watched() -> None:
 
             def view():
                 node.commit(put("a", b"2"), 30)
-                end = time.thread_time() + 1.5  # time in which the machine does not run this process does not count
-                while time.thread_time() < end:
+                while not any("in view" in stall.stack and stall.what == "app" for stall in reported):
                     pass
 
+            pulse, reported = node._runtime.ticker.pulse, []
+            report = pulse.stalled
+            pulse.stalled = lambda stall: (report(stall), reported.append(stall))
             gevent.spawn(view).join()
-            gevent.sleep(0.5)
+            wait_until_idle(node)
             assert any(one["what"] == "app" and "in view" in one["stack"] for one in heard), heard
             assert node.status().hub_stalls >= 1
     """
