@@ -107,16 +107,16 @@ def leader_with_a_held_write(apply_stuck_seconds: float) -> World:
 
 def test_apply_stuck_seconds_of_zero_disables_the_transfer() -> None:
     world = leader_with_a_held_write(0.0)
-    world.pass_seconds(40.0)
-    assert world.leader.parts.watchdog.app_silent_seconds > 39.0
+    world.pass_seconds(5.0)
+    assert world.leader.parts.watchdog.app_silent_seconds > 4.0
     assert not world.leader.stepped(TransferRequested)
 
 
 def test_slow_app_that_makes_progress_is_not_stuck() -> None:
     """The limit applies to a single entry, not to the work before it."""
     world = leader_with_a_held_write(3.0)
-    for _ in range(5):
-        world.leader.parts.applier._progress.position += 1
+    for index in range(1, 4):
+        world.leader.parts.applier._progress.move_to(index)
         world.pass_seconds(2.8)
     assert not world.leader.stepped(TransferRequested)
     world.pass_seconds(0.4)

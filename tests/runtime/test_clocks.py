@@ -5,11 +5,13 @@ from __future__ import annotations
 import subprocess
 import sys
 import textwrap
+from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import gevent
 import pytest
-from quiescent_nodes import STEP_SECONDS, World
+from quiescent_nodes import STEP_SECONDS, Node, World
 
 from geraft.calls.requests import Call, CallKind, Consistency
 from geraft.core.messages import Heartbeat
@@ -17,6 +19,7 @@ from geraft.errors import StorageFailed
 from geraft.runtime.loop import ticker
 from geraft.runtime.loop.node_loop import TICK_RESOLUTION_SECONDS
 from geraft.runtime.loop.ticker import Ticker
+from geraft.runtime.services import NodeServices
 from geraft.threads.stalls import WatchedHub
 
 PULSE = WatchedHub(0, lambda stall: None)
@@ -131,12 +134,22 @@ def test_sleeping_ticker_can_be_made_to_tick_at_once(monkeypatch: pytest.MonkeyP
         sleeper.kill()
 
 
-def test_idle_follower_wakes_once_per_heartbeat() -> None:
+def test_idle_follower_wakes_once_per_heartbeat(monkeypatch: pytest.MonkeyPatch) -> None:
     """It ticks in the same turn of the loop: each further wake-up would cost as much again."""
     world = World(idle_seconds=0.0)
     world.pass_seconds(1.0)
     follower = world.nodes["2"]
-    follower.ticking = False
+    follower.ticking = follower.parts.ticks.may_quiesce = False
+    services: Any = SimpleNamespace(_parts=follower.parts, _report=Mock())
+    hand_in = world._hand_in
+
+    def deliver(node: Node, message: Any) -> None:
+        if node is follower:
+            NodeServices.deliver(services, message)
+        else:
+            hand_in(node, message)
+
+    monkeypatch.setattr(world, "_hand_in", deliver)
     follower.forget()
     while len(follower.stepped(Heartbeat)) < 40:
         assert follower.parts.ticks.due_seconds() > STEP_SECONDS, "the ticker would wake the loop"

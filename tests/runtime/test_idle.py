@@ -390,11 +390,12 @@ from geraft import signals
 from geraft.testing.idle import wait_until_idle
 from runtime_parts import QUICK, Journal, lone_node
 
-app, released, received = Journal(), threading.Event(), []
-app.on_write = lambda request, index: released.wait()
+app, held, released, received = Journal(), threading.Event(), threading.Event(), []
+app.on_write = lambda request, index: (held.set(), released.wait())
 signals.applied.connect(lambda node, last_index, **_: received.append(last_index), weak=False)
 with lone_node(app, config=QUICK) as node:
     node.commit(b"a", 60)
+    held.wait()
     try:
         wait_until_idle(node, timeout_seconds=0.05)
     except AssertionError as error:

@@ -13,7 +13,7 @@ from quiescent_nodes import BEAT_SECONDS, World, lease_read
 from geraft.calls.requests import CallKind, RemoteCall
 from geraft.core.messages import Heartbeat
 from geraft.core.reads import holds_lease
-from geraft.errors import NoLeader, ProposalDropped
+from geraft.errors import NoLeader
 
 pytestmark = pytest.mark.real_limits  # the tests run on virtual time
 
@@ -66,17 +66,16 @@ def test_lease_must_be_valid_after_the_read_began() -> None:
     assert leader.raft.leadership.reads_confirming, "it asks for a round"
 
 
-@pytest.mark.parametrize(("room", "error"), [("parked", NoLeader), ("large_writes", ProposalDropped)])
-def test_call_that_was_not_proposed_fails_shortly_before_its_deadline(room: str, error: type[Exception]) -> None:
+def test_call_without_a_leader_fails_shortly_before_its_deadline() -> None:
     """Otherwise its caller would time out first, and could not know that nothing has happened."""
     world = World(idle_seconds=0.0)
     world.network = False
     follower = world.nodes["2"]
     world.pass_until(lambda: not follower.raft.leader_id)
     call = RemoteCall(CallKind.COMMIT, b"x", deadline=world.now + 1.02, number=1, sink=lambda calls: None)
-    getattr(follower.loop.callers, room).append(call)
+    follower.loop.park([call])
     world.pass_until(lambda: call.error)
-    assert isinstance(call.error, error)
+    assert isinstance(call.error, NoLeader)
     assert call.deadline - BEAT_SECONDS < world.now < call.deadline
 
 

@@ -6,7 +6,6 @@ import itertools
 import math
 import random
 import threading
-import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any
@@ -17,6 +16,7 @@ from hypothesis import strategies as st
 
 from geraft.errors import NoLeader, OutcomeUnknown
 from geraft.testing.linearizability import (
+    CONFIGURATIONS_MAX,
     Model,
     Operation,
     Recorder,
@@ -446,15 +446,15 @@ def test_writes_that_lead_to_the_read_value_stay_in_the_drawing() -> None:
             assert not is_linearizable([*report.part, *some], KeyValue())
 
 
-# Time ----------------------------------------------------------------------------------------------------------------
+# Cost ----------------------------------------------------------------------------------------------------------------
 
 
 def test_ten_thousand_operations_over_a_hundred_keys() -> None:
     rng = random.Random(1)
     history = execution(rng, KeyValue(), 10, 10_000, key_value_input(rng, 100), unknown=0.01)
-    started = time.process_time()
-    assert check(history, KeyValue()).verdict is Verdict.OK
-    assert time.process_time() - started < 10.0  # measured: 0.2 s
+    report = check(history, KeyValue())
+    assert report.verdict is Verdict.OK
+    assert report.configurations < 2 * len(history)
 
 
 @pytest.mark.parametrize("seed", range(5))
@@ -463,9 +463,9 @@ def test_two_hundred_operations_on_one_register(seed: int) -> None:
     history = execution(
         rng, Register(), 10, 200, lambda number: Write(number) if rng.random() < 0.5 else Read(), unknown=0.02
     )
-    started = time.process_time()
-    assert check(history, Register()).verdict is Verdict.OK
-    assert time.process_time() - started < 10.0
+    report = check(history, Register())
+    assert report.verdict is Verdict.OK
+    assert report.configurations < 10 * len(history)
 
 
 @pytest.mark.parametrize("seed", range(5))
@@ -479,17 +479,16 @@ def test_a_stale_read_among_two_hundred_operations_on_one_register(seed: int) ->
     assert report.verdict is Verdict.ILLEGAL
     assert len(report.part) == 3  # the write of the value, one after it, and the read
     assert report.failing == history[reads[-1]]
-    assert report.seconds < 30.0  # measured: 0.1 s
+    assert report.configurations < 1000 * len(history)
 
 
 def test_verdict_after_the_time_limit_is_unknown() -> None:
     # any subset of the 40 additions may have happened, so there are too many sums to try
     history: list[Operation] = [op(0, None, Add(3**number)) for number in range(40)]
     history.append(op(1, 2, Read(), -1))
-    started = time.monotonic()
     report = check(history, Counter(), time_limit_seconds=0.5)
     assert report.verdict is Verdict.UNKNOWN
-    assert time.monotonic() - started < 20.0
+    assert report.configurations < CONFIGURATIONS_MAX, "the limit of memory has ended the search"
     with pytest.raises(AssertionError, match="undecided"):
         assert_linearizable(history, Counter(), time_limit_seconds=0.1)
 
