@@ -19,7 +19,7 @@ from geraft import Client, Config, MemoryStorage, RaftHost, RaftNode, raft_serve
 from geraft.calls.requests import Call, CallKind, TransferRequest
 from geraft.core import reads
 from geraft.core.effects import Role
-from geraft.errors import AddressInUse, ConfigError, NodeStopped, NoLeader, UnknownGroup
+from geraft.errors import AddressInUse, ConfigError, NodeStopped, NoLeader, UnknownGroup, Unreachable
 from geraft.objects.app import ObjectApp
 from geraft.pb import geraft_pb2 as pb
 from geraft.service import grpc_executor
@@ -171,6 +171,7 @@ def test_quiescent_group_elects_a_leader_after_the_end_of_its_leaders_process(ho
     assert others[0].apply(b"x", timeout_seconds=20)
     assert others[0].status().term > before
     wait_until_quiescent(others)
+    hosts.hosts[leader.id].stop(1.0)  # its leader would wait in vain for a transfer
 
 
 @pytest.mark.slow
@@ -280,9 +281,16 @@ def test_client_names_its_group(hosts: Hosts) -> None:
         client.apply(b"x", timeout_seconds=20)
         wait_until(lambda: hosts.apps["b", "n1"].commands == [b"x"])
         assert hosts.apps["a", "n1"].commands == []
+
+    def error_of(client: Client) -> UnknownGroup | None:
+        """Return the error at the time limit of a call, or None if a server has not answered by then."""
+        with pytest.raises((UnknownGroup, Unreachable)) as raised:
+            client.apply(b"x", timeout_seconds=0.5)
+        return raised.value if isinstance(raised.value, UnknownGroup) else None
+
     for group, said in (("c", "which has a, b"), ("", "name the one")):
-        with Client(hosts.members.values(), group=group) as client, pytest.raises(UnknownGroup, match=said):
-            client.apply(b"x")
+        with Client(hosts.members.values(), group=group) as client:
+            assert said in str(wait_until(partial(error_of, client)))
 
 
 def test_health_service_reports_the_host_and_each_group(hosts: Hosts) -> None:

@@ -236,7 +236,7 @@ def test_forked_child_never_uses_the_session_of_its_parent() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.real_limits("member_patience_seconds")
+@pytest.mark.real_limits("member_patience_seconds", "connection")
 def test_other_members_answer_for_a_frozen_leader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with Cluster(tmp_path) as cluster, ExitStack() as stack:
         leader = cluster.leader()
