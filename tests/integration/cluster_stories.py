@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Iterable
 from functools import partial
 from types import TracebackType
 from typing import Self
@@ -20,11 +19,11 @@ from geraft.pb import geraft_pb2 as pb
 from geraft.pb.geraft_pb2_grpc import RaftStub
 from geraft.testing.cluster import Cluster, wait_until
 
-SLOW_TO_ELECT = ("--set", "election_timeout_seconds=5")
-"""Settings for tests with leadership transfers or membership changes, in place of PATIENT. Must be equal on all
-nodes."""
-NEVER_ELECTS_SECONDS = 30.0
-"""An election timeout after the start. Anything that takes less than half of it did not wait for one."""
+NEVER_SECONDS = 3600.0
+"""A limit that must not be waited for. It exceeds the time limit of a test."""
+KEEPS_LEADER = ("--set", "acceptable_pause_seconds=60")
+"""Options for a cluster with the real member_patience_seconds: only the nodes passed to make_impatient suspect a silent
+leader, or step down without a quorum."""
 
 
 def tune(addresses: Iterable[str], *, group: str = "", **settings: float) -> None:
@@ -34,18 +33,9 @@ def tune(addresses: Iterable[str], *, group: str = "", **settings: float) -> Non
             wait_until(f"{address} to be tuned", partial(client.tune_config, settings, address))
 
 
-@contextmanager
-def tuned(cluster: Cluster, **settings: float) -> Iterator[None]:
-    """Run all nodes with these settings within the block, and with the default settings after it.
-
-    Enter it before reading who leads, as it may change the leader.
-    """
-    tune(map(cluster.address, cluster.members), **settings)
-    try:
-        yield
-    finally:
-        running = [node.id for node in cluster.nodes.values() if node.running and not node.paused]
-        tune(map(cluster.address, running), **{name: getattr(Config(), name) for name in settings})
+def make_impatient(cluster: Cluster, *nodes: str, group: str = "") -> None:
+    """Undo KEEPS_LEADER for these nodes."""
+    tune(map(cluster.address, nodes), group=group, acceptable_pause_seconds=Config().acceptable_pause_seconds)
 
 
 class Writers:
@@ -94,7 +84,7 @@ class Writers:
     ) -> None:
         self._ending.set()
         for thread in self._threads:
-            thread.join(30)
+            thread.join(60)
         self._client.close()
 
 

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import json
+import math
 import os
 import select
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from types import TracebackType
@@ -79,18 +79,16 @@ def end_program(process: Process) -> None:
 
 
 class PrintingProgram:
-    """A program that prints lines until its input closes. lines: its whole lines. times: when each arrived."""
+    """A program that prints lines until its input closes. lines: its whole lines."""
 
     def __init__(self, program: str, *arguments: object) -> None:
         self.process = start_program(program, *arguments)
         self.lines: list[str] = []
-        self.times: list[float] = []
         self._reader = threading.Thread(target=self._read)
         self._reader.start()
 
     def _read(self) -> None:
         for line in whole_lines(self.process):
-            self.times.append(time.monotonic())
             self.lines.append(line)
 
     def __enter__(self) -> Self:
@@ -179,29 +177,28 @@ class Hosts:
             raise getattr(errors, said["error"])(f"{node}: {said['message']}")
         return said
 
-    def answers(self, node: str) -> bool:
-        """Whether an answer is available."""
-        return bool(select.select([self._processes[node].stdout], [], [], 0)[0])
-
     def ask(self, node: str, *words: object) -> Any:
         self.tell(node, *words)
         return self.answer(node)
 
-    def seconds_to_end(self, node: str) -> float:
-        """End the main program without stopping its node, and return how long the process took to exit."""
+    def end(self, node: str) -> None:
+        """End the main program without stopping its node, and block until the process has exited."""
         assert self.ask(node, "end") == "ending"
-        began = time.monotonic()
         assert self._processes[node].wait(60) == 0, self.log(node).read_text()[-2000:]
-        took = time.monotonic() - began
         end_program(self._processes[node])
-        return took
+
+    def silence_seconds(self, node: str, peer: str) -> float:
+        """Return the time since the node's last message from the peer."""
+        peers = self._observer.status(self.members[node]).peers
+        (seconds,) = (each.heard_seconds_ago for each in peers if each.id == peer)
+        return math.inf if seconds is None else seconds
 
     def views(self) -> dict[str, tuple[int, str]]:
         """Return term and leader as seen by each node that answers."""
         seen = {}
         for node, address in self.members.items():
             try:
-                status = self._observer.status(address, 5.0)
+                status = self._observer.status(address)
             except GeraftError:
                 continue
             seen[node] = (status.term, status.leader_id)

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from click.testing import CliRunner
-from node_stories import PATIENT, Nodes
+from node_stories import Nodes
 
 from geraft import Client, RaftNode, SqliteStorage
 from geraft.calls.requests import Call, CallKind, RemoteCaller
@@ -28,7 +28,7 @@ from geraft.threads.native import monotonic
 @pytest.fixture(scope="module")
 def nodes(certificates: Certificates, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
     place = tmp_path_factory.mktemp("nodes")
-    nodes = Nodes(config=PATIENT, storage=lambda id: SqliteStorage(place / id / "log.db"))
+    nodes = Nodes(storage=lambda id: SqliteStorage(place / id / "log.db"))
     for id in nodes.members:
         nodes.make(id, tls=certificates.tls(id)).start()
     try:
@@ -208,7 +208,7 @@ def test_access_command_sets_lists_and_deletes_rules(
 
 @pytest.mark.slow
 def test_access_rules_require_certificates() -> None:
-    nodes = Nodes(1, config=PATIENT)
+    nodes = Nodes(1)
     nodes.start()
     try:
         with Client(nodes.members.values(), 60.0) as client, pytest.raises(Rejected, match="not authenticated"):

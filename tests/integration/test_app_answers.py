@@ -7,12 +7,13 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator
 
 import pytest
+from cluster_stories import NEVER_SECONDS
 from node_stories import Nodes, running
 
 from geraft import Client, Config, MemoryRepository, MemoryStorage, Refused, SimpleRaftApp, to_raft_app
 from geraft.errors import AnswerLost, NothingHappened, Rejected
 
-CONFIG = Config(acceptable_pause_seconds=3, cache_bytes_max=64 * 1024)
+CONFIG = Config(cache_bytes_max=64 * 1024)
 
 
 class Counter(SimpleRaftApp):
@@ -30,7 +31,7 @@ class Counter(SimpleRaftApp):
 
     def process_read(self, request: bytes) -> bytes:
         if request == b"hang":
-            self.gate.wait(60)
+            self.gate.wait()
         return b"%d" % self.value
 
     def snapshot(self) -> bytes:
@@ -83,19 +84,19 @@ def test_every_caller_gets_the_same_error_for_refusals_and_invalid_answers(nodes
 def test_hanging_reads_do_not_delay_a_lagging_follower(nodes: Nodes, gate: threading.Event) -> None:
     """The leader has to read the entries from its store, as they are no longer in its cache."""
     leader, (lags, other) = nodes.roles()
-    lags.stop(5)
+    lags.stop()
     for _ in range(40):
         leader.apply(b"0" * 4000, 20)
     hanging = [
-        threading.Thread(target=leader.read, args=(b"hang", "stale", 60), daemon=True)
+        threading.Thread(target=leader.read, args=(b"hang", "stale", NEVER_SECONDS), daemon=True)
         for _ in range(int(CONFIG.read_threads) + 1)
     ]
     for thread in hanging:
         thread.start()
-    other.stop(5)
+    other.stop()
     nodes.start(lags.id)
-    assert leader.apply(b"1", 20) == b"1"
+    assert leader.apply(b"1") == b"1"
     gate.set()
     for thread in hanging:
-        thread.join(20)
+        thread.join(60)
         assert not thread.is_alive()

@@ -11,14 +11,14 @@ import pytest
 from cluster_stories import Writers, assert_nothing_lost
 
 from geraft.kv import decode_value, get, put
-from geraft.testing.cluster import PATIENT, Cluster, DidNotStart, wait_until
+from geraft.testing.cluster import Cluster, DidNotStart, wait_until
 
 ROOM_BYTES = 128 * 1024
 
 
 @pytest.fixture(scope="module")
 def running_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with Cluster(tmp_path_factory.mktemp("disk"), options=PATIENT) as cluster:
+    with Cluster(tmp_path_factory.mktemp("disk")) as cluster:
         yield cluster
 
 

@@ -9,13 +9,13 @@ import stat
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 from click.testing import CliRunner
-from node_stories import BRISK, PATIENT, key_value_app, running
+from cluster_stories import NEVER_SECONDS
+from node_stories import key_value_app, running
 
 import geraft
 from geraft import kv, recovery
@@ -24,7 +24,6 @@ from geraft.calls.requests import Call, CallKind
 from geraft.cli import main, run_for_site
 from geraft.cli.restore import restore
 from geraft.client import Client, checked_requests, leader_search, poller
-from geraft.common.time_limits import time_limits
 from geraft.errors import ConfigError, GeraftError, WrongCluster
 from geraft.node.opened_node import OpenedNode
 from geraft.opening import storage_in
@@ -66,7 +65,7 @@ class Machine:
         return node
 
     def client(self, *seeds: str) -> Client:
-        return self._stack.enter_context(Client(seeds or self.address, 20.0))
+        return self._stack.enter_context(Client(seeds or self.address))
 
     def restore(self, backup: bytes, name: str, address: str, id: str = "n1", others: str = "") -> None:
         (self.path / "backup").write_bytes(backup)
@@ -89,7 +88,7 @@ def refused(call: Callable[[], object]) -> WrongCluster:
             call()
         return caught.value if isinstance(caught.value, WrongCluster) else None
 
-    return wait_until("WrongCluster", attempt, 10.0)
+    return wait_until("WrongCluster", attempt)
 
 
 def value_in(node: OpenedNode) -> bytes | None:
@@ -118,10 +117,10 @@ def test_rule_22_client_calls_no_other_cluster_with_the_same_list(
     calls: list[Callable[[Client], object]] = [
         lambda client: client.apply(WRITE, SHORT),
         lambda client: client.read(READ, "stale", SHORT, address=address),
-        lambda client: client.tune_config({"snapshot_entries": 12345}, address, 5),
-        lambda client: client.backup(address, 5),
-        lambda client: client.drop_feed("any", timeout_seconds=5),
-        lambda client: client.cluster_info(5),
+        lambda client: client.tune_config({"snapshot_entries": 12345}, address),
+        lambda client: client.backup(address),
+        lambda client: client.drop_feed("any"),
+        lambda client: client.cluster_info(),
     ]
     clients = [machine.client() for _ in calls]
     for client in clients:
@@ -182,7 +181,7 @@ def test_client_follows_restore_and_recovery_but_no_copy_beside_its_cluster(mach
 def test_rule_22_new_client_takes_the_later_of_two_generations(
     machine: Machine, monkeypatch: pytest.MonkeyPatch, first: str
 ) -> None:
-    monkeypatch.setattr(leader_search, "FIRST_PROBE_SECONDS", 20.0)  # a busy machine may delay an answer
+    monkeypatch.setattr(leader_search, "FIRST_PROBE_SECONDS", NEVER_SECONDS)  # the client waits for both seeds
     earlier = machine.run("earlier")
     machine.restore(b"".join(machine.client().backup().pieces), "later", machine.other_address)
     later = machine.run("later", members={"n1": machine.other_address})
@@ -194,13 +193,17 @@ def test_rule_22_new_client_takes_the_later_of_two_generations(
     refused(lambda: client.apply(WRITE, SHORT))
 
 
-def test_new_client_does_not_wait_for_a_silent_seed(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(time_limits, "client_probe_seconds", 60.0)
-    machine.run("n1")
+@pytest.mark.real_limits(
+    call_seconds=NEVER_SECONDS,
+    client_probe_seconds=NEVER_SECONDS,
+    client_hello_seconds=NEVER_SECONDS,
+    connection_silence_seconds=NEVER_SECONDS,
+)
+def test_new_client_does_not_wait_for_a_silent_seed(machine: Machine) -> None:
+    node = machine.run("n1")
     with socket.create_server(("127.0.0.1", 0)) as silent:
-        began = monotonic()
         machine.client(machine.address, f"127.0.0.1:{silent.getsockname()[1]}").apply(WRITE)
-        assert monotonic() - began < 10
+    assert value_in(node) == b"of the caller"
 
 
 def test_check_and_doctor_fail_for_copies_of_one_directory(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -462,8 +465,7 @@ def test_rule_22_member_forwards_nothing_to_another_store(monkeypatch: pytest.Mo
     monkeypatch.setattr(port, "OWN", has_frames)
     first, second, third = free_addresses(3)
     storages = {"n1": geraft.MemoryStorage(), "n2": geraft.MemoryStorage()}
-    config = replace(BRISK, election_timeout_seconds=60.0, acceptable_pause_seconds=60.0)
-    with running(members={"n1": first}, storage=storages.__getitem__, config=config) as nodes:
+    with running(members={"n1": first}, storage=storages.__getitem__) as nodes:
         nodes.leader()
         learner = nodes.make("n2", bootstrap=None, join=[first], listen=second, learner=True).start()
         learner.apply(kv.put("key", b"before"), 30)
@@ -487,7 +489,7 @@ def test_rule_22_moved_member_reports_its_address_only_to_its_cluster() -> None:
     """The first member that it asks has returned with an empty store, and leads a second cluster with the same id."""
     first, second, third, moved = free_addresses(4)
     storages = {id: geraft.MemoryStorage() for id in ("n1", "n2", "n3")}
-    with running(members={"n1": first}, storage=storages.__getitem__, config=PATIENT) as nodes:
+    with running(members={"n1": first}, storage=storages.__getitem__) as nodes:
         leader = nodes.make("n2", bootstrap=None, join=[first], listen=second, learner=True).start()
         learner = nodes.make("n3", bootstrap=None, join=[first], listen=third, learner=True).start()
         leader.promote("n2", timeout_seconds=30)

@@ -7,11 +7,13 @@ from collections.abc import Callable, Iterator
 
 import grpc
 import pytest
-from cluster_stories import Writers, assert_nothing_lost, read_there, terms, tune, tuned
+from cluster_stories import KEEPS_LEADER, Writers, assert_nothing_lost, make_impatient, read_there, terms, tune
 
 from geraft import Config
 from geraft.kv import decode_value, get
 from geraft.testing.cluster import Cluster, LinkedCluster, wait_until, write_surely
+
+pytestmark = pytest.mark.real_limits("member_patience_seconds")
 
 NODES = ("n1", "n2", "n3")
 
@@ -31,46 +33,49 @@ class Network:
 
 @pytest.fixture(scope="module")
 def running_network(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Network]:
-    with LinkedCluster(tmp_path_factory.mktemp("network")) as cluster:
+    with LinkedCluster(tmp_path_factory.mktemp("network"), options=KEEPS_LEADER) as cluster:
         yield Network(cluster)
 
 
 @pytest.fixture
 def network(running_network: Network) -> Iterator[Network]:
-    running_network.lose()
-    running_network.cluster.heal()
+    cluster = running_network.cluster
+    cluster.heal()
     yield running_network
     running_network.lose()
+    timeout_seconds = Config().election_timeout_seconds
+    tune(map(cluster.address, NODES), acceptable_pause_seconds=60.0, election_timeout_seconds=timeout_seconds)
 
 
 @pytest.mark.parametrize("lost", ["what the leader says", "what the follower says"])
 def test_follower_with_one_way_connection_loss_causes_no_election_and_catches_up(network: Network, lost: str) -> None:
     cluster = network.cluster
-    with tuned(cluster, election_timeout_seconds=5.0):  # so that the other two nodes start no election themselves
-        leader = cluster.leader()
-        follower = next(node for node in NODES if node != leader)
-        tune([cluster.address(follower)], election_timeout_seconds=Config().election_timeout_seconds)
-        term = cluster.status(leader).term
-        network.lose((leader, follower) if lost == "what the leader says" else (follower, leader))
-        # Nothing is written yet, so its log is complete and the third node could vote for it. Long enough for a
-        # follower without messages to request votes repeatedly.
-        wait_until("the silence lasted for three election timeouts", silence_of(cluster, leader, follower, 3.0))
-        status = cluster.status(leader)
-        assert (status.role, status.term) == ("leader", term)
+    leader = cluster.leader()
+    follower = next(node for node in NODES if node != leader)
+    # The other two nodes refuse their votes for an election timeout after each message of the leader.
+    tune((cluster.address(node) for node in NODES if node != follower), election_timeout_seconds=60.0)
+    make_impatient(cluster, follower)
+    term = cluster.status(leader).term
+    network.lose((leader, follower) if lost == "what the leader says" else (follower, leader))
+    # Nothing is written yet, so its log is complete and the third node could vote for it. Long enough for a
+    # follower without messages to request votes repeatedly.
+    wait_until("the silence lasted for three election timeouts", silence_of(cluster, leader, follower, 3.0))
+    status = cluster.status(leader)
+    assert (status.role, status.term) == ("leader", term)
 
-        with Writers(cluster, lost) as writers:
+    with Writers(cluster, lost) as writers:
 
-            def left_behind() -> bool:
-                status = cluster.status(leader)
-                peer = next(peer for peer in status.peers if peer.id == follower)
-                return peer.match_index < status.commit_index - 50
+        def left_behind() -> bool:
+            status = cluster.status(leader)
+            peer = next(peer for peer in status.peers if peer.id == follower)
+            return peer.match_index < status.commit_index - 50
 
-            wait_until("the leader reports that the follower lags", left_behind)
-            writers.wait_for_more()
-            network.lose()
-        assert_nothing_lost(cluster, writers)
-        assert cluster.leader() == leader
-        assert terms(cluster) == dict.fromkeys(NODES, term)
+        wait_until("the leader reports that the follower lags", left_behind)
+        writers.wait_for_more()
+        network.lose()
+    assert_nothing_lost(cluster, writers)
+    assert cluster.leader() == leader
+    assert terms(cluster) == dict.fromkeys(NODES, term)
 
 
 def silence_of(cluster: Cluster, leader: str, follower: str, seconds: float) -> Callable[[], bool]:
@@ -96,6 +101,7 @@ def test_leader_with_one_way_connection_loss_steps_down_and_serves_no_stale_read
         writers.wait_for_more()
         links = [(leader, other) for other in others]
         network.lose(*(links if lost == "what it says" else [(other, leader) for leader, other in links]))
+        make_impatient(cluster, *NODES)
 
         # The cluster continues without it, and while it is isolated it answers no read from its own state.
         successor = cluster.leader(other_than=leader)

@@ -23,7 +23,7 @@ from geraft.client import Client
 from geraft.kv import KeyValueApp
 from geraft.security.secret import new_secret
 from geraft.testing.certificates import Certificates
-from geraft.testing.cluster import PATIENT, NodeProcess, free_addresses, wait_until, write_surely
+from geraft.testing.cluster import NodeProcess, free_addresses, wait_until, write_surely
 
 DEPLOY = Path(__file__).resolve().parents[2] / "deploy"
 
@@ -127,10 +127,7 @@ def test_deployment_commands_run_a_cluster_that_survives_restarts(
     admin = certificates.client("admin")
     tls = admin if any("--tls-dir" in word for words in pack.nodes.values() for word in words) else None
     assert tls or pack.has_secret or "0.0.0.0" not in str(pack.nodes), "the nodes would refuse to listen"
-    nodes = {
-        id: NodeProcess(id, [*here(words, id)[1:], *PATIENT], tmp_path / f"{id}.log")
-        for id, words in pack.nodes.items()
-    }
+    nodes = {id: NodeProcess(id, here(words, id)[1:], tmp_path / f"{id}.log") for id, words in pack.nodes.items()}
     with running(nodes), Client([*addresses.values()], timeout_seconds=30, tls=tls) as client:
         write_surely(client, "color", b"green")
         said = ""

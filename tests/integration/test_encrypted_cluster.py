@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from node_stories import PATIENT, Nodes
+from node_stories import Nodes
 
 import geraft
 from geraft import Client, MemoryStorage
@@ -85,7 +85,7 @@ def test_all_certificates_and_the_authority_are_replaced_under_load(
 
     write(old, old)
     credentials = {name: Tls(tmp_path / name) for name in owners}
-    nodes = Nodes(config=PATIENT, storage=lambda _: MemoryStorage())
+    nodes = Nodes(storage=lambda _: MemoryStorage())
     for id in nodes.members:
         nodes.make(id, tls=credentials[id]).start()
     try:
@@ -115,7 +115,7 @@ def _der(authority: CertificateAuthority) -> bytes:
 
 
 def test_node_without_a_certificate_is_rejected_at_once(certificates: Certificates) -> None:
-    nodes = Nodes(1, config=PATIENT)
+    nodes = Nodes(1)
     nodes.make("n1", tls=certificates.member("n1")).start()
     try:
         joining = {"bootstrap": None, "join": nodes.members.values(), "listen": "127.0.0.1:0"}
@@ -175,7 +175,7 @@ def test_a_forked_child_reaches_the_node_of_its_parent_over_tls(certificates: Ce
 @pytest.mark.slow
 def test_running_cluster_is_switched_to_tls_and_back(certificates: Certificates) -> None:
     stores = {f"n{number}": MemoryStorage() for number in (1, 2, 3)}
-    nodes = Nodes(config=PATIENT, storage=stores.__getitem__)
+    nodes = Nodes(storage=stores.__getitem__)
     nodes.start()
 
     def restart_with(plain: Plain | None) -> None:

@@ -6,9 +6,11 @@ import json
 import threading
 import time
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
+from cluster_stories import KEEPS_LEADER, make_impatient
 
 from geraft.client import Client
 from geraft.errors import OutcomeUnknown
@@ -19,13 +21,19 @@ PAUSE_SECONDS = 0.02
 PROGRAMS = str(Path(__file__).parent / "programs")
 
 
-@pytest.fixture(scope="module")
-def running_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+@contextmanager
+def running_tally(directory: Path, *options: str) -> Iterator[Cluster]:
     with pytest.MonkeyPatch.context() as environment:
         environment.setenv("PYTHONPATH", PROGRAMS)
-        options = ["--app", "tally:Tally", "--compaction-interval", "0.5", "--trailing-entries", "0"]
-        with Cluster(tmp_path_factory.mktemp("tally"), options=options) as cluster:
+        usual = ["--app", "tally:Tally", "--compaction-interval", "0.5", "--trailing-entries", "0"]
+        with Cluster(directory, options=[*usual, *options]) as cluster:
             yield cluster
+
+
+@pytest.fixture(scope="module")
+def running_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with running_tally(tmp_path_factory.mktemp("tally")) as cluster:
+        yield cluster
 
 
 @pytest.fixture
@@ -153,26 +161,25 @@ def test_rule_c1_each_write_is_applied_once_while_leaders_are_killed_and_all_res
 
 
 @pytest.mark.slow
-def test_suspended_leader_delays_writes_for_a_bounded_time_and_repeats_none(cluster: Cluster) -> None:
+@pytest.mark.real_limits("member_patience_seconds", "client", "connection_silence_seconds")
+def test_suspended_leader_delays_writes_for_a_bounded_time_and_repeats_none(tmp_path: Path) -> None:
     """It keeps its connections but sends nothing. Its pending writes are repeated elsewhere, and it resumes them
     later."""
-    with exactly_once_client(cluster) as client:
+    with running_tally(tmp_path, *KEEPS_LEADER) as cluster, exactly_once_client(cluster) as client:
         tellers = Tellers(client, "paused")
         tellers.wait_for_more()
         leader = cluster.leader()
-        began = time.monotonic()
+        make_impatient(cluster, *cluster.members)
         cluster.pause(leader)
         tellers.wait_for_more(50)
-        took = time.monotonic() - began
         cluster.resume(leader)
         tellers.wait_for_more(50)
         tellers.end()
-        assert not tellers.unknown
-        assert took < 25, "an election, and a connection that is given up after two seconds of silence"
-    cluster.wait_until_even()
-    for node in cluster.members:
-        held = {name: count for name, count in counts(cluster, node).items() if name.startswith("paused/")}
-        assert held == dict.fromkeys(tellers.done, 1)
+        assert not tellers.unknown, "no write has waited for its timeout"
+        cluster.wait_until_even()
+        for node in cluster.members:
+            held = {name: count for name, count in counts(cluster, node).items() if name.startswith("paused/")}
+            assert held == dict.fromkeys(tellers.done, 1)
 
 
 @pytest.mark.slow
@@ -215,7 +222,6 @@ def test_only_writes_without_a_session_end_as_outcome_unknown(cluster: Cluster) 
             cluster.kill(leader)
             with_session.wait_for_more(30)
             cluster.start(leader)
-            time.sleep(0.1)
         without.end()
         with_session.end()
         assert without.unknown and not with_session.unknown

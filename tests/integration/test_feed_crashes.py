@@ -44,7 +44,7 @@ def test_feed_delivers_every_command_while_processes_are_killed(tmp_path: Path) 
 
         def owner() -> int:
             try:
-                return client.status(members["n1"], 1.0).process_id
+                return client.status(members["n1"]).process_id
             except NothingHappened:
                 return 0
 
@@ -130,6 +130,7 @@ def check_consumer(lives: list[PrintingProgram], names: dict[int, str]) -> tuple
 
 
 @pytest.mark.long
+@pytest.mark.real_limits
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("seed", [1, 2, 3])
 def test_each_consumer_gets_everything_in_order_while_processes_are_killed(tmp_path: Path, seed: int) -> None:

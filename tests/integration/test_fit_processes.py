@@ -9,7 +9,6 @@ import signal
 import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -17,7 +16,6 @@ import pytest
 
 import geraft
 from geraft.kv import KeyValueApp
-from geraft.node.opened_node import WATCH_SECONDS
 from geraft.storage.store_lock import FileLock, is_held, lock_directory
 from geraft.testing.cluster import free_addresses, wait_until
 from geraft.transport.serving import unix_socket
@@ -174,7 +172,10 @@ def test_more_registered_types_are_no_reason_for_a_hand_over(start: Start) -> No
     worker, _ = start("Old"), start("Importing")
     worker("(first := bank.node.raft_node)")
     assert worker("New.over(geraft.Client(address)).is_empty()").startswith("ReadFailed")
-    time.sleep(4 * WATCH_SECONDS)  # nothing signals that the process has looked for a fitter one
+    worker("(candidacy := bank.node._access().candidacy), (mock := __import__('unittest.mock').mock)")
+    worker("setattr(candidacy, 'choose_successor', looks := mock.Mock(wraps=candidacy.choose_successor))")
+    # The second look begins only if the first has found no fitter process.
+    wait_until("the process has looked for a fitter one", lambda: int(worker("looks.call_count")) >= 2)
     assert worker("bank.node.raft_node is first") == "True"
 
 

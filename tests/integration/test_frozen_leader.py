@@ -10,7 +10,10 @@ from geraft.client import Client, checked_requests
 from geraft.errors import Unreachable
 from geraft.testing.cluster import Cluster
 
-pytestmark = pytest.mark.slow  # real nodes, which wait for their election
+pytestmark = [
+    pytest.mark.slow,  # real nodes, which wait for their election
+    pytest.mark.real_limits("member_patience_seconds", "client", "connection"),
+]
 
 TIMEOUT_SECONDS = 3600.0
 """A request that waits for the frozen leader until this deadline exceeds the time limit of the test."""

@@ -10,13 +10,13 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from cluster_stories import tune
+from cluster_stories import KEEPS_LEADER, NEVER_SECONDS, make_impatient, tune
 from host_processes import end_program, line_of, start_program
 
 from geraft.client import Client
-from geraft.kv import decode_pairs, decode_value, get, list_pairs, put
+from geraft.kv import decode_pairs, decode_value, get, list_pairs
 from geraft.runtime.reports.status import NodeStatus
-from geraft.testing.cluster import PATIENT, Cluster, LinkedCluster, free_addresses, wait_until
+from geraft.testing.cluster import Cluster, LinkedCluster, free_addresses, wait_until, write_surely
 
 pytestmark = pytest.mark.slow  # real processes
 
@@ -30,35 +30,22 @@ class Groups:
 
     def __init__(self, cluster: Cluster, groups: list[str] | None = None) -> None:
         self.cluster = cluster
-        self.clients = {
-            group: Client(list(cluster.members.values()), group=group, timeout_seconds=5.0)
-            for group in groups or GROUPS
-        }
+        self.clients = {group: Client(list(cluster.members.values()), group=group) for group in groups or GROUPS}
         self.written: dict[str, dict[str, bytes]] = {group: {} for group in self.clients}
 
     def close(self) -> None:
         for client in self.clients.values():
             client.close()
 
-    def write(self, name: str, timeout_seconds: float = 30.0) -> None:
+    def write(self, name: str) -> None:
         """Write one key to each group, whose value names the group."""
         for group, client in self.clients.items():
             value = f"{name} in {group}".encode()
-            self._write(client, put(name, value), timeout_seconds)
+            write_surely(client, name, value)
             self.written[group][name] = value
 
-    @staticmethod
-    def _write(client: Client, command: bytes, timeout_seconds: float) -> None:
-        """Repeat a write with an unknown outcome, as writing the same value twice is harmless."""
-
-        def written() -> bool:
-            client.apply(command, timeout_seconds=5.0)
-            return True
-
-        wait_until("a write", written, timeout_seconds)
-
     def status(self, group: str, node: str) -> NodeStatus:
-        return self.clients[group].status(self.cluster.address(node), timeout_seconds=2.0)
+        return self.clients[group].status(self.cluster.address(node))
 
     def leaders(self, *nodes: str) -> dict[str, str]:
         """Return the leader of each group, once these nodes agree on it. Raises AssertionError if they do not in
@@ -87,7 +74,7 @@ class Groups:
 
     def _has_all(self, group: str, node: str) -> bool:
         address = self.cluster.address(node)
-        reply = self.clients[group].read(list_pairs(""), "stale", timeout_seconds=5.0, address=address)
+        reply = self.clients[group].read(list_pairs(""), "stale", address=address)
         return dict(decode_pairs(reply)) == self.written[group]
 
 
@@ -122,9 +109,9 @@ def test_leader_of_an_ended_process_is_replaced_before_the_election_timeout(tmp_
         stack.callback(groups.close)
         groups.write("before")
         for group in groups.clients:
-            tune(cluster.members.values(), group=group, election_timeout_seconds=120.0)
+            tune(cluster.members.values(), group=group, election_timeout_seconds=NEVER_SECONDS)
         cluster.kill(groups.leaders()[GROUPS[0]])
-        groups.write("without it", timeout_seconds=60.0)
+        groups.write("without it")
 
 
 @pytest.mark.extended
@@ -140,14 +127,18 @@ def test_all_groups_survive_the_kill_of_all_processes(three: tuple[Cluster, Grou
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("three", [PATIENT], indirect=True, ids=["patient"])
+@pytest.mark.real_limits("member_patience_seconds", "client", "connection_silence_seconds")
+@pytest.mark.parametrize("three", [KEEPS_LEADER], indirect=True, ids=["keeps leader"])
 def test_groups_of_a_suspended_process_get_new_leaders(three: tuple[Cluster, Groups]) -> None:
     """Its keep-alives stop, so the other processes elect leaders for its groups. When it continues, it follows them."""
     cluster, groups = three
     groups.write("before")
-    groups.wait_until_all_quiescent()
     before = groups.leaders()
     victim = before[GROUPS[0]]
+    for group, leader in before.items():
+        if leader == victim:
+            make_impatient(cluster, *cluster.members, group=group)
+    groups.wait_until_all_quiescent()
     left = [node for node in cluster.members if node != victim]
     cluster.pause(victim)
     during = groups.leaders(*left)
@@ -177,6 +168,7 @@ def test_processes_have_two_connections_each_way_however_many_groups(three: tupl
 
 
 @pytest.mark.extended
+@pytest.mark.real_limits("member_patience_seconds")
 def test_one_way_connection_loss_is_detected_while_groups_are_quiescent(tmp_path: Path) -> None:
     with LinkedCluster(tmp_path, options=OPTIONS[:4]) as cluster, ExitStack() as stack:
         groups = Groups(cluster, GROUPS[:2])
@@ -186,7 +178,7 @@ def test_one_way_connection_loss_is_detected_while_groups_are_quiescent(tmp_path
         leader = groups.leaders()[GROUPS[0]]
         others = [node for node in cluster.members if node != leader]
         with cluster.links.cut((leader, other) for other in others):
-            groups.write("meanwhile", timeout_seconds=60.0)
+            groups.write("meanwhile")
         groups.write("after")
         groups.check()
         groups.wait_until_all_quiescent()
@@ -194,7 +186,7 @@ def test_one_way_connection_loss_is_detected_while_groups_are_quiescent(tmp_path
 
 @pytest.mark.extended
 def test_groups_work_with_one_monkey_patched_process(tmp_path: Path) -> None:
-    with Cluster(tmp_path, options=[*OPTIONS, *PATIENT], patched=1) as cluster, ExitStack() as stack:
+    with Cluster(tmp_path, options=OPTIONS, patched=1) as cluster, ExitStack() as stack:
         groups = Groups(cluster)
         stack.callback(groups.close)
         groups.write("before")
@@ -253,8 +245,6 @@ def test_documented_program_for_groups_works(tmp_path: Path) -> None:
     processes = [start_program(program, id, *named, directory=tmp_path) for id in members]
     try:
         assert [line_of(process) for process in processes] == ["ready\n"] * 3
-        for tenant in ("ann", "bob", "cem"):
-            tune(members.values(), group=tenant, acceptable_pause_seconds=3.0)
         deposits = [("ann", 5), ("bob", 7), ("ann", 1)]
         for process, (tenant, number) in zip(processes, deposits, strict=True):
             assert process.stdin is not None

@@ -10,7 +10,7 @@ from typing import Any
 
 import grpc
 import pytest
-from node_stories import PATIENT, Nodes
+from node_stories import Nodes
 
 from geraft import Client, RaftNode
 from geraft.core.entries import EntryBatch, EntryKind
@@ -34,7 +34,7 @@ AT_A_TIME = 50
 
 @pytest.fixture(scope="module")
 def nodes(certificates: Certificates) -> Iterator[Nodes]:
-    nodes = Nodes(config=PATIENT)
+    nodes = Nodes()
     for id in nodes.members:
         nodes.make(id, tls=certificates.tls(id)).start()
     try:

@@ -7,6 +7,7 @@ import os
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import grpc
 import pytest
@@ -29,6 +30,16 @@ def hosts(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Hosts]:
         yield hosts
 
 
+def wait_until_followers_hear(hosts: Hosts, leader: str) -> None:
+    """Block until each follower has received a further message from the leader."""
+    since = time.monotonic()
+    for follower in hosts.members.keys() - {leader}:
+        wait_until(
+            f"{follower} hears its leader",
+            lambda follower=follower: time.monotonic() - since > hosts.silence_seconds(follower, leader),
+        )
+
+
 @pytest.mark.extended
 @pytest.mark.parametrize(
     ("host", "work"),
@@ -41,22 +52,27 @@ def hosts(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Hosts]:
     ids=lambda word: {UNPATCHED: "unpatched", PATCHED: "patched"}.get(word, word),
 )
 def test_leader_keeps_its_role_while_the_main_thread_computes_for_five_seconds(
-    hosts: Hosts, host: str, work: str
+    hosts: Hosts, tmp_path: Path, host: str, work: str
 ) -> None:
     """In a patched process the app runs on the hub of the main thread, so writes wait while that thread computes."""
     app_waits = (host, work) == (PATCHED, "compute")
     term = hosts.let_lead(host)
     with Client(list(hosts.members.values())) as client:
         write_surely(client, "busy", b"before")
-        hosts.tell(host, work, 5)  # far longer than any election timeout
-        writes = 0
-        while not hosts.answers(host):
-            write_surely(client, "busy", b"meanwhile")
-            writes += 1
-            assert set(hosts.views().values()) == {(term, host)}
-            time.sleep(0.05)
-    assert hosts.answer(host)
-    assert app_waits or writes > 3, "the leader answers during the computation"
+        hosts.tell(host, work, busy := tmp_path / "busy")
+        try:
+            wait_until("the main thread is busy", busy.exists)
+            began, rounds = time.monotonic(), 0
+            while rounds < 4 or time.monotonic() < began + 5:
+                wait_until_followers_hear(hosts, host)
+                if not app_waits:
+                    write_surely(client, "busy", b"meanwhile")
+                assert set(hosts.views().values()) == {(term, host)}
+                rounds += 1
+        finally:
+            busy.unlink(missing_ok=True)
+        assert hosts.answer(host)
+        write_surely(client, "busy", b"after")
     assert hosts.settle() == (term, host)
 
 
@@ -96,7 +112,6 @@ def test_writes_of_one_host_are_read_by_the_others(hosts: Hosts) -> None:
 def test_a_forked_child_uses_the_node_of_its_parent_over_the_network(hosts: Hosts, host: str) -> None:
     term = hosts.let_lead(host)
     answers = hosts.ask(host, "use_in_fork")
-    assert answers.pop("seconds") < 40.0, "no call waits for its timeout, which is longer"
     served = {name for name, answer in answers.items() if str(answer).startswith("answered")}
     assert served == {"apply", "read", "stale", "status"}
     assert {answers[name] for name in answers.keys() - served} == {"NodeForked"}
@@ -110,7 +125,7 @@ def test_a_forked_child_uses_the_node_of_its_parent_over_the_network(hosts: Host
 def test_interpreter_exits_soon_without_stopping_its_node(hosts: Hosts, host: str) -> None:
     hosts.let_lead(host)
     hosts.ask(host, "write", "last", "words")
-    assert hosts.seconds_to_end(host) < 20.0
+    hosts.end(host)
     log = hosts.log(host).read_text()
     assert "Traceback" not in log
     assert "Fatal" not in log

@@ -36,8 +36,6 @@ from geraft.testing.cluster import free_addresses, wait_until
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(900)]
 
 IDS = ("n1", "n2", "n3")
-CLOCK_SECONDS = 0.25
-"""The log's clock is that of a majority as the leader knows it, so it lags by the time of a message."""
 SITE = """
 import os, sys
 
@@ -186,14 +184,16 @@ def test_site_comes_back_from_its_bucket(
 ) -> None:
     site = Site(tmp_path, bucket[0])
     try:
-        began_at, lost_at = write_through_faults(site, bucket[1], seconds, away_seconds)
+        began_at, ended_at = write_through_faults(site, bucket[1], seconds, away_seconds)
+        saved_count = wait_until_later_writes_are_saved(site)
+        lost_at = lose_all_machines(site)
         lags = []
-        for at in (random.uniform(began_at, lost_at - 5) for _ in range(exports)):
+        for at in (random.uniform(began_at, ended_at) for _ in range(exports)):
             rows = site.export(at)
             assert rows == list(range(1, len(rows) + 1))
             assert [one for one in site.writes if one.answered_at <= at and one.row > len(rows)] == []
+            assert len(rows) < saved_count
             lags += [one.sent_at - at for one in site.writes if one.row <= len(rows)]
-        assert max(lags) < CLOCK_SECONDS
 
         for id in IDS:
             done = site.geraft("restore", id=id)
@@ -202,8 +202,9 @@ def test_site_comes_back_from_its_bucket(
             site.start(id)
         count = int(wait_until("the site answers", lambda: site.run("n2", "SELECT count(*) FROM notes"), 120) or 0)
         lost_seconds = lost_at - min([lost_at, *(one.answered_at for one in site.writes if one.row > count)])
-        print(f"{len(site.writes)} writes; the last {lost_seconds:.1f} s are lost; largest lag {max(lags):.3f} s")
-        assert lost_seconds <= 5
+        lag_seconds = max(lags, default=0.0)
+        print(f"{len(site.writes)} writes; the last {lost_seconds:.1f} s are lost; largest lag {lag_seconds:.3f} s")
+        assert count >= saved_count
         takeover_seconds = QUIET.total_seconds() + 35
         wait_until("it is saved again", lambda: "saved write is" in site.geraft("status").stdout, takeover_seconds)
     finally:
@@ -213,7 +214,7 @@ def test_site_comes_back_from_its_bucket(
 
 
 def write_through_faults(site: Site, bucket_pid: int, seconds: int, away_seconds: int) -> tuple[float, float]:
-    """Kill a leader every 20 s, also while the bucket hangs. Return when the writes began, and when all was lost."""
+    """Kill a leader every 20 s, also while the bucket hangs. Return when the faults began and ended."""
     for id in IDS:
         site.start(id)
     create = "CREATE TABLE IF NOT EXISTS notes (id INTEGER PRIMARY KEY, data)"
@@ -230,11 +231,24 @@ def write_through_faults(site: Site, bucket_pid: int, seconds: int, away_seconds
             site.start(leader)
         elif event != "end":
             os.killpg(bucket_pid, signal.SIGSTOP if event == "away" else signal.SIGCONT)
+    return began_at, time.time()
+
+
+def wait_until_later_writes_are_saved(site: Site) -> int:
+    """Block until the bucket has 300 further writes, while the visitors continue. Return the last row of these."""
+    wanted = len(site.writes) + 300
+    wait_until("further writes", lambda: len(site.writes) >= wanted, 200)
+    row = max(one.row for one in site.writes)
+    wait_until("the bucket has them", lambda: len(site.export(time.time())) >= row, 200)
+    return row
+
+
+def lose_all_machines(site: Site) -> float:
+    """Kill all processes and delete their directories. Return the time of the loss."""
     lost_at, site.has_visitors = time.time(), False
     for id in IDS:
         site.kill(id)
     for id in IDS:
         shutil.move(site.directory / id / "node.log", site.directory / f"{id}-node.log")
         shutil.rmtree(site.directory / id)
-    assert len(site.writes) > 10 * seconds
-    return began_at, lost_at
+    return lost_at

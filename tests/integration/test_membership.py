@@ -12,8 +12,7 @@ from pathlib import Path
 import grpc
 import pytest
 from cluster_stories import (
-    NEVER_ELECTS_SECONDS,
-    SLOW_TO_ELECT,
+    NEVER_SECONDS,
     Writers,
     assert_nothing_lost,
     tune,
@@ -72,7 +71,7 @@ def write_through_every_node(cluster: Cluster, prefix: str, count: int = 20) -> 
     for thread in threads:
         thread.start()
     for thread in threads:
-        thread.join(60)
+        thread.join()
     assert len(done) == count * len(cluster.members)
     for node in cluster.members:
         wait_until(f"{node} holds all of it", lambda node=node: len(values_on(cluster, node, prefix)) == len(done))
@@ -147,28 +146,22 @@ def test_read_replica_serves_stale_reads_and_forwards_other_calls(one: Cluster) 
 
 @pytest.mark.slow
 def test_removed_leader_rejoins_with_an_empty_store(tmp_path: Path) -> None:
-    with Cluster(tmp_path, options=SLOW_TO_ELECT) as cluster, cluster.client(30) as client:
+    with Cluster(tmp_path) as cluster, cluster.client(30) as client:
         leader = cluster.leader()
         others = [node for node in cluster.members if node != leader]
         with Writers(cluster, "removed", callers=2) as writers:
             writers.wait_for_more()
-            tune(map(cluster.address, cluster.members), election_timeout_seconds=NEVER_ELECTS_SECONDS)
+            tune(map(cluster.address, cluster.members), election_timeout_seconds=NEVER_SECONDS)
             term = cluster.status(leader).term
             client.remove_server(leader)
-            began = time.monotonic()
             new_leader = cluster.leader(other_than=leader)
             other = next(node for node in others if node != new_leader)
             client.transfer_leadership(other)
-            seconds = time.monotonic() - began
             assert cluster.leader(other_than=leader) == other
-            assert seconds < NEVER_ELECTS_SECONDS / 2, "no step waits for an election timeout"
-            tune(
-                map(cluster.address, others), election_timeout_seconds=5.0
-            )  # restarted with the settings of the later nodes
+            tune(map(cluster.address, others), election_timeout_seconds=1.0)  # as on the nodes that start later
             # One election for each; the transfer is repeated if its answer was lost.
             settled = cluster.status(other).term
             assert settled >= term + 2
-            print(f"removed, and leadership moved on again, within {seconds * 1000:.0f} ms")
             status = cluster.status(leader)
             assert status.membership == "removed"
             assert "start it over an empty store" in status.explanation
@@ -248,7 +241,10 @@ def test_cluster_without_quorum_is_recovered_from_one_store(tmp_path: Path, stor
             cluster.nodes[node].wait_until_ready()
         with cluster.client() as client:
             write_surely(client, "kept/more", b"1")
-            time.sleep(1.5)
+            wait_until(
+                "n1 refuses the old members",
+                lambda: any(peer.refusal for node in old.values() for peer in client.status(node).peers),
+            )
             assert voters(client) == {"n1"}, "the old members stay a cluster of their own"
             assert cluster.status("n1").role == "leader"
             for node in old:

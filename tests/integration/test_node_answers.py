@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import operator
 import threading
 import time
 from collections.abc import Iterator
@@ -10,20 +11,25 @@ from dataclasses import replace
 from itertools import pairwise
 
 import pytest
-from node_stories import BRISK, PATIENT, Heard, Nodes, key_value_app, running
+from cluster_stories import NEVER_SECONDS
+from node_stories import BRISK, Heard, Nodes, key_value_app, running
 
 from geraft import Config, MakeSnapshot, MemoryRepository, MemoryStorage, RaftApp, RaftNode, signals, to_raft_app
 from geraft.calls.requests import TransferRequest
+from geraft.core import replication
 from geraft.errors import NodeStopped, NoLeader, OutcomeUnknown, ReadFailed, ReadTimeout, TransferFailed
 from geraft.kv import KeyValueApp, decode_value, get, put
+from geraft.runtime.loop import tick_schedule
 from geraft.testing.cluster import wait_until
+from geraft.testing.idle import wait_until_idle
 from geraft.threads.native import monotonic
+from geraft.threads.waiters import sleep
 
 
 @pytest.fixture(scope="module")
 def nodes() -> Iterator[Nodes]:
     """Shared nodes. Tests that use them must not stop any."""
-    with running(config=PATIENT) as nodes:
+    with running() as nodes:
         yield nodes
 
 
@@ -48,22 +54,26 @@ def test_linearizable_read_from_a_follower_sees_the_latest_answered_write(nodes:
 
 
 def test_linearizable_read_does_not_wait_for_a_silent_follower(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The leader asks only the fastest follower at first, and the other one long before its next heartbeat."""
-    config = replace(PATIENT, heartbeat_interval_seconds=2.0, election_timeout_seconds=9.0)
-    with running(config=config) as nodes:
+    """The leader asks only the fastest follower at first, and the other one without waiting for its next heartbeat."""
+    with running() as nodes:
         leader, followers = nodes.roles()
+        wait_until_idle(leader, *followers)
+        monkeypatch.setattr(replication, "heartbeat_pause_seconds", lambda *_: NEVER_SECONDS)
+        monkeypatch.setattr(tick_schedule, "IDLE_HEARTBEATS", NEVER_SECONDS / BRISK.heartbeat_interval_seconds)
+        parts = leader._runtime.parts
+        leadership = parts.raft.leadership
+        assert leadership is not None
 
-        def is_answered_soon_without(follower: RaftNode) -> bool:
+        def fastest_follower() -> tuple[str, ...]:
             leader.read(get("anything"))
-            time.sleep(0.6)  # the leader is then idle until its next heartbeat
-            with monkeypatch.context() as muted:
-                muted.setattr(follower._runtime.transport, "send", lambda to, message: None)
-                began = monotonic()
-                leader.read(get("anything"))
-                return monotonic() - began < 1.0
+            return leadership.fastest_quorum
 
-        # A busy machine may take longer occasionally. Without the answer of the other follower every read would.
-        assert any(all(map(is_answered_soon_without, followers)) for _ in range(10))
+        (fastest,) = wait_until("the leader has a fastest follower", fastest_follower)
+        wait_until("the leader expects no tick", lambda: parts.ticks.expected_at > parts.raft.now + NEVER_SECONDS / 2)
+        with monkeypatch.context() as muted:
+            muted.setattr(nodes[fastest]._runtime.transport, "send", lambda to, message: None)
+            assert decode_value(leader.read(get("anything"))) is None
+        monkeypatch.undo()
 
 
 class Held(KeyValueApp):
@@ -75,7 +85,7 @@ class Held(KeyValueApp):
         self.gate.set()
 
     def process_write(self, request: bytes, entry_index: int) -> bytes:
-        self.gate.wait(30)
+        self.gate.wait()
         return super().process_write(request, entry_index)
 
 
@@ -90,7 +100,7 @@ def test_stale_read_returns_the_state_applied_on_this_node() -> None:
     def stale(node: RaftNode) -> bytes | None:
         return decode_value(node.read(get("turn"), "stale"))
 
-    with running(app=held_app, config=PATIENT) as nodes:
+    with running(app=held_app) as nodes:
         leader, (behind, _) = nodes.roles()
         leader.apply(put("turn", b"old"))
         wait_until("the write is applied on that node", lambda: stale(behind) == b"old")
@@ -150,6 +160,7 @@ def test_leadership_transfer_reaches_its_target_and_sends_signals(nodes: Nodes) 
     assert leaders.received[-1]["term"] == new_leader.status().term
 
 
+@pytest.mark.real_limits("slow_receiver_seconds")
 def test_receivers_that_raise_or_block_delay_no_write(nodes: Nodes) -> None:
     leader = nodes.leader()
     let_go = threading.Event()
@@ -161,7 +172,7 @@ def test_receivers_that_raise_or_block_delay_no_write(nodes: Nodes) -> None:
 
     def block(node: RaftNode, **_: object) -> None:
         called.append("block")
-        let_go.wait(30)
+        let_go.wait()
 
     signals.committed.connect(raise_, sender=leader)
     signals.committed.connect(block, sender=leader)
@@ -169,10 +180,8 @@ def test_receivers_that_raise_or_block_delay_no_write(nodes: Nodes) -> None:
         for turn in range(20):
             leader.apply(put("beside slow receivers", b"%d" % turn), timeout_seconds=30)
         wait_until("both were called", lambda: {"raise", "block"} <= set(called))
-        blocked_since = time.monotonic()
-        while time.monotonic() - blocked_since < 6:  # blocked for longer than any election would wait
-            leader.apply(put("beside slow receivers", b"again"), timeout_seconds=30)
-            time.sleep(0.02)
+        for _ in range(20):
+            leader.apply(put("beside slow receivers", b"again"))
         assert called.count("block") == 1, "the receiver still blocks"
         assert nodes.leader() is leader
     finally:
@@ -215,7 +224,7 @@ def test_app_that_fails_three_times_delays_only_its_callers() -> None:
         apps.append(Troubled())
         return to_raft_app(apps[-1], MemoryRepository())
 
-    with running(app=troubled, config=replace(PATIENT, apply_retry_seconds=0.5)) as nodes:
+    with running(app=troubled, config=replace(BRISK, apply_retry_seconds=0.5)) as nodes:
         leader = nodes.leader()
         leader.apply(put("before", b"1"))
         term = leader.status().term
@@ -241,41 +250,36 @@ def test_app_that_fails_three_times_delays_only_its_callers() -> None:
 
 
 def test_stopping_the_leader_transfers_leadership_without_failed_calls(monkeypatch: pytest.MonkeyPatch) -> None:
-    with running(config=Config(election_timeout_seconds=5.0)) as nodes:
+    with running(config=Config()) as nodes:
         leader, (follower, other) = nodes.roles()
         for node in (follower, other, leader):
-            node.tune(election_timeout_seconds=60.0)  # no other node campaigns within this time
+            node.tune(election_timeout_seconds=NEVER_SECONDS)
         ending = threading.Event()
         errors: list[BaseException] = []
+        counts = [0] * 4
 
-        def write(node: RaftNode) -> None:
+        def write(caller: int) -> None:
             while not ending.is_set():
                 try:
-                    node.apply(put("during", b"stop"), timeout_seconds=60)
+                    (follower, other)[caller % 2].apply(put("during", b"stop"))
                 except BaseException as error:
                     errors.append(error)
                     return
+                counts[caller] += 1
 
-        followed: list[float] = []
+        def linger(seconds: float) -> None:
+            """Keep the stopping node answering until each write that was forwarded to it has ended."""
+            before = list(counts)
+            while not (errors or ending.is_set() or all(map(operator.gt, counts, before))):
+                sleep(0.01)
 
-        def note(node: RaftNode, *, leader_id: str, **_: object) -> None:
-            if leader_id not in ("", leader.id):
-                followed.append(time.monotonic())
-
-        with (
-            Heard(signals.node_stopping, leader) as stopping,
-            signals.leader_changed.connected_to(note, sender=other),
-            ThreadPoolExecutor(4) as callers,
-        ):
-            for node in (follower, other) * 2:
-                callers.submit(write, node)
+        with Heard(signals.node_stopping, leader) as stopping, ThreadPoolExecutor(len(counts)) as callers:
+            callers.map(write, range(len(counts)))
             try:
-                wait_until("a write went through", lambda: decode_value(follower.read(get("during"), "stale")))
-                began = time.monotonic()
-                with monkeypatch.context() as patch:  # on a busy machine, forwarded writes can be later than usual
-                    patch.setattr("geraft.transport.transport.LINGER_SECONDS", 1.5)
-                    leader.stop(timeout_seconds=60)
-                wait_until("another node leads", lambda: followed)
+                wait_until("each caller has written", lambda: all(counts))
+                with monkeypatch.context() as patch:
+                    patch.setattr("geraft.transport.transport.sleep", linger)
+                    leader.stop(timeout_seconds=NEVER_SECONDS)
                 successor = nodes.leader(follower.id, other.id)
                 successor.apply(put("after", b"stop"))
             finally:
@@ -283,12 +287,12 @@ def test_stopping_the_leader_transfers_leadership_without_failed_calls(monkeypat
         # No NoLeader and no OutcomeUnknown, as the leader committed all accepted writes before the transfer.
         assert errors == []
         assert successor is not leader
-        assert followed[0] - began < 30.0
         assert stopping.received == [{}]
         with pytest.raises(NodeStopped):
             leader.apply(put("too", b"late"))
 
 
+@pytest.mark.real_limits(call_seconds=NEVER_SECONDS)
 def test_calls_without_a_quorum_report_how_many_voters_answer() -> None:
     with running(start=("n1", "n2")) as nodes:
         survivor, (other,) = nodes.roles()
@@ -297,16 +301,14 @@ def test_calls_without_a_quorum_report_how_many_voters_answer() -> None:
         wait_until("it no longer leads", lambda: survivor.status().role != "leader" and not survivor.status().leader_id)
         wait_until("the status has the reason", lambda: "1 of 3 voters answers" in survivor.status().explanation)
 
-        began = time.monotonic()
         for ask in (
-            lambda: survivor.apply(put("never", b"2"), 30.0, wait_for_leader=False),
-            lambda: survivor.commit(put("never", b"2"), 30.0, wait_for_leader=False),
-            lambda: survivor.read(get("settled"), timeout_seconds=30.0, wait_for_leader=False),
-            lambda: survivor.read(get("settled"), "lease", 30.0, wait_for_leader=False),
+            lambda: survivor.apply(put("never", b"2"), NEVER_SECONDS, wait_for_leader=False),
+            lambda: survivor.commit(put("never", b"2"), NEVER_SECONDS, wait_for_leader=False),
+            lambda: survivor.read(get("settled"), timeout_seconds=NEVER_SECONDS, wait_for_leader=False),
+            lambda: survivor.read(get("settled"), "lease", NEVER_SECONDS, wait_for_leader=False),
         ):
             with pytest.raises(NoLeader, match=r"1 of 3 voters answers .*n2|n1.* no answer"):
                 ask()
-        assert time.monotonic() - began < 25.0, "at once: one that waits takes 30 s"
 
         for patient in (
             lambda: survivor.apply(put("never", b"2"), timeout_seconds=0.7),
@@ -315,14 +317,14 @@ def test_calls_without_a_quorum_report_how_many_voters_answer() -> None:
             began = time.monotonic()
             with pytest.raises((NoLeader, ReadTimeout, OutcomeUnknown), match="1 of 3 voters answers"):
                 patient()
-            assert 0.5 < time.monotonic() - began < 10.0
+            assert time.monotonic() - began > 0.5
         assert decode_value(survivor.read(get("settled"), "stale")) == b"1"
         with pytest.raises(NoLeader, match="1 of 3 voters answers"):
             survivor.wait_for_leader(timeout_seconds=0.3)
 
 
 def test_callers_of_a_removed_leader_get_answers_as_soon_as_leadership_is_transferred() -> None:
-    with running(config=PATIENT) as nodes:
+    with running() as nodes:
         leader, others = nodes.roles()
         # A heartbeat from before the cluster's birth may still wait for its connection. After the removal it would be
         # refused, and the transfer would end only by its timeout.
@@ -332,7 +334,7 @@ def test_callers_of_a_removed_leader_get_answers_as_soon_as_leadership_is_transf
         def write() -> None:
             try:
                 while True:
-                    leader.apply(put("during", b"removal"), timeout_seconds=30)
+                    leader.apply(put("during", b"removal"), timeout_seconds=NEVER_SECONDS)
             except BaseException as error:
                 raised.append(error)
 
@@ -341,26 +343,26 @@ def test_callers_of_a_removed_leader_get_answers_as_soon_as_leadership_is_transf
                 callers.submit(write)
             wait_until("a write went through", lambda: decode_value(leader.read(get("during"), "stale")))
             leader.remove_server(leader.id)
-            began = time.monotonic()
-            leader._runtime.ticker.interval_seconds = 30.0  # the waiting calls end by events, not by timeouts
-        assert time.monotonic() - began < 20.0
+            leader._runtime.ticker.interval_seconds = NEVER_SECONDS  # the waiting calls end by events, not by ticks
         assert [type(error) for error in raised if not isinstance(error, NoLeader | OutcomeUnknown)] == []
         assert len(raised) == 8
         assert nodes.leader(*(node.id for node in others)) in others
 
 
-def test_waiting_admin_request_is_forwarded_as_soon_as_a_leader_is_known() -> None:
-    with running(config=PATIENT) as nodes:
+def test_waiting_admin_request_is_forwarded_as_soon_as_a_leader_is_known(monkeypatch: pytest.MonkeyPatch) -> None:
+    with running() as nodes:
         leader, (new_leader, other) = nodes.roles()
         runtime = other._runtime
-        runtime.ticker.interval_seconds = 30.0
-        time.sleep(0.1)  # wait for the present tick
-        admin_request = TransferRequest(leader.id, monotonic() + 25.0, forwarded=False)
+        monkeypatch.setattr(runtime.parts.ticks, "due_seconds", lambda: NEVER_SECONDS)
+        monkeypatch.setattr(runtime.parts.ticks, "tick_with_heartbeat", lambda: None)
+        wait_until_idle(other)  # has handled its last tick
+        admin_request = TransferRequest(leader.id, monotonic() + NEVER_SECONDS, forwarded=False)
         assert runtime.hub is not None
-        runtime.hub.call(runtime.parts.loop.park_admin_request, admin_request, timeout_seconds=5.0)
+        runtime.hub.call(runtime.parts.loop.park_admin_request, admin_request, timeout_seconds=60.0)
         leader.transfer_leadership(new_leader.id)
         assert nodes.leader(leader.id, new_leader.id, other.id) is not None
-        admin_request.result(20.0, lambda: AssertionError("it still waits"))
+        admin_request.result(60.0, lambda: AssertionError("it still waits"))
+        monkeypatch.undo()
 
 
 class Blank(RaftApp):

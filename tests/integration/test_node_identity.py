@@ -8,7 +8,7 @@ import socket
 from pathlib import Path
 
 import pytest
-from node_stories import BRISK, PATIENT, Nodes, key_value_app, running
+from node_stories import BRISK, Nodes, key_value_app, running
 
 from geraft import MemoryStorage, RaftNode, RaftStorage, SqliteStorage
 from geraft.errors import AddressInUse, BootstrapRefused, StorageForeign, StorageLocked
@@ -76,7 +76,7 @@ def test_node_with_a_lost_store_is_rejected_under_its_old_id(
     def storage(node: str) -> RaftStorage:
         return SqliteStorage(tmp_path / node / "log.db") if kind == "a disk that was wiped" else MemoryStorage()
 
-    with running(storage=storage, config=PATIENT) as nodes, caplog.at_level(logging.ERROR, "geraft"):
+    with running(storage=storage) as nodes, caplog.at_level(logging.ERROR, "geraft"):
         leader, (follower, lost) = nodes.roles()
         leader.apply(put("promised", b"1"))
         # The leader records the store identity of each member as soon as it has all of them.
@@ -119,8 +119,8 @@ def test_node_with_a_lost_store_is_rejected_under_its_old_id(
 
 def test_two_clusters_with_swapped_addresses_reject_each_other() -> None:
     a1, a2, a3, b1, b2, b3 = free_addresses(6)
-    red = Nodes(members={"n1": a1, "n2": a2, "n3": b3}, config=PATIENT)  # where the other cluster's third node listens
-    blue = Nodes(members={"n1": b1, "n2": b2, "n3": a3}, config=PATIENT)
+    red = Nodes(members={"n1": a1, "n2": a2, "n3": b3})  # where the other cluster's third node listens
+    blue = Nodes(members={"n1": b1, "n2": b2, "n3": a3})
     try:
         for nodes in (red, blue):
             nodes.start("n1", "n2")

@@ -7,7 +7,6 @@ import signal
 import socket
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -207,11 +206,25 @@ def test_workers_of_a_restarted_server_would_start_another_node_process(monkeypa
     assert digest(100) == digest(100) != digest(101)
 
 
+NOTE_CHECKS = """
+from geraft.node.process_users import Users
+
+def note_and_ask(users, ask=Users.why_unneeded):
+    with open("checks", "a") as checks:
+        checks.write(".")
+    return ask(users)
+
+Users.why_unneeded = note_and_ask
+"""
+
+
 @pytest.mark.extended
 def test_open_shell_neither_restarts_the_node_process_nor_keeps_it_from_a_deploy(start: Start) -> None:
+    Path("bank.py").write_text(BANK + NOTE_CHECKS)
     server = start(SERVER="1")
     shell, node = start("manage.py"), owner()
-    time.sleep(4 * spawning.WATCH_SECONDS)  # while a server is present, no record shows that it has been seen
+    Path("checks").write_text("")  # while a server is present, no record shows that the shell has been seen
+    wait_until("the node process has checked its users", lambda: len(Path("checks").read_text()) >= 2)
     server.stop()
     tokens = [one.token for one in records() if one.is_command]
     wait_until("only the shell uses the node", lambda: tokens in [one.users for one in records()])
@@ -230,7 +243,10 @@ def test_node_process_gives_way_to_a_class_with_a_new_command(start: Start) -> N
 
 
 REPLACE_WHILE_WATCHED = """
+from geraft.node import process_users
 from geraft.node.process_users import Users
+
+process_users.LINGER_SECONDS = 3600  # only the replacement ends the process
 
 def replace_and_ask(users, ask=Users.why_unneeded):
     if os.path.exists("replace"):

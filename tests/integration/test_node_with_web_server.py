@@ -156,7 +156,6 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
     site = Site(tmp_path)
     monkeypatch.setenv("GERAFT_LISTEN", site.node_address)
     monkeypatch.setenv("GERAFT_ROLE", "spawn")
-    monkeypatch.setenv("GERAFT_TIMEOUT_SECONDS", "30")
     monkeypatch.setenv("GERAFT_CONFIG", "stop_timeout_seconds=50")
     yield site
     site.kill_node()

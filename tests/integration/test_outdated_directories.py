@@ -15,19 +15,13 @@ import geraft
 from geraft import Config, kv
 from geraft.errors import BootstrapRefused, NodeStopped, NoLeader, OutcomeUnknown, StorageForeign, StoreOutdated
 from geraft.security.secret import new_secret
-from geraft.testing.cluster import free_addresses
-from geraft.testing.cluster import wait_until as wait_for
+from geraft.testing.cluster import free_addresses, wait_until
 
 pytestmark = pytest.mark.slow
 
-CONFIG = Config(heartbeat_interval_seconds=0.05, election_timeout_seconds=0.5, acceptable_pause_seconds=2.0)
-"""No leader changes by itself, even on a busy machine."""
+CONFIG = Config(heartbeat_interval_seconds=0.05, election_timeout_seconds=0.5)
 UNANSWERED = NoLeader, OutcomeUnknown
 """On a busy machine the caller's time ends before the node refuses the write."""
-
-
-def wait_until(what: str, condition: Any) -> Any:
-    return wait_for(what, condition, 40)
 
 
 class Machines:

@@ -6,9 +6,7 @@ import json
 import os
 import signal
 import sys
-import time
 from contextlib import ExitStack
-from itertools import pairwise
 from pathlib import Path
 
 import pytest
@@ -37,10 +35,8 @@ class Opener(PrintingProgram):
 
 
 @pytest.mark.parametrize("size", [pytest.param(1, marks=pytest.mark.interpreter), 3], ids=["alone", "one-of-three"])
-def test_another_process_takes_the_node_over_when_its_owner_is_killed(
-    tmp_path: Path, size: int, capsys: pytest.CaptureFixture[str]
-) -> None:
-    """No acknowledged write is lost, none is applied twice, and no call waits for long."""
+def test_another_process_takes_the_node_over_when_its_owner_is_killed(tmp_path: Path, size: int) -> None:
+    """No acknowledged write is lost, none is applied twice, and no call fails."""
     ids = [f"n{number + 1}" for number in range(size)]
     members = dict(zip(ids, free_addresses(size), strict=True))
     with ExitStack() as stack, Client(list(members.values()), timeout_seconds=30.0) as client:
@@ -54,7 +50,7 @@ def test_another_process_takes_the_node_over_when_its_owner_is_killed(
             def somebody() -> bool:
                 nonlocal found
                 try:
-                    found = client.status(members["n1"], 1.0).process_id
+                    found = client.status(members["n1"]).process_id
                 except NothingHappened:
                     return False
                 return found not in gone
@@ -69,14 +65,13 @@ def test_another_process_takes_the_node_over_when_its_owner_is_killed(
         def living() -> list[Opener]:
             return [each for each in openers + others if each.process.poll() is None]
 
-        killed, deaths = [0], []
+        killed = [0]
         for turn in range(KILLS):
             wait_until_all_write()
             killed.append(owner(*killed))
             assert killed[-1] in [each.process.pid for each in openers], "one of those that opened the directory"
             os.kill(killed[-1], signal.SIGKILL)
-            deaths.append(time.monotonic())
-            wait_until("it is dead", lambda: killed[-1] not in [each.process.pid for each in living()], 10.0)
+            wait_until("it is dead", lambda: killed[-1] not in [each.process.pid for each in living()])
             count = sum(len(each.added) for each in living())
             wait_until(
                 "the others continue to write",
@@ -93,12 +88,5 @@ def test_another_process_takes_the_node_over_when_its_owner_is_killed(
         acknowledged = {name for each in openers + others for name in each.added}
         assert acknowledged <= set(tally.names())
         assert tally.repeated() == {}
-        written = sorted(at for each in openers + others for at in each.times)
-        gaps = [
-            max(after - before for before, after in pairwise(written) if died_at < after and before < died_at + 5.0)
-            for died_at in deaths
-        ]
         for each in living():  # all at once, because a write of the last node would wait 30 s for a majority
             each.ask_to_end()
-    with capsys.disabled():
-        print(f"\n{len(acknowledged)} writes; longest gap over a killed owner: {max(gaps):.2f} s")

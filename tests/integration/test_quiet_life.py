@@ -9,7 +9,7 @@ from pathlib import Path
 from threading import Thread
 
 import pytest
-from node_stories import PATIENT, running
+from node_stories import running
 
 from geraft.kv import put
 from geraft.testing.cluster import Cluster, write_surely
@@ -17,15 +17,10 @@ from geraft.testing.cluster import Cluster, write_surely
 pytestmark = pytest.mark.slow  # starts clusters
 
 
-def is_of_load(line: str) -> bool:
-    """Whether the message is about an overloaded machine, as one that runs tests may be."""
-    return any(word in line for word in ("stalls", "stands still", "stood still", "is slow", "in time", "waits"))
-
-
 def test_all_nodes_stop_at_once_without_a_warning(caplog: pytest.LogCaptureFixture) -> None:
     """The leader finds no target for a leadership transfer."""
     caplog.set_level(logging.INFO, "geraft")
-    with running(config=PATIENT) as nodes:
+    with running() as nodes:
         leader, followers = nodes.roles()
         leader.apply(put("color", b"green"), 30)
         stops = [Thread(target=node.stop) for node in (*followers, leader)]
@@ -35,12 +30,11 @@ def test_all_nodes_stop_at_once_without_a_warning(caplog: pytest.LogCaptureFixtu
             stop.join(60)
     assert caplog.records
     warnings = [one.getMessage() for one in caplog.records if one.levelno >= logging.WARNING]
-    assert [message for message in warnings if not is_of_load(message)] == []
+    assert warnings == []
 
 
 def test_normal_restarts_and_stops_log_no_warning(tmp_path: Path) -> None:
-    patient = ["--set", "acceptable_pause_seconds=10"]  # a shorter pause of a busy machine is no news to it
-    with Cluster(tmp_path, options=["--log-level", "warning", *patient]) as cluster:
+    with Cluster(tmp_path, options=["--log-level", "warning"]) as cluster:
         with cluster.client() as client:
             write_surely(client, "color", b"green")
             leader = cluster.leader()
@@ -54,4 +48,4 @@ def test_normal_restarts_and_stops_log_no_warning(tmp_path: Path) -> None:
         for node in nodes[1:]:
             node.terminate()
         assert [node.wait_until_ended() for node in nodes] == [0, 0, 0]
-        assert [line for node in nodes for line in node.said().splitlines() if not is_of_load(line)] == []
+        assert [line for node in nodes for line in node.said().splitlines()] == []

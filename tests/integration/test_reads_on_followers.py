@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import threading
 from collections.abc import Iterator
 from dataclasses import replace
@@ -11,7 +10,7 @@ from typing import Any
 
 import grpc
 import pytest
-from cluster_stories import tune
+from cluster_stories import KEEPS_LEADER, make_impatient
 from node_stories import BRISK, Nodes, running
 
 from geraft import RaftNode
@@ -25,9 +24,6 @@ from geraft.runtime.loop import tick_schedule
 from geraft.testing.cluster import LinkedCluster, free_addresses, wait_until
 from geraft.transport.protocol.frames import FrameConnection
 
-PATIENT = replace(BRISK, acceptable_pause_seconds=60.0)
-"""Followers keep a leader that sends no heartbeats."""
-
 
 def confirms(node: RaftNode) -> bool:
     return node._runtime.local_reads.confirms_in_one_round_trip
@@ -35,7 +31,7 @@ def confirms(node: RaftNode) -> bool:
 
 @pytest.fixture
 def nodes() -> Iterator[Nodes]:
-    with running(config=PATIENT) as nodes:
+    with running() as nodes:
         yield nodes
 
 
@@ -73,17 +69,17 @@ def test_leader_answers_the_lease_reads_of_a_holder_whose_app_hangs(
     released = threading.Event()
     batches = follower._runtime.parts.applier.batches
     apply = batches.apply
-    monkeypatch.setattr(batches, "apply", lambda *arguments: released.wait(60) and apply(*arguments))
+    monkeypatch.setattr(batches, "apply", lambda *arguments: released.wait() and apply(*arguments))
     try:
         index = leader.commit(put("key", b"new"), 30)
         wait_until("the follower has the commit", lambda: follower.status().commit_index >= index)
-        assert decode_value(follower.read(get("key"), "lease", 10)) == b"new"
+        assert decode_value(follower.read(get("key"), "lease")) == b"new"
     finally:
         released.set()
 
 
 def test_no_lease_read_is_counted_below_the_level_of_read_leases() -> None:
-    with running(1, config=replace(PATIENT, feature_level_max=4)) as nodes:
+    with running(1, config=replace(BRISK, feature_level_max=4)) as nodes:
         node = nodes.leader()
         node.read(get("key"), "lease")
         wait_until("no other node can lead", node.lease_seconds)
@@ -101,7 +97,7 @@ def test_rule_24_followers_apply_a_write_without_a_heartbeat(nodes: Nodes, monke
 
 def test_rule_24_follower_with_a_waiting_read_asks_for_the_commit_index(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tick_schedule.TickSchedule, "delay_commit_notice", lambda _: None)
-    with running(config=PATIENT) as nodes:
+    with running() as nodes:
         leader, follower = roles_without_heartbeats(nodes, monkeypatch)
         index = leader.commit(put("key", b"second"), 30)
         wait_until("the follower holds the entry", lambda: follower.status().last_log_index >= index)
@@ -115,7 +111,7 @@ def test_rule_24_follower_ignores_the_commit_index_of_another_store() -> None:
     From feature level 4 on, the births would keep the two from connecting at all.
     """
     first, second, third = free_addresses(3)
-    with running(members={"n1": first}, config=dataclasses.replace(PATIENT, feature_level_max=3)) as nodes:
+    with running(members={"n1": first}, config=replace(BRISK, feature_level_max=3)) as nodes:
         leader = nodes.leader()
         learner = nodes.make("n2", bootstrap=None, join=[first], listen=second, learner=True)
         learner.start()
@@ -146,7 +142,7 @@ def test_follower_reads_beside_a_leader_that_takes_no_questions(monkeypatch: pyt
         accept_hello(connection, bytes_max, **{**offers, "tells_read_index": False})
 
     monkeypatch.setattr(FrameConnection, "accept_hello", as_an_earlier_release)
-    with running(config=PATIENT) as nodes:
+    with running() as nodes:
         leader, (follower, _) = nodes.roles()
         leader.apply(put("key", b"first"), 30)
         assert decode_value(follower.read(get("key"), timeout_seconds=30)) == b"first"
@@ -176,27 +172,29 @@ def read_at(address: str, key: str, timeout_seconds: float) -> bytes:
 
 
 @pytest.mark.slow
+@pytest.mark.real_limits("member_patience_seconds")
 @pytest.mark.parametrize("size", [3, 5])
 def test_rule_23_follower_of_a_deposed_leader_gives_no_stale_answer(tmp_path: Path, size: int) -> None:
     """A leader that still leads is cut off with a minority. Of five nodes, that includes the follower that is asked."""
-    with LinkedCluster(tmp_path, size) as cluster:
-        leader = cluster.leader()
+    with LinkedCluster(tmp_path, size, options=KEEPS_LEADER) as cluster:
+        leader = cluster.heal()
         follower, *others = (node for node in cluster.members if node != leader)
         minority, majority = ([leader, follower], others) if size == 5 else ([leader], [follower, *others])
 
         def write(node: str, value: bytes) -> bool:
             with grpc.insecure_channel(cluster.address(node)) as channel:
                 try:
-                    RaftStub(channel).RequestApply(pb.ApplyReq(message=put("key", value), mutation=True), timeout=2)
+                    RaftStub(channel).RequestApply(pb.ApplyReq(message=put("key", value), mutation=True), timeout=60)
                 except grpc.RpcError:
                     return False
                 return True
 
         wait_until("the first write succeeds", lambda: write(leader, b"before"))
         assert decode_value(read_at(cluster.address(follower), "key", 30)) == b"before"
-        tune([cluster.address(node) for node in minority], acceptable_pause_seconds=60.0)
         pairs = [(one, other) for one in minority for other in majority]
         with cluster.links.cut([*pairs, *((other, one) for one, other in pairs)]):
+            make_impatient(cluster, *majority)
+            wait_until("the write goes to a new leader", lambda: cluster.status(others[-1]).leader_id in majority)
             wait_until("the majority takes a write", lambda: write(others[-1], b"after"))
             assert cluster.status(leader).role == "leader"
             if follower in minority:

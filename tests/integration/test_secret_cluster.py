@@ -11,7 +11,6 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
-from node_stories import PATIENT as PATIENT_CONFIG
 from node_stories import Nodes
 from test_encrypted_cluster import Writer
 
@@ -21,7 +20,7 @@ from geraft.cli import main
 from geraft.errors import AccessDenied, JoinRefused
 from geraft.kv import KeyValueApp, decode_value, get, put
 from geraft.security.secret import new_secret
-from geraft.testing.cluster import PATIENT, Cluster, free_addresses, wait_until, write_surely
+from geraft.testing.cluster import Cluster, free_addresses, wait_until, write_surely
 
 pytestmark = pytest.mark.slow
 
@@ -47,7 +46,7 @@ def restart_each_under_writes(cluster: Cluster, round_name: str, client_secret: 
 
 
 def test_secret_is_rotated_by_two_rolling_restarts_under_writes(tmp_path: Path) -> None:
-    with Cluster(tmp_path, options=PATIENT, secret=OLD) as cluster:
+    with Cluster(tmp_path, secret=OLD) as cluster:
         cluster.wait_until_even()  # no node may stop before the cluster is founded
         cluster.set_secret(f"{NEW},{OLD}")
         restart_each_under_writes(cluster, "first", OLD)
@@ -68,7 +67,7 @@ def test_secret_is_rotated_by_two_rolling_restarts_under_writes(tmp_path: Path) 
 def test_node_joins_by_a_snapshot_in_each_round_of_a_rotation(
     tmp_path: Path, leader_has: str, newcomer_has: str
 ) -> None:
-    options = [*PATIENT, "--trailing-entries", "0"]
+    options = ["--trailing-entries", "0"]
     with Cluster(tmp_path, 1, options=options, secret=leader_has) as cluster, cluster.client(30.0) as client:
         for value in b"red", b"blue":
             write_surely(client, "color", value)
@@ -82,7 +81,7 @@ def test_node_joins_by_a_snapshot_in_each_round_of_a_rotation(
 
 @pytest.mark.extended
 def test_running_cluster_gets_a_secret_under_writes(tmp_path: Path) -> None:
-    with Cluster(tmp_path, options=PATIENT) as cluster:
+    with Cluster(tmp_path) as cluster:
         cluster.wait_until_even()  # no node may stop before the cluster is founded
         cluster.set_secret(NEW)
         for plain, client_secret in (("dial", ""), ("accept", ""), ("", NEW)):
@@ -127,7 +126,7 @@ def test_single_node_gets_a_secret_by_one_restart(tmp_path: Path, monkeypatch: p
 
 
 def test_node_with_another_secret_is_rejected_with_the_reason() -> None:
-    nodes = Nodes(config=PATIENT_CONFIG)
+    nodes = Nodes()
     try:
         for id in nodes.members:
             nodes.make(id, secret=OLD).start()
@@ -176,7 +175,7 @@ def test_forked_child_uses_the_secret_of_its_parent(tmp_path: Path) -> None:
 
 def test_groups_of_one_process_use_the_secret(tmp_path: Path) -> None:
     with (
-        Cluster(tmp_path, 2, options=[*PATIENT, "--group", "a", "--group", "b"], secret=NEW) as cluster,
+        Cluster(tmp_path, 2, options=["--group", "a", "--group", "b"], secret=NEW) as cluster,
         Client(cluster.members.values(), 30.0, group="b", secret=NEW) as client,
     ):
         write_surely(client, "color", b"blue")

@@ -36,8 +36,7 @@ def node_address(tmp_path: Path) -> str:
         text = (tmp_path / name).read_text()
         opened = f'members={{"n1": "{address}"}})'
         assert opened in text
-        patient = f"{opened}.with_options(exactly_once=True, timeout_seconds=60.0)"
-        (tmp_path / name).write_text(text.replace(opened, patient))
+        (tmp_path / name).write_text(text.replace(opened, f"{opened}.with_options(exactly_once=True)"))
     return address
 
 

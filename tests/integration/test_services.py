@@ -8,7 +8,6 @@ from pathlib import Path
 
 import grpc
 import pytest
-from cluster_stories import tune
 from host_processes import Process, end_program, line_of, start_program
 
 from geraft.client import Client
@@ -45,10 +44,9 @@ def test_three_processes_one_of_them_patched(tmp_path: Path) -> None:
             processes[id] = start_program(program, *arguments, patched=id == "n2", directory=tmp_path)
         for process in processes.values():
             assert line_of(process) == "ready\n"
-        tune(members.values(), acceptable_pause_seconds=3.0)
         assert [add(address, 1) for address in members.values()] == [1, 2, 3]
         processes["n1"].kill()
-        with Client([members["n2"], members["n3"]], timeout_seconds=5) as client:
+        with Client([members["n2"], members["n3"]]) as client:
             wait_until("another leads", lambda: client.cluster_info().leader_id in ("n2", "n3"))
         assert [add(members[id], 10) for id in ("n2", "n3", "n2")] == [13, 23, 33]
         for id in ("n2", "n3"):

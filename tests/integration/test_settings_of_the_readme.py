@@ -44,7 +44,8 @@ import sys, time
 if sys.orig_argv[-1].startswith("backup of"):
     time.sleep(3)  # as the libraries of a bucket load on a busy machine
 """
-PATIENT = {"GERAFT_TIMEOUT_SECONDS": "30", "GERAFT_CONFIG": "acceptable_pause_seconds=3,stop_timeout_seconds=25"}
+STOPS_IN_FULL = {"GERAFT_CONFIG": "stop_timeout_seconds=25"}
+"""The longest time for a node's stop that ends before gunicorn kills its workers."""
 
 
 class Machine:
@@ -54,7 +55,7 @@ class Machine:
         self.id = id
         self.site, self.address = free_addresses(2)
         self.directory = root / f"volume of {id}" / "n1"
-        self.variables = {"GERAFT_DIRECTORY": str(self.directory), "GERAFT_LISTEN": self.address, **PATIENT}
+        self.variables = {"GERAFT_DIRECTORY": str(self.directory), "GERAFT_LISTEN": self.address, **STOPS_IN_FULL}
         self._server: subprocess.Popen[bytes] | None = None
 
     def manage(self, release: Path, *arguments: str) -> subprocess.CompletedProcess[str]:

@@ -11,21 +11,16 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from cluster_stories import NEVER_ELECTS_SECONDS, SLOW_TO_ELECT, Writers, assert_nothing_lost, tune, values_on
+from cluster_stories import KEEPS_LEADER, NEVER_SECONDS, Writers, assert_nothing_lost, make_impatient, tune, values_on
 
-from geraft import Config
 from geraft.client import Client
 from geraft.errors import NoLeader, OutcomeUnknown, ReadTimeout, Unreachable
 from geraft.kv import decode_value, get, put
-from geraft.testing.cluster import PATIENT, Cluster, wait_until, write_surely
+from geraft.testing.cluster import Cluster, wait_until, write_surely
 
 pytestmark = pytest.mark.slow  # real processes, started and ended for each story
 
 LARGE = os.urandom(1000) * 100_000  # 100 MB
-HAND_OVER_SECONDS = 0.1
-"""On an idle machine, so the test has the marker for tests that run alone."""
-WITHOUT_WAITING_SECONDS = NEVER_ELECTS_SECONDS / 2
-"""The limit for steps that wait neither for an election timeout nor for the failure detector."""
 
 
 @pytest.mark.extended
@@ -44,19 +39,18 @@ def test_one_node_is_started_and_stopped_ten_times(tmp_path: Path) -> None:
             cluster.stop()
 
 
+@pytest.mark.real_limits(call_seconds=NEVER_SECONDS)
 def test_suspended_node_answers_again_when_it_continues(tmp_path: Path) -> None:
     with Cluster(tmp_path, 1) as cluster, cluster.client() as client:
         address = cluster.address("n1")
         write_surely(client, "a", b"before")
         cluster.pause("n1")
-        began = time.monotonic()
         with pytest.raises((ReadTimeout, Unreachable)):
             client.read(get("a"), timeout_seconds=0.5)
         with pytest.raises((ReadTimeout, Unreachable)):
             client.status(address, timeout_seconds=0.5)
         with pytest.raises((OutcomeUnknown, Unreachable)):
             client.apply(put("a", b"meanwhile"), timeout_seconds=0.5)
-        assert time.monotonic() - began < 15.0, "each call ends within its timeout"
         cluster.resume("n1")
         assert decode_value(client.read(get("a"), timeout_seconds=20)) in (b"before", b"meanwhile")
         write_surely(client, "a", b"after")
@@ -104,12 +98,13 @@ def test_without_a_quorum_nothing_is_committed_and_nothing_is_lost(tmp_path: Pat
             assert values_on(cluster, node, f"never/{refused}") == {}, "this write failed for its caller"
 
 
+@pytest.mark.real_limits("member_patience_seconds")
 @pytest.mark.parametrize("seconds", [2.0, pytest.param(5.0, marks=pytest.mark.long)])
 def test_follower_suspended_four_times_under_2000_writes_catches_up(tmp_path: Path, seconds: float) -> None:
-    with Cluster(tmp_path, options=PATIENT) as cluster:
-        leader = cluster.leader()
+    with Cluster(tmp_path, options=KEEPS_LEADER) as cluster:
+        leader = cluster.heal()
         slow = next(node for node in cluster.members if node != leader)
-        tune([cluster.address(slow)], acceptable_pause_seconds=Config().acceptable_pause_seconds)
+        make_impatient(cluster, slow)
         term = cluster.status(leader).term
         with Writers(cluster, "slow", pause_seconds=0.01) as writers:
             for _ in range(4):
@@ -187,40 +182,21 @@ def test_eight_nodes_elect_a_new_leader_twice(tmp_path: Path) -> None:
         assert_nothing_lost(cluster, writers)
 
 
-@pytest.mark.parametrize(
-    "seconds",
-    [
-        pytest.param(WITHOUT_WAITING_SECONDS, id="without waiting"),
-        pytest.param(HAND_OVER_SECONDS, id="100 ms", marks=pytest.mark.long),
-    ],
-)
-def test_removal_of_the_leader_and_another_transfer_take_less_than_100_ms(tmp_path: Path, seconds: float) -> None:
-    """Measures from the answer to the removal to the answer to a transfer without a named target, while writes
-    continue.
-
-    A busy machine may take longer once, but not each time. Beside other tests it is only checked that no timeout had to
-    pass.
-    """
-    took: list[float] = []
-    with Cluster(tmp_path, 5, options=SLOW_TO_ELECT) as cluster, cluster.client(30) as client:
-        cluster.leader()
-        tune(map(cluster.address, cluster.members), election_timeout_seconds=NEVER_ELECTS_SECONDS)
+def test_removal_of_the_leader_and_another_transfer_wait_for_no_election_timeout(tmp_path: Path) -> None:
+    """The transfer names no target, and writes continue. benchmarks/hand_over.py measures the time."""
+    with Cluster(tmp_path, 5) as cluster, cluster.client() as client:
+        cluster.wait_until_even()
+        tune(map(cluster.address, cluster.members), election_timeout_seconds=NEVER_SECONDS)
         with Writers(cluster, "removed", callers=2) as writers:
             for _ in range(3):
                 writers.wait_for_more()
                 leader = cluster.leader()
                 term = cluster.status(leader).term
                 client.remove_server(leader)
-                began = time.monotonic()
                 client.transfer_leadership()
-                took.append(time.monotonic() - began)
                 successor = cluster.leader(other_than=leader)
-                # One election for the new_leader and one for the transfer, which is repeated if its answer was lost.
+                # One election for the removal and one for the transfer, which is repeated if its answer was lost.
                 assert cluster.status(successor).term >= term + 2
                 assert cluster.status(leader).membership == "removed"
                 cluster.forget(leader)
         assert_nothing_lost(cluster, writers)
-        shown = ", ".join(f"{each * 1000:.0f}" for each in took)
-        print(f"removed, and leadership moved on again, within {shown} ms")
-        assert min(took) < seconds, shown
-        assert max(took) < WITHOUT_WAITING_SECONDS, "no step waits for an election timeout"

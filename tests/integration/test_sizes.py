@@ -59,7 +59,7 @@ def start(members: dict[str, str], sizes: dict[str, int]) -> dict[str, RaftNode]
             MemoryStorage(),
             id=id,
             bootstrap=members,
-            config=Config(acceptable_pause_seconds=3, message_bytes_max=sizes[id]),
+            config=Config(message_bytes_max=sizes[id]),
         ).start()
         for id in members
     }
@@ -72,7 +72,7 @@ def nodes() -> Iterator[dict[str, RaftNode]]:
     nodes["n1"].wait_for_leader(20)
     yield nodes
     for node in nodes.values():
-        node.stop(5)
+        node.stop()
 
 
 def by_rpc(address: str, message: bytes, mutation: bool) -> Any:
@@ -165,7 +165,7 @@ def test_command_too_large_for_one_member_is_rejected() -> None:
         assert nodes["n1"].apply(b"x", 20) == b"1"
     finally:
         for node in nodes.values():
-            node.stop(5)
+            node.stop()
 
 
 @pytest.mark.slow
@@ -179,13 +179,13 @@ def test_entries_larger_than_the_present_limit_reach_followers_and_callers(tmp_p
         app = to_raft_app(KeyValueApp(), FileRepository(tmp_path / f"{id}-snapshots"))
         return RaftNode(app, FileStorage(tmp_path / id), id=id, config=config, **options)
 
-    earlier = Config(message_bytes_max=64 * MIB, acceptable_pause_seconds=3)
+    earlier = Config(message_bytes_max=64 * MIB)
     with node("n1", earlier, bootstrap=founders) as first, node("n2", earlier, bootstrap=founders):
         first.apply(large, 60)
         first.apply(put("last", b"1"), 20)
 
     with ExitStack() as stack:
-        config = Config(trailing_entries=0, acceptable_pause_seconds=3)
+        config = Config(trailing_entries=0)
         nodes = {id: stack.enter_context(node(id, config, bootstrap=founders)) for id in IDS}
         client = stack.enter_context(Client([*founders.values()], 60))
         index = client.commit(put("last", b"2"))

@@ -11,7 +11,7 @@ from cluster_stories import Writers, assert_nothing_lost, values_on
 
 from geraft.client import Client
 from geraft.kv import decode_value, get
-from geraft.testing.cluster import PATIENT, Cluster, LinkedCluster, wait_until, write_surely
+from geraft.testing.cluster import Cluster, LinkedCluster, wait_until, write_surely
 
 COPIES = ("--snapshot-every", "100", "--trailing-entries", "20")
 
@@ -24,10 +24,8 @@ def write(client: Client, count: int, prefix: str, value: bytes = b"v") -> dict[
     return keys
 
 
-def wait_until_applied(cluster: Cluster, node: str, index: int, timeout_seconds: float = 30.0) -> None:
-    wait_until(
-        f"{node} to apply {index}", lambda: cluster.status(node).last_applied >= index, timeout_seconds=timeout_seconds
-    )
+def wait_until_applied(cluster: Cluster, node: str, index: int) -> None:
+    wait_until(f"{node} to apply {index}", lambda: cluster.status(node).last_applied >= index)
 
 
 def wait_until_cut(cluster: Cluster, node: str, index: int) -> None:
@@ -84,7 +82,7 @@ def test_new_node_catches_up_by_a_snapshot_after_log_compaction(tmp_path: Path, 
 
 
 def test_suspended_node_gets_a_snapshot_and_completes_a_quorum(tmp_path: Path) -> None:
-    with Cluster(tmp_path, options=(*COPIES, *PATIENT)) as cluster, cluster.client() as client:
+    with Cluster(tmp_path, options=COPIES) as cluster, cluster.client() as client:
         write(client, 10, "before")
         leader = cluster.leader()
         paused, other = (node for node in cluster.members if node != leader)
@@ -100,7 +98,7 @@ def test_suspended_node_gets_a_snapshot_and_completes_a_quorum(tmp_path: Path) -
         cluster.kill(leader)
         cluster.start(other)
         assert cluster.leader(other_than=leader)
-        assert decode_value(client.read(get("quorum"), timeout_seconds=20)) == b"of two"
+        assert decode_value(client.read(get("quorum"))) == b"of two"
 
 
 def test_snapshots_at_every_write_survive_a_restart_of_all_nodes(tmp_path: Path) -> None:
@@ -168,7 +166,7 @@ def test_killed_node_restarts_from_a_requested_snapshot(tmp_path: Path) -> None:
 def test_snapshot_transfer_survives_kills_of_both_nodes_and_a_broken_stream(tmp_path: Path) -> None:
     """20 MB over a slow link: the stream is broken, the receiver killed, then the leader; the third node continues."""
     # The final read returns everything at once, which exceeds the default size of an answer.
-    options = ("--trailing-entries", "0", "--set", "message_bytes_max=67108864", *PATIENT)
+    options = ("--trailing-entries", "0", "--set", "message_bytes_max=67108864")
     cluster = LinkedCluster(tmp_path, options=options)
     with cluster.client(timeout_seconds=60) as client:
         try:
@@ -201,8 +199,8 @@ def test_snapshot_transfer_survives_kills_of_both_nodes_and_a_broken_stream(tmp_
                 cluster.restart("n3")
                 wait_until("some of it to be there again", lambda: cluster.status("n3").fetched_bytes > 1 << 20)
                 cluster.kill(leader)
-            wait_until("the new leader", lambda: cluster.leader(other_than=leader), 40)
-            wait_until_applied(cluster, "n3", 20, timeout_seconds=40)
+            cluster.leader(other_than=leader)
+            wait_until_applied(cluster, "n3", 20)
             write_surely(client, "quorum", b"of the other two")
             cluster.wait_until_even(*(set(cluster.members) - {leader}))
             assert len(values_on(cluster, "n3", "big/")) == 20

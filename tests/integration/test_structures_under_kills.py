@@ -98,7 +98,7 @@ def test_structures_stay_correct_while_owners_are_killed(tmp_path: Path, kills: 
             wait_until_all_call()
             leader = client.cluster_info().leader_id
             try:
-                pid = client.status(members[leader], 1.0).process_id
+                pid = client.status(members[leader]).process_id
             except (GeraftError, KeyError):
                 continue  # there is no leader at present
             (owner,) = (one for one in processes if one.pid == pid)

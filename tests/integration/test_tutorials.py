@@ -57,14 +57,8 @@ geraft() { case "$*" in "feed list") feeds;; *) again geraft "$@";; esac; }
 """
 """Readers see when a server is ready, and when a program has started or ended. The shell needs explicit waits."""
 
-PATIENT = {
-    "GERAFT_EXACTLY_ONCE": "true",
-    "GERAFT_TIMEOUT_SECONDS": "60",
-    "GERAFT_CONFIG": "acceptable_pause_seconds=3",
-}
-"""On a busy machine there may be elections and slow calls, which readers do not see."""
-PATIENT_SCRIPT = "exactly_once=True, timeout_seconds=60"
-PATIENT_DJANGO = '"EXACTLY_ONCE": True, "TIMEOUT_SECONDS": 60, "CONFIG": {"acceptable_pause_seconds": 3}'
+EXACTLY_ONCE = {"GERAFT_EXACTLY_ONCE": "true"}
+"""The shell is faster than a reader, so a write may reach a node that has just ended."""
 
 
 class Step(NamedTuple):
@@ -177,9 +171,8 @@ def run_page(page: str, tmp_path: Path) -> None:
     places = sorted(set(re.findall(r"127\.0\.0\.\d:\d+", page)))
     free = dict(zip(places, free_addresses(len(places)), strict=True))
     page = re.sub(r"127\.0\.0\.\d:\d+", lambda place: free[place[0]], page)
-    page = page.replace('"MEMBERS": ', f'{PATIENT_DJANGO}, "MEMBERS": ')
+    page = page.replace('"MEMBERS": ', '"EXACTLY_ONCE": True, "MEMBERS": ')
     page = page.replace('"geraft_django.db"}', '"geraft_django.db", "OPTIONS": {"timeout": 60}}')
-    page = page.replace("exactly_once=True)", f"{PATIENT_SCRIPT})")
     for file, code in re.findall(r"```\w+\n# (\S+)\n(.*?)```", page, re.DOTALL):
         assert (tmp_path / file).resolve().is_relative_to(tmp_path.resolve()), f"{file} is outside of the test"
         (tmp_path / file).parent.mkdir(exist_ok=True)
@@ -204,7 +197,7 @@ def run_page(page: str, tmp_path: Path) -> None:
             subprocess.run(
                 ["bash", "-c", script],
                 cwd=tmp_path,
-                env={**os.environ, **PATIENT, "PATH": path},
+                env={**os.environ, **EXACTLY_ONCE, "PATH": path},
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
                 timeout=540,

@@ -7,7 +7,6 @@ import runpy
 import signal
 import subprocess
 import sys
-import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -154,9 +153,15 @@ def test_djangos_reloader_starts_one_node_and_another_after_a_change(tmp_path: P
     with running(tmp_path, *DJANGO, "runserver", site) as log:
         wait_until_it_serves(site, log, "/key")
         assert ask(site, "PUT", "/key", b"before") == (204, b"")
-        time.sleep(1.1)  # the reloader compares the times of files once a second
-        (tmp_path / "shop.py").write_text((tmp_path / "shop.py").read_text() + "\n# changed\n")
-        wait_until("it reloads", lambda: "reloading" in log.read_text(), 60.0)
+
+        def reloads_after_a_change() -> bool:
+            """The reloader misses a change that precedes its first look at the file."""
+            if "reloading" in log.read_text():
+                return True
+            (tmp_path / "shop.py").touch()
+            return False
+
+        wait_until("it reloads", reloads_after_a_change)
         wait_until_it_serves(site, log, "/key")
         assert ask(site, "GET", "/key") == (200, b"before")
     assert "StorageLocked" not in log.read_text()

@@ -28,17 +28,21 @@ from geraft.errors import GeraftError, OutcomeUnknown
 from geraft.kv import KeyValueApp, decode_value, get, put
 
 
-def sleep(seconds: str) -> str:
-    time.sleep(float(seconds))
+def sleep(path: str) -> str:
+    """Create the file, and sleep until it is deleted."""
+    Path(path).touch()
+    while os.path.exists(path):
+        time.sleep(1.0)
     return "slept"
 
 
-def compute(seconds: str) -> int:
-    """Compute in pure Python, without a pause."""
-    end, rounds = time.monotonic() + float(seconds), 0
-    while time.monotonic() < end:
-        rounds += sum(range(100)) > 0
-    return rounds
+def compute(path: str) -> str:
+    """Create the file, and compute in pure Python until it is deleted."""
+    Path(path).touch()
+    while os.path.exists(path):
+        for _ in range(200_000):  # only the look at the file releases the interpreter's lock
+            sum(range(100))
+    return "computed"
 
 
 def write_surely(key: str, value: bytes, timeout_seconds: float = 40.0) -> bytes:
@@ -74,16 +78,15 @@ def transfer(target: str) -> str:
 
 
 def use_in_fork() -> dict[str, object]:
-    """Use the node in a forked child, and return the result and its duration."""
+    """Use the node in a forked child, and return the result of each call."""
     reading, writing = os.pipe()
     child = os.fork()
     if child == 0:
         answers = {}
-        began = time.monotonic()
         for name, use in {
-            "apply": lambda: node.apply(put("forked", b"1"), timeout_seconds=60.0),
-            "read": lambda: node.read(get("forked"), timeout_seconds=60.0),
-            "stale": lambda: node.read(get("forked"), "stale", timeout_seconds=60.0),
+            "apply": lambda: node.apply(put("forked", b"1"), timeout_seconds=3600.0),
+            "read": lambda: node.read(get("forked"), timeout_seconds=3600.0),
+            "stale": lambda: node.read(get("forked"), "stale", timeout_seconds=3600.0),
             "status": node.status,
             "wait_for_leader": node.wait_for_leader,
             "transfer_leadership": node.transfer_leadership,
@@ -96,7 +99,6 @@ def use_in_fork() -> dict[str, object]:
             node.stop()  # must not affect the parent's node
         except BaseException as error:
             answers["stop"] = type(error).__name__
-        answers["seconds"] = time.monotonic() - began
         os.write(writing, json.dumps(answers).encode())
         os._exit(0)
     # Read beside the hub, on which the app runs in a patched process. Not to the end, as gevent closes the other end
@@ -143,8 +145,7 @@ node = RaftNode(
     SqliteStorage(Path(data_dir) / "log.db"),
     id=node_id,
     bootstrap=dict(member.split("=") for member in members),
-    # a slow machine may suspend a process for two seconds
-    config=Config(acceptable_pause_seconds=3.0, reflection_streams_max=8),
+    config=Config(reflection_streams_max=8),
 )
 node.start()
 print(json.dumps("ready"), flush=True)
