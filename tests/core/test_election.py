@@ -25,7 +25,7 @@ from geraft.core import election
 from geraft.core.effects import LeaderChanged, Persist, ProposalsOutcomeUnknown, Role, RoleChanged, Send
 from geraft.core.election import start_pre_vote
 from geraft.core.entries import INDEX_MAX, NO_ENTRY, Ballot, EntryId
-from geraft.core.events import Tick
+from geraft.core.events import PeerConnected, PeerDisconnected, Tick
 from geraft.core.messages import (
     AcknowledgedState,
     AppendEntries,
@@ -475,3 +475,13 @@ def test_log_helpers_build_the_expected_log() -> None:
         batch(2, 2),
         batch(2, 3),
     )
+
+
+def test_follower_is_patient_only_while_its_connection_to_the_leader_is_open() -> None:
+    """Behind a proxy, the end of the leader's process shows only as a closed connection."""
+    raft = make_raft([2, 2], patience_seconds=60.0)
+    step(raft, PeerConnected(peer="3"))
+    step(raft, from_peer(Heartbeat, "3", term=2, commit_index=0, round=1))
+    assert not sent(pass_time(raft, 10.0), RequestVote)
+    step(raft, PeerDisconnected(peer="3"))
+    assert sent(pass_time(raft, 1.0), RequestVote)
