@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterable, Iterator
 
 import pytest
-from runtime_parts import Journal, applier_events, wait_until
+from runtime_parts import Journal, applier_events, wait_for_heartbeats, wait_until
 
 from geraft import MakeSnapshot, MemoryStorage, RaftNode
 from geraft.core.entries import Ballot, EntryBatch, EntryId, EntryKind
@@ -227,7 +226,7 @@ def test_rule_22_progress_of_another_store_is_no_verdict() -> None:
         with RaftNode(App(), MemoryStorage(), id="n1", bootstrap={"n1": first}) as emptied:
             while emptied.status().last_log_index < learner.status().last_log_index:
                 emptied.apply(b"x", 30)
-            time.sleep(1.5)  # the learner reconnects, and asks several times
+            wait_for_heartbeats(emptied, 15)  # the learner reconnects, and asks several times
             assert app.commands == []
     finally:
         learner.stop()

@@ -5,14 +5,13 @@ from __future__ import annotations
 import dataclasses
 import shutil
 import threading
-import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
 import pytest
-from runtime_parts import QUICK, wait_until
+from runtime_parts import QUICK, wait_for_heartbeats, wait_until
 
 from geraft import FileRepository, MemoryStorage, RaftNode, RaftStorage, SqliteStorage, kv, to_raft_app
 from geraft.core.entries import Ballot
@@ -114,7 +113,8 @@ def test_rule_21_undecided_node_takes_no_message_of_a_member(make: Callable[[str
     machines.write("n1")
     (closed,) = free_addresses(1)
     machines.start("n3", dial={machines.listed[id]: closed for id in ("n1", "n2")})
-    time.sleep(1.5)  # no event shows a rejected message; the leader connects several times in this time
+    leader = machines.nodes[machines.nodes["n1"].wait_for_leader()]
+    wait_for_heartbeats(leader, 30)  # no event shows a rejected message; the leader connects several times meanwhile
     status = machines.nodes["n3"].status()
     assert (status.term, status.last_log_index, status.leader_id) == (0, 0, "")
 
