@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from geraft.admin.picture import ClusterSample, Figures, events_between, leader_of, picture_of
 from geraft.admin.survey import query_status, survey_members
 from geraft.common.logs import Logger
+from geraft.common.time_limits import time_limits
 from geraft.doctor.faults import confirm_faults, faults_in
 from geraft.errors import GeraftError, ReadTimeout
 from geraft.threads.forked_greenlets import daemon_thread
 
 if TYPE_CHECKING:
-    from geraft.common.time_limits import time_limits
-from geraft.client import Client
+    from geraft.client import Client
 
 log = Logger(__name__)
 
