@@ -236,7 +236,7 @@ def test_another_node_at_the_address_is_rejected() -> None:
 
 @pytest.mark.slow
 def test_a_restarted_peer_is_reconnected_after_pauses_of_at_most_half_a_second(
-    pair: tuple[Peer, Peer], monkeypatch: pytest.MonkeyPatch
+    pair: tuple[Peer, Peer], monkeypatch: pytest.MonkeyPatch, frames: bool
 ) -> None:
     n1, n2 = pair
     connect(n1, "n2")
@@ -250,7 +250,8 @@ def test_a_restarted_peer_is_reconnected_after_pauses_of_at_most_half_a_second(
     monkeypatch.setattr(peer_streams, "sleep", pause)
     n2.transport.stop()
     wait_until(lambda: n1.has_event("disconnected", "n2"))
-    wait_until(lambda: n1.transport.send("n2", n1.heartbeat(2)) or len(pauses) > 40)  # a leader sends continuously
+    # A leader sends continuously. Over gRPC, the channel makes the pauses between attempts.
+    wait_until(lambda: n1.transport.send("n2", n1.heartbeat(2)) or len(pauses) > (40 if frames else 0))
     n1.events.clear()
     with Peer("n2", address):
         connect(n1, "n2")
@@ -309,7 +310,7 @@ def test_a_stopped_process_is_noticed_and_reconnected_when_it_continues(frames: 
             n1.transport.send("n2", n1.heartbeat(1))
             return n1.transport.connected_peers() == {"n2"}
 
-        wait_until(is_connected)
+        wait_until(lambda: is_connected() and n1.got(HeartbeatReply))  # only the stream of heartbeats detects silence
         os.kill(child.pid, signal.SIGSTOP)
         wait_until(lambda: not is_connected() and n1.has_event("disconnected", "n2"), timeout_seconds=30)
         time.sleep(1.0)  # attempts to reconnect meet the stopped process

@@ -718,7 +718,7 @@ class Halted:
 
 
 @pytest.mark.slow
-@pytest.mark.real_limits("connection_silence_seconds")
+@pytest.mark.real_limits("member_hello_seconds")
 def test_a_process_stopped_while_connecting_is_noticed() -> None:
     with closing(Halted()) as halted, Peer("n1") as n1:
         n1.transport.set_peers({"n2": halted.address})
