@@ -16,6 +16,9 @@ if TYPE_CHECKING:
 
 CATCH_UP_SECONDS = 0.05
 """Delay of a campaign per thousand committed entries that the server's app has not applied yet."""
+PATIENCE_PER_CAMPAIGN = 0.25
+"""Time that each failed campaign adds to the next one, up to Settings.patience_seconds, as a fraction of the election
+timeout."""
 
 
 def tick(raft: RaftState) -> None:
@@ -141,12 +144,18 @@ def _schedule_retry(raft: RaftState) -> None:
 
     The next campaign starts soon if the leader has exited, as the other servers may detect the exit a moment later than
     we do.
+
+    A patient server gives each further campaign more time, so that a slow machine completes one in the end. It does not
+    use all its patience at once, because it must also repeat a campaign after a split vote or a lost request.
     """
     settings = raft.settings
     timeout = settings.election_timeout_seconds
     if raft.watch.detector.has_exited:
         campaigns = min(raft.campaign.number - raft.campaign.number_at_exit, 10)
         timeout = min(timeout, settings.heartbeat_interval_seconds * 2**campaigns)
+    if raft.peers.connected:
+        failed_count = max(raft.campaign.number - raft.campaign.number_at_leader - 1, 0)
+        timeout += min(failed_count * PATIENCE_PER_CAMPAIGN * timeout, settings.patience_seconds)
     raft.campaign.at_seconds = raft.now + raft.rng.uniform(timeout / 2, timeout)
 
 

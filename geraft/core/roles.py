@@ -76,6 +76,7 @@ def become_leader(raft: RaftState) -> Leadership:
         possible_holders=read_leases.possible_holders(raft),
     )
     raft.change_role(Role.LEADER)
+    raft.campaign.number_at_leader = raft.campaign.number
     follow(raft, raft.id)
     noop_index = raft.append_own(EntryKind.NOOP, (b"",))
     raft.standing.catch_up_to(raft.term, noop_index)
@@ -91,4 +92,5 @@ def hear_leader(raft: RaftState, leader_id: str) -> None:
         follow(raft, leader_id)
     raft.watch.heard(raft.now, raft.settings.election_timeout_seconds)
     raft.watch.patient_until_seconds = raft.now + raft.settings.patience_seconds
+    raft.campaign.number_at_leader = raft.campaign.number
     raft.campaign.at_seconds = None

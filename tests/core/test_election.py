@@ -485,3 +485,22 @@ def test_follower_is_patient_only_while_its_connection_to_the_leader_is_open() -
     assert not sent(pass_time(raft, 10.0), RequestVote)
     step(raft, PeerDisconnected(peer="3"))
     assert sent(pass_time(raft, 1.0), RequestVote)
+
+
+@pytest.mark.parametrize("patience_seconds", [0.0, 60.0])
+def test_only_a_patient_server_gives_further_campaigns_more_time_until_it_hears_a_leader(
+    patience_seconds: float,
+) -> None:
+    """Otherwise no election would end on a machine whose replies take longer than the election timeout."""
+    raft = make_raft([2, 2], patience_seconds=patience_seconds)
+    step(raft, PeerConnected(peer="3"))
+
+    def next_campaign_outlasts_the_timeout() -> bool:
+        start_pre_vote(raft)
+        assert raft.campaign.at_seconds is not None
+        return raft.campaign.at_seconds > raft.now + raft.settings.election_timeout_seconds
+
+    outlasts = [next_campaign_outlasts_the_timeout() for _ in range(6)]
+    assert (outlasts[0], outlasts[-1]) == (False, patience_seconds > 0)
+    step(raft, from_peer(Heartbeat, "3", term=2, commit_index=0, round=1))
+    assert not next_campaign_outlasts_the_timeout()

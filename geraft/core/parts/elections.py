@@ -66,11 +66,12 @@ class LeaderWatch:
 class Campaign:
     """This server's attempts to become the leader. Each attempt is a pre-vote, followed by a vote."""
 
-    __slots__ = ("at_seconds", "forced_by", "number", "number_at_exit", "votes")
+    __slots__ = ("at_seconds", "forced_by", "number", "number_at_exit", "number_at_leader", "votes")
 
     def __init__(self) -> None:
         self.number = 0  # of our latest pre-vote; replies with another number are outdated
         self.number_at_exit = 0  # its value when we learned that the leader's process had ended
+        self.number_at_leader = 0  # its value when we last led, or heard a leader
 
         # These fields belong to one role, and end() resets them at each change of the role.
         self.at_seconds: float | None = None  # start of the next attempt; None if none is scheduled
