@@ -90,10 +90,8 @@ POLL_SECONDS = 0.0005
 """First pause of a reader whose node has applied a commit, but has not written it yet. The pauses grow."""
 OUTDATED_SECONDS = 0.1
 """How long a caller waits before it checks that the version which it has read, or waits for, is still the newest."""
-FIRST_LEVEL_SECONDS = 5.0
-"""How long a writer waits for the cluster to leave feature level 1. A new cluster stays at that level until its leader
-has learnt the levels of all members.
-"""
+LEVEL_POLL_SECONDS = 0.05
+"""Interval at which a writer asks whether a new cluster has left feature level 1."""
 PAGES_PER_COMMAND = 256
 
 ReadConsistency = Literal["linearizable", "lease", "request", "stale"]
@@ -383,13 +381,13 @@ class DatabaseLink:
         """
         with translating_errors():
             wait_out_outage(self._slot, time_limits.call_database_seconds)
-        deadline = monotonic() + FIRST_LEVEL_SECONDS
+        deadline = monotonic() + time_limits.call_first_level_seconds
         while self._feature_level < DATABASES_LEVEL:
             with translating_errors():
                 self._query()
             if self._feature_level > 1 or monotonic() > deadline:
                 break
-            Waiter().wait(FIRST_LEVEL_SECONDS / 100)
+            Waiter().wait(LEVEL_POLL_SECONDS)
         if self._feature_level < DATABASES_LEVEL:
             reason = why_level_too_low(DATABASES_LEVEL, self._feature_level)
             raise sqlite3.NotSupportedError(f"the database was not written: {reason}")
