@@ -23,12 +23,19 @@ def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
 
 
 @pytest.fixture
+def endless_leases(monkeypatch: pytest.MonkeyPatch) -> None:
+    """No write lease, and no place in a queue, expires on the nodes of this process. Only a release passes it on."""
+    for module in ("app", "leases.local_writers", "leases.write_queue"):
+        monkeypatch.setattr(f"geraft.pages.{module}.LEASE_SECONDS", 3600.0)
+
+
+@pytest.fixture
 def name() -> str:
     return f"Test-{os.urandom(4).hex()}"
 
 
 @pytest.fixture
-def connect(store: Any, name: str) -> Iterator[Callable[..., Connection]]:
+def connect(store: Any, name: str, endless_leases: None) -> Iterator[Callable[..., Connection]]:
     """Returns connections in autocommit mode to a new database, whose table t has the row (1, 0)."""
     made: list[Connection] = []
 

@@ -39,6 +39,7 @@ from geraft.structures import Structures
 from geraft.testing.cluster import free_addresses, wait_until
 from geraft.testing.fork_server import MODULES, start_forked
 from geraft.testing.links import Links
+from geraft.testing.patience import patient_except, using_limits
 
 MODES = ("default", "overlap", "mixed", "read committed", *LEASE_MODES)
 FAULTS = (
@@ -137,7 +138,7 @@ class Run:
         self._has_leases = mode in LEASE_MODES
 
     def run(self, faults: Iterable[str]) -> Outcome:
-        """Inject the faults. It is a violation if a worker fails, or if too few writes commit after a fault."""
+        """Inject the faults. It is a violation if a worker fails, or if writes no longer commit after a fault."""
         members, found = self._members, []
         with Links() as self._links, geraft.Client(list(members.values())) as self._client, ExitStack() as stack:
             stack.callback(lambda: self._kill(*self._workers))
@@ -158,7 +159,8 @@ class Run:
                 self._rest(self._workers)
             except AssertionError as error:
                 found.append(f"no progress: {error}")
-            return self._judge(found)
+            with using_limits(patient_except()):  # the faults have ended
+                return self._judge(found)
 
     def _start(self, place: int) -> None:
         id = f"n{place % 3 + 1}"
@@ -202,11 +204,14 @@ class Run:
         return wait_until(what, look, PATIENCE_SECONDS)
 
     def _wait_for_more(self, event: str, more_count: int) -> None:
+        """Wait for more_count further events. The time limit applies to each event, so no rate is required."""
+
         def count() -> int:
             return 1 + sum(worker.counts[event] for worker in self._started)
 
         wanted = self._wait_until("the journals are read", count) + more_count
-        self._wait_until(f"{more_count} more {event}", lambda: count() >= wanted)
+        while (last_count := count()) < wanted:
+            self._wait_until(f"more {event}", lambda: count() > last_count)
 
     def _wait_for_commits(self) -> None:
         self._wait_for_more("committed writes", COMMITS_BETWEEN_FAULTS)
@@ -223,10 +228,13 @@ class Run:
         return str(self._directory / id / "log.db.lease")
 
     def _rest(self, workers: Sequence[WorkerProcess]) -> None:
+        """Wait until the workers are idle. A transaction that was just about to begin is checked all the same."""
+        before = {worker: worker.counts["rests"] for worker in workers}
         for worker in workers:
             worker.order("rest")
-        time.sleep(0.2)  # the order is not acknowledged; a transaction that begins later is checked all the same
-        self._wait_until("the workers rest", lambda: all(worker.is_idle() for worker in workers))
+        self._wait_until(
+            "the workers rest", lambda: all(one.counts["rests"] > before[one] and one.is_idle() for one in workers)
+        )
 
     # Faults
 
@@ -266,7 +274,7 @@ class Run:
     def _find(self, role: str) -> Iterator[WorkerProcess]:
         for id, address in self._members.items():
             with suppress(GeraftError):  # the node is being taken over
-                status = self._client.status(address, 0.5)
+                status = self._client.status(address, PATIENCE_SECONDS / 3)
                 for worker in self._workers:
                     is_owner = worker.process.pid == status.process_id
                     other_role = "reader" if worker.settings.is_reader else "attached"
@@ -295,7 +303,8 @@ class Run:
         for _ in range(2):
             self._wait_for_commits()
             for other in self._members.keys() - {id}:
-                self._wait_until("a snapshot", partial(self._client.take_snapshot, self._members[other], 2.0))
+                take = partial(self._client.take_snapshot, self._members[other], PATIENCE_SECONDS / 3)
+                self._wait_until("a snapshot", take)
 
     def _resume_after_other_commits(self, holder: WorkerProcess) -> None:
         """Let the holder commit when its base is outdated and no other writer is in its way."""

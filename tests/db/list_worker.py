@@ -175,9 +175,13 @@ class Worker:
             DjangoDriver.set_up(store, settings.directory)
         for thread in range(THREADS):
             threading.Thread(target=self._call, args=(store, thread), daemon=True).start()
-        orders = {"work": self._works.set, "rest": self._works.clear, "freeze": self._freezes.release}
+        orders = {"work": self._works.set, "rest": self._rest, "freeze": self._freezes.release}
         for line in sys.stdin:
             orders[line.strip()]()
+
+    def _rest(self) -> None:
+        self._works.clear()
+        self._note(event="rests")
 
     def _count_local_reads(self, opened: geraft.OpenedNode) -> None:
         """Note how many reads of this machine the lease has covered, while this process runs the node."""

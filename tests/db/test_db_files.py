@@ -224,6 +224,7 @@ def test_import_replaces_tables_only_on_request(store: Structures, name: str, tm
 
 
 @pytest.mark.parametrize("interrupted", ["reading", "checking", "preparing", "sending"])
+@pytest.mark.usefixtures("endless_leases")
 def test_interrupted_import_changes_nothing(store: Structures, name: str, tmp_path: Path, interrupted: str) -> None:
     def interrupt(stage: str, *_: int) -> None:
         if stage == interrupted:
@@ -233,7 +234,7 @@ def test_interrupted_import_changes_nothing(store: Structures, name: str, tmp_pa
     with pytest.raises(KeyboardInterrupt):
         import_file(store, make_file(tmp_path / "new", CONTENT + LARGE), name, replace=True, on_progress=interrupt)
     assert content_of(geraft.db.connect(store, name)) == content_of(sqlite3.connect(tmp_path / "old"))
-    with closing(geraft.db.connect(store, name, timeout=3.0)) as connection:
+    with closing(geraft.db.connect(store, name)) as connection:
         connection.execute("BEGIN IMMEDIATE")  # the lease is free
 
 

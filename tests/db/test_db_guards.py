@@ -155,7 +155,7 @@ def test_writer_without_a_timeout_releases_the_lease_of_a_newer_version(
 
 
 def test_writer_that_has_lost_its_place_in_the_log_queues_again(connect: Connect) -> None:
-    holder, waiting = connect(), connect(timeout=3)
+    holder, waiting = connect(), connect()
     holder._link._acquire_in_log(held := WriteLease(holder._link.name), 0)
 
     def lose_place_and_wait(*arguments: Any, **options: Any) -> Any:

@@ -32,10 +32,10 @@ pytestmark = [
     pytest.mark.slow,
     pytest.mark.interpreter,
     pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning"),  # injections into __del__
+    pytest.mark.usefixtures("endless_leases"),
 ]
 
 PACKAGES = tuple(os.path.join(os.path.dirname(geraft.__file__), name, "") for name in ("db", "pages"))
-LEASE_WAIT_SECONDS = 10.0
 PARTS = ("first", "table", "second")
 SCHEMA = "PRAGMA auto_vacuum = FULL; CREATE TABLE rows (part, data); CREATE TABLE probe (value);"
 READ = """SELECT (SELECT count(*) FROM rows WHERE part = 'first'),
@@ -73,12 +73,11 @@ PROGRAMS = {
 
 @pytest.fixture(scope="module")
 def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Structures]:
-    """One node. Twenty pages are staged and spilled, and no lease expires: only its release passes it on."""
+    """One node. Twenty pages are staged and spilled."""
     with (
         patch("geraft.db.link.PAGES_PER_COMMAND", 12),
         patch("geraft.db.spill.MEMORY_BYTES_MAX", 12 * 4096),
         patch("geraft.db.keeper.TICK_SECONDS", 0.005),
-        patch("geraft.pages.app.LEASE_SECONDS", 3600.0),
         geraft.open(tmp_path_factory.mktemp("n1"), Structures, id="n1", members={"n1": "127.0.0.1:0"}) as opened,
     ):
         with closing(geraft.db.connect(opened)) as connection:
@@ -88,7 +87,7 @@ def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Structures]:
 
 @pytest.fixture
 def other(store: Structures) -> Iterator[geraft.db.Connection]:
-    with closing(geraft.db.connect(store, isolation_level=None, timeout=LEASE_WAIT_SECONDS)) as connection:
+    with closing(geraft.db.connect(store, isolation_level=None)) as connection:
         yield connection
 
 
@@ -115,7 +114,7 @@ class Run:
         return True
 
     def _begin(self) -> None:
-        self.connection = geraft.db.connect(self._store, timeout=LEASE_WAIT_SECONDS)
+        self.connection = geraft.db.connect(self._store)
         self.connection.execute("PRAGMA cache_size = 10")  # SQLite writes pages before the commit
         self.connection.execute(self.program.begin)
 

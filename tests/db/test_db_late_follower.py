@@ -58,7 +58,6 @@ def stores(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stores]:
                 leader_priority=int(id == "n1"),
                 heartbeat_interval_seconds=0.05,
                 election_timeout_seconds=0.4,
-                acceptable_pause_seconds=30.0,
             )
             opened = geraft.open(directory / id, Structures, id=id, members=members, config=config, role=role)
             return stack.enter_context(opened)

@@ -12,6 +12,7 @@ import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock, patch
@@ -41,8 +42,8 @@ from geraft.errors import (
 from geraft.kv import KeyValueApp
 from geraft.node.attached_routes import AttachedRoute
 from geraft.pages.app import DatabasesApp
-from geraft.pages.commands import LEASE_SECONDS, QUEUE_LEVEL, decode_commit
-from geraft.pages.leases import local_writers
+from geraft.pages.commands import QUEUE_LEVEL, decode_commit
+from geraft.pages.leases import local_writers, write_leases
 from geraft.pages.leases.write_queue import WriteQueue
 from geraft.pb import geraft_pb2 as pb
 from geraft.replicated.sessions import SessionTable
@@ -50,12 +51,15 @@ from geraft.rights import changed
 from geraft.runtime.key_authorizer import KeyAuthorizer
 from geraft.structures import Structures
 from geraft.testing.cluster import free_addresses, wait_until
+from geraft.testing.idle import wait_until_idle
 from geraft.threads.native import monotonic
 
 Connect = Callable[..., Connection]
 LONE = {"id": "n1", "members": {"n1": "127.0.0.1:0"}}
 ANY_THREAD: dict[str, Any] = {"isolation_level": None, "check_same_thread": False}
 APPEND = "UPDATE t SET v = v || ?"
+SPARE_SECONDS = 1000.0
+"""Longer than any test, and shorter than the leases of the fixture endless_leases."""
 
 
 @pytest.fixture(autouse=True)
@@ -70,8 +74,27 @@ def pool() -> Iterator[ThreadPoolExecutor]:
         yield threads
 
 
+def tell(connection: Connection, lease: WriteLease, action: pb.LeaseAction.ValueType) -> None:
+    """Renew or release a lease as the keeper does, but wait for the answer for as long as it takes."""
+    link = connection._link
+    link._attempt(CallKind.LEASE, link._encode(lease, action), None, monotonic() + 60)
+
+
+def local_writers_of(store: Any) -> local_writers.LocalWriters:
+    return store.node.raft_node._runtime.parts.calls.leases._local
+
+
+def let_unused_spares_expire(store: Any) -> None:
+    """Let the node check its writers as if the time of a spare lease had passed."""
+    wait_until_idle(store)
+    writers = local_writers_of(store)
+    writers._put(partial(writers.tick, writers._clock() + SPARE_SECONDS + 1))
+    wait_until_idle(store)
+
+
 def test_small_transaction_takes_one_entry_and_one_that_only_reads_none(store: Any, connect: Connect) -> None:
     connection = connect()
+    wait_until_idle(store)
     before = store.node.status().last_log_index
     with patch("geraft.db.keeper.TICK_SECONDS", math.inf):
         connection.executescript("BEGIN IMMEDIATE; SELECT * FROM t; COMMIT; BEGIN; DELETE FROM t; ROLLBACK")
@@ -105,7 +128,7 @@ def test_expired_session_fails_neither_the_holder_nor_the_next_writer(
     waiting = pool.submit(rows, connect(overlap=overlap), "UPDATE t SET v = v || 'b' RETURNING v")
     wait_until("the writer waits", lambda: status(store, name).waiting_writers == 1)
     session = SessionWrite(holder._link._session.name, 0, 0)
-    store.node._slot().attempt(CallKind.CLOSE_SESSION, b"", session, monotonic() + 5)
+    store.node._slot().attempt(CallKind.CLOSE_SESSION, b"", session, monotonic() + 60)
     holder.commit()
     assert waiting.result() == [("ab",)]
 
@@ -139,7 +162,7 @@ def test_late_renewal_does_not_revive_a_lease(connect: Connect, ending: str) -> 
     lease = connection._lease
     for sql in ending.split(";"):
         connection.execute(sql)
-    connection._link._tell(lease, pb.LEASE_ACTION_RENEW)
+    tell(connection, lease, pb.LEASE_ACTION_RENEW)
     connect(timeout=0).execute("BEGIN IMMEDIATE")
 
 
@@ -156,7 +179,7 @@ def test_late_renewal_does_not_revive_a_lease(connect: Connect, ending: str) -> 
 def test_commit_goes_to_the_leader_if_its_node_is_silent(at_home: Exception, at_leader: Any, outcome: Any) -> None:
     route = Mock(attempt_at_home=Mock(side_effect=at_home), attempt=Mock(side_effect=[at_leader]))
     try:
-        found = AttachedRoute.attempt_from_home(route, CallKind.APPLY, b"", None, monotonic() + 5)
+        found = AttachedRoute.attempt_from_home(route, CallKind.APPLY, b"", None, monotonic() + 60)
     except GeraftError as error:
         found = type(error)
     assert found == outcome
@@ -179,7 +202,7 @@ def test_writers_queue_in_the_log_until_the_level_rises(tmp_path: Path, pool: Th
 
 
 def call_for_lease(node: Any, message: bytes) -> Any:
-    return node._slot().route.attempt(CallKind.LEASE, message, None, monotonic() + 5)
+    return node._slot().route.attempt(CallKind.LEASE, message, None, monotonic() + 60)
 
 
 @pytest.mark.parametrize(
@@ -404,8 +427,9 @@ def test_rule_29_lease_is_not_passed_on_with_a_committed_entry_that_has_no_effec
 
 
 @pytest.fixture
-def looping(connect: Connect) -> Iterator[Connection]:
+def looping(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> Iterator[Connection]:
     """A connection whose next transaction begins on a spare lease. Its keeper neither renews nor releases anything."""
+    monkeypatch.setattr(local_writers, "SPARE_SECONDS", SPARE_SECONDS)
     connection = connect()
     connection._link = DatabaseLink(connection._link.node, connection._link.name)  # as in another process
     connection._link.keeper._is_started = True
@@ -442,22 +466,24 @@ def test_loop_does_not_overtake_a_writer_that_waits(
 def test_keeper_releases_a_spare_that_no_transaction_takes(connect: Connect) -> None:
     looping, other = connect(), connect(timeout=0)
     other._link = DatabaseLink(other._link.node, other._link.name)
-    with patch.object(local_writers, "SPARE_SECONDS", 3600.0):
+    with patch.object(local_writers, "SPARE_SECONDS", SPARE_SECONDS):
         with patch.multiple(kept_lease, GAP_SECONDS=60.0, LOOP_SECONDS=0.0):
             for _ in range(4):
                 looping.execute("UPDATE t SET v = v + 1")
         assert rows(other, "UPDATE t SET v = v + 1 RETURNING v") == [(5,)]
 
 
-@pytest.mark.slow
-def test_spare_of_a_silent_process_expires_unless_it_is_used(connect: Connect, looping: Connection) -> None:
+def test_spare_of_a_silent_process_expires_unless_it_is_used(store: Any, connect: Connect, looping: Connection) -> None:
     looping.executescript("BEGIN; UPDATE t SET v = 'a'")
+    let_unused_spares_expire(store)
     with pytest.raises(Locked):
-        connect(timeout=local_writers.SPARE_SECONDS + 0.3).execute("BEGIN IMMEDIATE")
+        connect(timeout=0).execute("BEGIN IMMEDIATE")
     looping.commit()
     for _ in range(4):
         looping.execute(APPEND, ("a",))
-    assert looping._link._kept._spares
+    (spare,) = looping._link._kept._spares
+    wait_until("the spare is granted", lambda: spare.answered)
+    let_unused_spares_expire(store)
     assert rows(connect(timeout=0), "UPDATE t SET v = v || 'b' RETURNING v") == [("aaaaab",)]
 
 
@@ -466,7 +492,7 @@ def test_rule_29_transaction_on_a_lost_spare_fails_although_it_only_reads(
 ) -> None:
     (spare,) = looping._link._kept._spares
     wait_until("the spare is granted", lambda: spare.answered)
-    looping._link._tell(spare.lease, pb.LEASE_ACTION_RELEASE)  # as if it had expired unnoticed
+    tell(looping, spare.lease, pb.LEASE_ACTION_RELEASE)  # as if it had expired unnoticed
     with patch.object(looping._link._kept, "_submit"):
         looping.execute("BEGIN IMMEDIATE")
     connect().execute("UPDATE t SET v = 'new'")
@@ -512,10 +538,11 @@ def append(store: Any, text: str, **options: Any) -> list[Any]:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("endless_leases")
 def test_lease_of_a_killed_process_ends_before_it_would_expire(lone: Any, tmp_path: Path) -> None:
     with attached_holder(tmp_path) as holder:
         holder.kill()
-        assert append(lone, "next", timeout=LEASE_SECONDS / 2) == [("next",)]
+        assert append(lone, "next") == [("next",)]
 
 
 @pytest.mark.slow
@@ -539,21 +566,35 @@ def test_silent_process_keeps_its_lease_for_its_idle_seconds(lone: Any, tmp_path
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("endless_leases")
 def test_patched_process_reports_the_use_of_its_spare_before_it_goes_on(lone: Any, tmp_path: Path) -> None:
     program = """
 import geraft.testing.patched
 import ctypes, sys, geraft, geraft.db, geraft.structures
 store = geraft.open(sys.argv[1], geraft.structures.Structures, role="attach")
-connection = geraft.db.connect(store)
+geraft.db.kept_lease.GAP_SECONDS = geraft.db.kept_lease.USABLE_SECONDS = 60.0
+geraft.db.kept_lease.LOOP_SECONDS = 0.0
+connection = geraft.db.connect(store, idle_seconds=None)
 while not (connection.execute("UPDATE t SET v = random()") and connection._lease.base.name == "UNCONFIRMED"):
     connection.commit()
 ctypes.PyDLL(None).write(1, b"holds\\n", 6)  # PyDLL keeps the interpreter lock, and lets no greenlet run
-ctypes.PyDLL(None).sleep(2)
+ctypes.PyDLL(None).getchar()
 connection.commit()
 """
-    with subprocess.Popen([sys.executable, "-c", program, tmp_path], stdout=subprocess.PIPE) as holder:
+    command, writers = [sys.executable, "-c", program, tmp_path], local_writers_of(lone).writers
+    with (
+        patch.object(local_writers, "SPARE_SECONDS", SPARE_SECONDS),
+        subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as holder,
+    ):
         assert holder.stdout.readline() == b"holds\n"
-        append(lone, "next")
+        wait_until(
+            "the node has the report",
+            lambda: any(one.holds and not one.request.is_spare for one in writers.copy().values()),
+        )
+        let_unused_spares_expire(lone)
+        with pytest.raises(Locked):
+            append(lone, "next", timeout=0)
+        holder.communicate(b"\n")
     assert holder.returncode == 0
 
 
@@ -563,10 +604,10 @@ def test_open_transaction_survives_a_restart_of_its_node(tmp_path: Path, pool: T
         with geraft.open(tmp_path, Structures, **LONE) as first, closing(geraft.db.connect(first)) as connection:
             connection.execute("CREATE TABLE t AS SELECT '' AS v")
             holder = stack.enter_context(attached_holder(tmp_path))
-        stack.enter_context(patch("geraft.pages.leases.write_leases.LONE_COLLECT_SECONDS", 2.0))  # for a busy machine
-        store = stack.enter_context(geraft.open(tmp_path, Structures, **LONE))
-        appended = pool.submit(append, store, "next")
-        wait_until("the lease is known", lambda: f":{holder.pid}" in str(store.node.status().databases))
+        with patch.object(write_leases, "LONE_COLLECT_SECONDS", math.inf):  # the node waits for the holder
+            store = stack.enter_context(geraft.open(tmp_path, Structures, **LONE))
+            appended = pool.submit(append, store, "next")
+            wait_until("the lease is known", lambda: f":{holder.pid}" in str(store.node.status().databases))
         holder.communicate("\n")
         assert appended.result() == [("holdernext",)]
 
@@ -576,9 +617,24 @@ def test_open_transaction_survives_a_restart_of_its_node(tmp_path: Path, pool: T
 
 @pytest.mark.slow
 @pytest.mark.parametrize("overlap", [False, True])
+@pytest.mark.usefixtures("endless_leases")
 def test_holder_and_the_order_of_writers_survive_a_change_of_the_leader(
     tmp_path: Path, pool: ThreadPoolExecutor, overlap: bool
 ) -> None:
+    waited_seconds: dict[bytes, float] = {}
+    encode = DatabaseLink._encode
+
+    def encode_with_gaps(link: DatabaseLink, lease: WriteLease, action: Any, **fields: Any) -> bytes:
+        """The next leader learns the order from the waiting times, so their gaps must exceed the delay of a request."""
+        if "waited_seconds" in fields:
+            waited_seconds[lease.token] = fields["waited_seconds"]
+            fields["waited_seconds"] += 1000 - 100 * list(waited_seconds).index(lease.token)
+        return encode(link, lease, action, **fields)
+
+    def new_leader_has_all_writers() -> bool:
+        found = [status(store, "default") for store in stores.values() if store.node.status().role == "leader"]
+        return any(queue.holder and queue.waiting_writers == len(waiting) for queue in found)
+
     members = dict(zip(("n1", "n2", "n3"), free_addresses(3), strict=True))
     with ExitStack() as stack:
         stores = {
@@ -589,15 +645,18 @@ def test_holder_and_the_order_of_writers_survive_a_change_of_the_leader(
         one, other = stores.values()
         holder = stack.enter_context(closing(geraft.db.connect(one, **ANY_THREAD)))
         holder.executescript("CREATE TABLE t AS SELECT '' AS v; BEGIN; UPDATE t SET v = 'a'")
+        stack.enter_context(patch.object(DatabaseLink, "_encode", encode_with_gaps))
         waiting = []
         for text, store in zip("bcde", (other, one, one, other), strict=True):
             waiting.append(pool.submit(append, store, text, overlap=overlap))
             wait_until("the writer waits", lambda: status(leader, "default").waiting_writers == len(waiting))
-            # The next leader learns the order from the waiting times, so the gap must exceed the delay of a request.
-            with pytest.raises(TimeoutError):
-                waiting[-1].result(1.0)
-        leader.node.stop()
+        with pytest.raises(TimeoutError):
+            waiting[-1].result(0.05)
+        with patch.object(write_leases, "COLLECT_PART", math.inf):  # the next leader waits for the holder
+            leader.node.stop()
+            wait_until("the next leader has all writers", new_leader_has_all_writers)
+        assert min(waited_seconds.values()) >= 0.05
         with pytest.raises(Locked):
-            append(other, "late", timeout=1.5)
+            append(other, "late", timeout=0.1)
         holder.commit()
         assert [done.result() for done in waiting] == [[("abcde"[:end],)] for end in range(2, 6)]

@@ -13,10 +13,10 @@ import pytest
 from test_db_transactions import lose_lease
 
 import geraft.db
+from geraft.common.time_limits import time_limits
 from geraft.db import Connection, Locked, TransactionAborted, Unavailable, migration_lock
 from geraft.db.link import DatabaseLink
 from geraft.errors import ConfigError
-from geraft.pages.commands import NO_TOKEN
 from geraft.structures import Structures
 from geraft.testing.cluster import free_addresses
 
@@ -91,7 +91,7 @@ def test_rule_28_commit_delayed_past_the_next_plan_is_rejected(connect: Connect,
 
 
 def test_lock_waits_for_machines_that_start_later(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(DatabaseLink._query, "__defaults__", (NO_TOKEN, 0.2))  # the time limit of a call
+    monkeypatch.setattr(time_limits, "call_database_seconds", 0.2)
     members = dict(zip(("n1", "n2"), free_addresses(2), strict=True))
     with geraft.open(tmp_path / "n1", Structures, id="n1", members=members) as first, ExitStack() as later:
         with pytest.raises(Unavailable), migration_lock(geraft.db.connect(first), timeout=0.1):

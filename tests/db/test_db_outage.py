@@ -5,14 +5,12 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
-from geraft.client.outages import ELECTION_SECONDS
 from geraft.testing.cluster import free_addresses, wait_until
 
 WORKER = """
@@ -20,11 +18,12 @@ import json, sys
 from concurrent.futures import ThreadPoolExecutor
 
 import geraft, geraft.db
+from geraft.client import outages
+from geraft.common.time_limits import time_limits
 from geraft.db.uploads import Uploads
-from geraft.node import attached_routes
 from geraft.structures import Structures
 
-time_limits.client_home_leader_seconds = 2.0  # after a late answer of a busy node, a request would not fail early
+outages.ELECTION_SECONDS = 500.0
 store = geraft.open(sys.argv[1], Structures, id=sys.argv[1], members=json.loads(sys.argv[2]))
 pool = ThreadPoolExecutor()
 
@@ -37,6 +36,17 @@ def sql(statement):
 
 def notes(**options):
     return store.with_options(**options).dict("notes")
+
+def prolong_outage(seconds):
+    store.node.raft_node._runtime.parts.raft_signals.leaderless_since -= seconds
+
+def with_rest_of_limit(seconds, call):
+    limit = time_limits.call_database_seconds
+    time_limits.call_database_seconds = store.node.raft_node._runtime.parts.raft_signals.leaderless_seconds() + seconds
+    try:
+        return request(call)
+    finally:
+        time_limits.call_database_seconds = limit
 
 def raise_first(answers):
     raise answers[0]
@@ -99,8 +109,10 @@ def cleanup() -> Iterator[ExitStack]:
         yield stack
 
 
-@pytest.mark.slow  # waits out the time limit of a query
+@pytest.mark.slow
+@pytest.mark.real_limits(call_seconds=1000.0, call_database_seconds=1000.0)
 def test_only_web_requests_fail_at_once_without_a_majority(tmp_path: Path, cleanup: ExitStack) -> None:
+    """An election and the limits of calls last longer than the test may, so a call that returns has not waited."""
     members = dict(zip(("n1", "n2"), free_addresses(2), strict=True))
 
     def start(id: str) -> Worker:
@@ -115,16 +127,15 @@ def test_only_web_requests_fail_at_once_without_a_majority(tmp_path: Path, clean
     hasty = "notes(timeout_seconds=0.05).get('a')"
     assert [owner.request(hasty) for _ in range(3)] == ["timed out"] * 3, "this may still be an election"
 
+    owner.ask("prolong_outage(2000)")
     attached = start("n1")
-    wait_until("the time of an election is over", lambda: owner.request(hasty) == "failed early")
-    assert owner.request(QUERY) == "failed early", "it waits only for the rest of its time limit"
+    assert owner.request(hasty) == "failed early"
+    assert owner.ask(f"with_rest_of_limit(0.5, {QUERY!r})") == "failed early"
     for name, worker in {"owner": owner, "attached": attached}.items():
         assert worker.ask(f"outcome({hasty!r})") == "timed out"
-        worker.ask(f"""(waiting := pool.submit(request, "store.lock('{name}').acquire(timeout=60)"))""")
+        worker.ask(f"""(waiting := pool.submit(request, "store.lock('{name}').acquire(timeout=5000)"))""")
         for call in (*CALLS, *BATCHES):
-            began_at = time.monotonic()
             assert worker.request(call) == "failed early", (name, call)
-            assert time.monotonic() - began_at < ELECTION_SECONDS, (name, call)
         assert worker.request("notes(consistency='stale').get('a')") == "done"
 
     start("n2")

@@ -1,6 +1,6 @@
 """Queries with the consistency "lease" in a worker: they send no message, and are never stale (rule 33).
 
-Leases last a minute here. So none ends by the load of the machine, and a commit that waits for one does not succeed.
+Leases last an hour here. So none ends by the load of the machine, and a commit that waits for one does not succeed.
 test_list_histories.py has leases of the real length, and real processes.
 """
 
@@ -44,9 +44,8 @@ OLD, NEW = 1, 2
 SELECT = "SELECT v FROM t"
 UPDATE = f"UPDATE t SET v = {NEW}"
 SELECT_MANY = f"WITH n (i) AS (SELECT 1 UNION SELECT i + 1 FROM n LIMIT {3 * BATCH_ROWS}) SELECT v FROM n, t"
-LEASE_SECONDS = 60.0
-PATIENCE_SECONDS = 20.0
-CONFIG = geraft.Config(heartbeat_interval_seconds=0.05, election_timeout_seconds=0.4, acceptable_pause_seconds=30.0)
+LEASE_SECONDS = 3600.0
+CONFIG = geraft.Config(heartbeat_interval_seconds=0.05, election_timeout_seconds=0.4)
 NAMES = (f"db{number}" for number in count())
 
 
@@ -259,7 +258,7 @@ def test_clean_stop_makes_no_write_wait_for_the_lease(
     nodes.stop(stopped)
     stack.callback(nodes.start, stopped)
     assert LeaseFileReader(str(workers[stopped].lease_path)).read() is None
-    nodes["n2"].with_options(timeout_seconds=PATIENCE_SECONDS).cache("pages").set("key", stopped)
+    nodes["n2"].cache("pages").set("key", stopped)
 
 
 def reads_stale_while_cut_off(worker: Worker, nodes: LinkedNodes, leader: str, patience_seconds: float) -> bool:
@@ -289,7 +288,7 @@ def test_rule_33_leader_that_does_not_wait_causes_a_stale_read(
     worker: Worker, nodes: LinkedNodes, monkeypatch: pytest.MonkeyPatch, leader: str, function: str, mutant: Any
 ) -> None:
     monkeypatch.setattr(read_leases, function, mutant)
-    assert reads_stale_while_cut_off(worker, nodes, leader, PATIENCE_SECONDS)
+    assert reads_stale_while_cut_off(worker, nodes, leader, patience_seconds=60.0)
 
 
 def commit_in_session(worker: Worker) -> None:

@@ -243,12 +243,16 @@ def test_idle_transaction_is_ended_and_refuses_statements_until_rollback(connect
 
 
 @pytest.mark.slow
-def test_lease_is_renewed_while_the_transaction_is_open(store: Any, name: str, connect: Connect) -> None:
-    holder = connect()
-    holder.executescript("BEGIN; UPDATE t SET v = 1")
-    with pytest.raises(Locked):
-        connect(timeout=keeper.LEASE_SECONDS + 0.5).execute("UPDATE t SET v = 2")
-    holder.commit()
+def test_lease_is_renewed_while_the_transaction_is_open(store: Any, name: str) -> None:
+    """The lease has its real length here."""
+    with (
+        closing(geraft.db.connect(store, name)) as holder,
+        closing(geraft.db.connect(store, name, timeout=keeper.LEASE_SECONDS + 0.5)) as waiting,
+    ):
+        holder.executescript("CREATE TABLE t AS SELECT 0 AS v; BEGIN; UPDATE t SET v = 1")
+        with pytest.raises(Locked):
+            waiting.execute("UPDATE t SET v = 2")
+        holder.commit()
 
 
 @pytest.mark.long  # waits for three leases
@@ -278,7 +282,7 @@ def test_dropped_connection_passes_the_lease_on(store: Any, name: str, connect: 
     gc.disable()
     try:
         geraft.db.connect(store, name).execute("DELETE FROM t")
-        connect(timeout=keeper.LEASE_SECONDS * 0.75).execute("UPDATE t SET v = 1")
+        connect().execute("UPDATE t SET v = 1")
     finally:
         gc.enable()
     assert rows(connect()) == [(1, 1)]
@@ -489,6 +493,6 @@ def test_progress_handler_does_not_abort_the_clean_up(connect: Connect) -> None:
     with pytest.raises(KeyboardInterrupt):
         connection.execute("SELECT interrupt()")
     connection.rollback()
-    assert connect(timeout=1).execute("UPDATE t SET v = v + 2 RETURNING v").fetchall() == [(2,)]
+    assert connect().execute("UPDATE t SET v = v + 2 RETURNING v").fetchall() == [(2,)]
     with pytest.raises(sqlite3.OperationalError, match="interrupted"):
         connection.execute("SELECT * FROM t")

@@ -411,7 +411,7 @@ def test_listener_that_checks_the_class_turns_foreign_keys_on(make_engine: MakeE
 
 
 def test_reads_before_the_first_write_hold_nothing_and_see_each_commit(make_engine: MakeEngine) -> None:
-    engine = make_engine("idle_seconds=0.05", "sqlite+geraft")
+    engine = make_engine("", "sqlite+geraft")
     assert (engine.url.get_backend_name(), engine.name) == ("sqlite", "sqlite")
     with Session(engine) as session:
         account = session.get_one(Account, 1)

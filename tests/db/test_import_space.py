@@ -15,7 +15,6 @@ from click.testing import CliRunner
 import geraft
 import geraft.db
 from geraft.cli import main
-from geraft.common.time_limits import time_limits
 from geraft.db import Full, import_file, import_space
 from geraft.files import DiskSpace
 from geraft.runtime import disk_reserve
@@ -42,7 +41,7 @@ class Disks:
 
     def set_free(self, store: Any, megabytes: int) -> None:
         self.free[store.node.id] = megabytes
-        wait_until("it is measured", lambda: 0 <= megabytes * MB - store.node.status().disk_free_bytes < MB, 60)
+        wait_until("it is measured", lambda: 0 <= megabytes * MB - store.node.status().disk_free_bytes < MB)
 
 
 @pytest.fixture(autouse=True)
@@ -51,7 +50,6 @@ def disks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Disks:
     (tmp_path / "temporary").mkdir()
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "temporary"))
     monkeypatch.setattr(import_space, "disk_space", disks.measure)
-    monkeypatch.setattr(time_limits, "client_import_status_seconds", 60.0)
     monkeypatch.setattr(disk_reserve, "disk_space", disks.measure)
     monkeypatch.setattr(disk_reserve, "MEASURE_SECONDS", 0.02)
     return disks
@@ -66,7 +64,7 @@ def open_cluster(directory: Path, count: int) -> Iterator[list[Any]]:
 @pytest.fixture
 def store(tmp_path: Path) -> Iterator[Any]:
     for (store,) in open_cluster(tmp_path, 1):
-        wait_until("the disk is measured", lambda store=store: store.node.status().disk_reserve_bytes, 60)
+        wait_until("the disk is measured", lambda store=store: store.node.status().disk_reserve_bytes)
         yield store
 
 
@@ -164,7 +162,7 @@ def test_database_with_a_damaged_schema_can_be_replaced(store: Any, tmp_path: Pa
 def test_disk_of_unknown_size_has_room(store: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (import_space, disk_reserve):
         monkeypatch.setattr(module, "disk_space", lambda *_: DiskSpace())
-    wait_until("the node has no figures", lambda: not store.node.status().disk_reserve_bytes, 60)
+    wait_until("the node has no figures", lambda: not store.node.status().disk_reserve_bytes)
     assert refusal(store, make_file(tmp_path / "db")) == ""
 
 
@@ -182,10 +180,8 @@ def test_majority_and_this_machine_need_room(stores: list[Any], disks: Disks, tm
     assert f"56 MB in {tmp_path}/n1, where 55 MB are free" in refusal(stores[0], file)
 
 
-def test_unreachable_member_does_not_prevent_an_import(
-    stores: list[Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(time_limits, "client_import_status_seconds", 0.2)
+@pytest.mark.real_limits(client_import_status_seconds=0.2)
+def test_unreachable_member_does_not_prevent_an_import(stores: list[Any], tmp_path: Path) -> None:
     stores[2].node.stop()
     file = make_file(tmp_path / "db")
     assert import_file(stores[0], file) == file.stat().st_size

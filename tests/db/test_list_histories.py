@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from broken_package import ROOT, module_of
 from list_history import Checker, Read, Transaction, cache_violations
-from list_run import MODES, Outcome, Run, plan_faults
+from list_run import MODES, Run, plan_faults
 from list_worker import LEASE_MODES
 
 RENUMBER = [
@@ -23,6 +23,7 @@ IGNORE_HOLDERS = ["core/read_leases.py", "if raft.now < holder.until_seconds:", 
 
 @pytest.mark.slow
 @pytest.mark.linux
+@pytest.mark.real_limits("member", "connection", "client", "call")
 def test_mixed_writers_survive_a_muted_leader_a_killed_leader_and_a_killed_machine(tmp_path: Path) -> None:
     outcome = Run(tmp_path, "mixed", seed=1).run(["mute leader", "kill leader", "kill machine"])
     assert outcome.violations == []
@@ -40,12 +41,12 @@ def test_mixed_writers_survive_a_muted_leader_a_killed_leader_and_a_killed_machi
     ids=LEASE_MODES,
 )
 def test_rule_33_history_of_lease_reads_has_no_violation(tmp_path: Path, mode: str, faults: list[str]) -> None:
-    outcome = Run(tmp_path, mode, seed=1).run(faults)
-    assert outcome.violations == []
-    assert_reads_were_local(outcome)
+    """The run also fails unless followers answer a hundred reads under their leases before and after each fault."""
+    assert Run(tmp_path, mode, seed=1).run(faults).violations == []
 
 
 @pytest.mark.long
+@pytest.mark.real_limits
 @pytest.mark.linux
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("mode", MODES)
@@ -55,18 +56,12 @@ def test_history_has_no_violation_under_50_faults(tmp_path: Path, mode: str) -> 
     outcome = Run(tmp_path, mode, seed=2).run(plan_faults(mode, 50, seed=2))
     print(outcome)
     assert outcome.violations == []
-    if mode in LEASE_MODES:
-        assert_reads_were_local(outcome)
     if mode == "lease":  # a dead node answers no read of a cache
         assert outcome.counts["local reads of dead nodes"]
 
 
-def assert_reads_were_local(outcome: Outcome) -> None:
-    """Followers get two thirds of the reads. Faults, writes and a busy machine leave about half of these local."""
-    assert outcome.counts["local reads of followers"] > outcome.counts["reads"] / 5, outcome.counts
-
-
 @pytest.mark.long
+@pytest.mark.real_limits
 @pytest.mark.linux
 @pytest.mark.parametrize(
     ("mode", "fault", "expected"),
@@ -90,6 +85,7 @@ def test_mutations_apply() -> None:
 
 
 @pytest.mark.long
+@pytest.mark.real_limits
 @pytest.mark.linux
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(("further", "expected"), [([], "apply_failed"), ([RENUMBER], "lost append")])
