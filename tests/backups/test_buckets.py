@@ -12,6 +12,7 @@ from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING
+from unittest.mock import patch
 
 import pytest
 from click.testing import CliRunner
@@ -142,7 +143,8 @@ def test_write_takes_one_request_and_its_position_none(url: str, bucket: StrictB
     bucket.actions.clear()
     site.store.open_doors()
     wait_until("it is saved", lambda: bucket.actions)
-    time.sleep(0.5)  # ten intervals, in which nothing may follow
+    with patch.object(site._saver, "_read", wraps=site._saver._read) as read:
+        wait_until("the Saver has looked for entries ten more times", lambda: read.call_count >= 10)
     assert bucket.actions == ["PUT"]
 
 

@@ -248,7 +248,6 @@ def restore_copy(site: Site, stack: ExitStack, name: str, at: datetime) -> Site:
 def test_rule_30_restored_copies_save_only_after_their_predecessor_has_ended(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(claim, "QUIET", timedelta(seconds=3))
     site.follow()
     site.wait_until_saved()
     at = site.add_saved(0)

@@ -18,8 +18,9 @@ import pytest
 
 from geraft.backups import connections, transfers
 from geraft.backups.location import BackupDirectory
+from geraft.common.platform import stands_still
 from geraft.errors import StorageFailed
-from geraft.testing.cluster import free_addresses
+from geraft.testing.cluster import free_addresses, wait_until
 
 pytestmark = pytest.mark.slow  # real servers
 
@@ -110,6 +111,7 @@ def test_faults_of_the_server_are_errors_that_end(server: SftpServer, monkeypatc
     monkeypatch.setattr(connections, "ANSWER_SECONDS", 0.2)
     place = BackupDirectory(server.url)
     server.process.send_signal(signal.SIGSTOP)
+    wait_until("the server stands still", lambda: stands_still(server.process.pid))
     with pytest.raises(StorageFailed, match="can't be listed"):
         place.names(NOW)
 

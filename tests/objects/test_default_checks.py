@@ -20,7 +20,7 @@ from geraft.objects.default_hash import hash_attributes
 from geraft.runtime.applying.state_hash_checker import StateHashChecker
 from geraft.testing.cluster import free_addresses, wait_until
 
-CONFIG = geraft.Config(election_timeout_seconds=0.1, heartbeat_interval_seconds=0.02, acceptable_pause_seconds=3)
+CONFIG = geraft.Config(election_timeout_seconds=0.1, heartbeat_interval_seconds=0.02)
 
 
 def bank_with(fee: int) -> Any:
@@ -67,7 +67,7 @@ def test_rule_20_difference_is_reported_without_quarantine(
 ) -> None:
     with cluster(tmp_path, *fees) as banks:
         check = ["--check", "--timeout", "20", "--seeds", banks[0].node.address]
-        banks[0].with_options(timeout_seconds=30).deposit(10)
+        banks[0].deposit(10)
         wait_until("the report", lambda: report in difference(banks) and report in caplog.text)
         checked = CliRunner().invoke(status, check)
         assert (checked.exit_code, report in checked.output) == (1, True)

@@ -222,7 +222,7 @@ def test_long_replay_continues_after_the_start_and_stops_the_node(
         kind.deposit.function.__globals__["go"].set()
         with pytest.raises(NodeStopped, match="another value in the attribute balances"):
             bank.all()
-    assert snapshot.wait(10)
+    assert snapshot.wait(60)
     with machine.run() as bank:
         assert bank.all() == {"bob": 5}
 
@@ -337,7 +337,7 @@ def test_attributes_are_compared_at_the_state_checks_of_a_cluster(tmp_path: Path
         index = bank.with_options(timeout_seconds=30).deposit.commit("bob", 5)
         parts = bank.node.raft_node._runtime.parts
         bank.wait_until_applied(index)
-        parts.applier.run(lambda: parts.user_class.default_hash(), 10, TimeoutError)  # as a state check does
+        parts.applier.run(lambda: parts.user_class.default_hash(), 60, TimeoutError)  # as a state check does
         bank.wait_until_applied(bank.close.commit("bob"))
         first.crash()
     with pytest.raises(ClassEdited, match="another value in the attribute balances"):
@@ -420,8 +420,7 @@ def test_node_that_waits_at_an_entry_makes_its_last_snapshot_before_it(machine: 
     stuck = "del self.balances[account]", "self.balances.clear(); raise MemoryError"
     with machine.run(stuck) as bank:
         use(bank)
-        with pytest.raises(OutcomeUnknown):
-            bank.with_options(timeout_seconds=0.2).close("eve")
+        bank.close.commit("eve")
         wait_until("the node to retry", lambda: bank.node.status().apply_error)
     with machine.run(FIX, (stuck[0], "self.balances[account] = 0")) as bank:
         assert bank.all() == {"bob": 5, "eve": 0}

@@ -20,6 +20,7 @@ from geraft.errors import (
     ArgumentRefused,
     CommandFailed,
     ConfigError,
+    OutcomeUnknown,
     PartlyApplied,
     ReadFailed,
     Refused,
@@ -302,12 +303,14 @@ def test_end_of_a_with_block_waits_for_background_calls() -> None:
 
     class Slow(Alone):
         def apply(self, command: bytes, timeout_seconds: float = 5.0) -> bytes:
-            begins.wait(10)
+            begins.wait(60)
             return super().apply(command)
 
     with Bank.over(Slow()) as bank:
         laters = [bank.with_options(timeout_seconds=30.0 + number % 2).deposit.later("ann") for number in range(9)]
         assert not any(later.done for later in laters)
+        with pytest.raises(OutcomeUnknown, match="call get"):
+            laters[0].get(0.01)
         threading.Timer(0.01, begins.set).start()
     assert all(later.done for later in laters)
 
@@ -317,10 +320,10 @@ def test_background_calls_fail_independently(bank: Bank) -> None:
     laters = [bank.transfer.later("ann", "ann" if number % 3 else "nobody", 1) for number in range(30)]
     for number, later in enumerate(laters):
         if number % 3:
-            assert later.get(10.0) is None
+            assert later.get() is None
         else:
             with pytest.raises(CommandFailed):
-                later.get(10.0)
+                later.get()
     assert bank.everything() == ({"ann": 100}, ["ann gives ann 1"] * 20)
 
 
@@ -650,14 +653,14 @@ def test_parameter_added_with_a_default_is_compatible() -> None:
     newer = New.over(old)
     assert newer.sell("bread") == 2, "who does not give it need not wait for the nodes"
     assert newer.sell.many([("bread",), {"what": "bread"}]) == [3, 4]
-    assert newer.sell.commit("bread") and newer.sell.later("bread").get(10.0) == 6
+    assert newer.sell.commit("bread") and newer.sell.later("bread").get() == 6
     assert (newer.count("bread"), newer.count(what="bread")) == (5, 5)
     written = len(old.requests)
     for call in (
         lambda: newer.sell("bread", 2),
         lambda: newer.sell.many([("bread", 2)]),
         lambda: newer.sell.commit("bread", times=2),
-        lambda: newer.sell.later("bread", 2).get(10.0),
+        lambda: newer.sell.later("bread", 2).get(),
     ):
         with pytest.raises(Refused, match=r"can't be called with times before every member .*: nothing was written"):
             call()

@@ -90,9 +90,9 @@ class Slow(ReplicatedObject):
 
 
 @pytest.mark.slow
+@pytest.mark.real_limits(slow_app_seconds=0.1)
 def test_status_names_the_entry_at_which_an_app_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
     """If all nodes hang at it, also after a restart, this is how an operator learns its name."""
-    monkeypatch.setattr("geraft.common.time_limits.time_limits.slow_app_seconds", 0.1)
     monkeypatch.setattr("geraft.runtime.applying.watchdog.STUCK_SECONDS", 0.1)
     app = ObjectApp(Slow)
     with RaftNode(to_raft_app(app), MemoryStorage(), id="n1", bootstrap={"n1": free_addresses(1)[0]}) as node:
@@ -101,12 +101,12 @@ def test_status_names_the_entry_at_which_an_app_hangs(monkeypatch: pytest.Monkey
         hanging.start()
         try:
             assert Slow.is_hanging.wait(60)
-            error = wait_until("the status reports the app", lambda: node.status().apply_error)
-            found = re.search(rf"entry (\d+) for .*{VARIABLE}=(\S+):", error)
+            report = re.compile(rf"entry (\d+) for .*{VARIABLE}=(\S+):")
+            found = wait_until("the status names the entry", lambda: report.search(node.status().apply_error))
         finally:
             Slow.gate.set()
             hanging.join(60)
-    assert found is not None and found[2] == mark_of(int(found[1]), request)
+    assert found[2] == mark_of(int(found[1]), request)
 
 
 def test_replicated_database_omits_entries(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -161,9 +161,9 @@ class SlowClock(ReplicatedObject):
 
 
 @pytest.mark.slow
+@pytest.mark.real_limits(slow_app_seconds=0.1)
 def test_status_names_no_applied_entry_while_the_app_hangs_outside_a_command(monkeypatch: pytest.MonkeyPatch) -> None:
     """An operator who left that entry out would lose an acknowledged write."""
-    monkeypatch.setattr("geraft.common.time_limits.time_limits.slow_app_seconds", 0.1)
     monkeypatch.setattr("geraft.runtime.applying.watchdog.STUCK_SECONDS", 0.1)
     app = to_raft_app(ObjectApp(SlowClock))
     with RaftNode(app, MemoryStorage(), id="n1", bootstrap={"n1": free_addresses(1)[0]}) as node:

@@ -34,7 +34,7 @@ pytestmark = pytest.mark.slow
 SCHEMA = "CREATE TABLE t (value); INSERT INTO t VALUES ('first value')"
 LEADER = "n1"
 FOLLOWER = "n3"
-FAST = {"heartbeat_interval_seconds": 0.05, "election_timeout_seconds": 0.4, "acceptable_pause_seconds": 3.0}
+FAST = {"heartbeat_interval_seconds": 0.05, "election_timeout_seconds": 0.4}
 
 
 @pytest.fixture(scope="module", autouse=True)

@@ -15,13 +15,12 @@ from geraft.sql import Database
 from geraft.testing.cluster import wait_until
 
 IDS = ("n1", "n2", "n3")
-PATIENT = Config(acceptable_pause_seconds=3.0)
 NUMBERS = "WITH RECURSIVE r(i) AS (VALUES (1) UNION ALL SELECT i + 1 FROM r LIMIT {}) "
 
 
 def start_nodes(directory: Path) -> OpenedNodes:
     """Start three nodes in this process. Their database has a table t with the column a."""
-    nodes = OpenedNodes(directory, Database, lambda id: PATIENT, timeout_seconds=60.0, exactly_once=True)
+    nodes = OpenedNodes(directory, Database, lambda id: Config(), exactly_once=True)
     wait_until("the feature level", lambda: nodes.status().feature_level == FEATURE_LEVEL)
     nodes["n1"].execute("create table t (a)")
     return nodes

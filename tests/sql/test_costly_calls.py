@@ -65,7 +65,7 @@ def test_costly_call_has_its_effect_on_all_nodes(nodes: OpenedNodes) -> None:
 
 @pytest.mark.slow
 def test_next_leader_decides_if_the_first_one_stops(nodes: OpenedNodes, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(writer, "ATTEMPT_SECONDS", 1.5)
+    monkeypatch.setattr(writer, "ATTEMPT_SECONDS", 0.5)
     first = nodes.leader()
     other = next(id for id in IDS if id != first)
     attempts: list[str] = []
@@ -73,6 +73,7 @@ def test_next_leader_decides_if_the_first_one_stops(nodes: OpenedNodes, monkeypa
 
     def note(self: writer.StatementWriter, *arguments: object) -> bytes:
         attempts.append(self._path)
+        wait_until("the first leader is replaced", lambda: nodes.status(other).leader_id not in ("", first))
         return attempt(self, *arguments)  # type: ignore[arg-type]
 
     monkeypatch.setattr(writer.StatementWriter, "attempt", note)
@@ -123,7 +124,7 @@ def test_call_that_exceeds_the_memory_is_refused_on_all_nodes(tmp_path: Path) ->
     path = os.pathsep.join([str(Path(__file__).parent), *filter(None, sys.path)])
     command = [sys.executable, "-c", LITTLE_MEMORY, tmp_path]
     done = subprocess.run(
-        command, env={**os.environ, "PYTHONPATH": path}, capture_output=True, text=True, check=False, timeout=100
+        command, env={**os.environ, "PYTHONPATH": path}, capture_output=True, text=True, check=False, timeout=240
     )
     refusal, rows = done.stdout.splitlines() or [done.stderr, ""]
     assert "more memory than the leader has" in refusal

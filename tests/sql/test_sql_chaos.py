@@ -42,6 +42,7 @@ for n in range(1, 1_000_000):
 
 
 @pytest.mark.long
+@pytest.mark.real_limits
 @pytest.mark.parametrize("seed", [1, 2])
 def test_databases_are_equal_after_random_kills(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)

@@ -29,7 +29,7 @@ from geraft.sql.statements import pack_statements
 from geraft.testing.cluster import Cluster, free_addresses, wait_until
 from geraft.testing.disk_apps import assert_survives_crashes, cut_wal
 
-PATIENT = Config(acceptable_pause_seconds=3.0, compaction_log_bytes=20_000, trailing_entries=0)
+CONFIG = Config(compaction_log_bytes=20_000, trailing_entries=0)
 """With frequent snapshots, so that the log is truncated."""
 IDS = ("n1", "n2", "n3")
 
@@ -40,7 +40,7 @@ def members() -> dict[str, str]:
 
 
 def opened(directory: Path, id: str, members: dict[str, str]) -> Database:
-    db = geraft.open(directory / id, Database, id=id, members=members, config=PATIENT)
+    db = geraft.open(directory / id, Database, id=id, members=members, config=CONFIG)
     return db.with_options(timeout_seconds=60.0, exactly_once=True)
 
 

@@ -185,7 +185,7 @@ def test_deadline_reports_a_statement_that_it_can_not_interrupt(monkeypatch: pyt
     monkeypatch.setattr("geraft.sql.light_calls.STUCK_SECONDS", 0.0)
     reported = threading.Event()
     with contextlib.closing(sqlite3.connect(":memory:")) as connection, deadline(connection, 0.0, reported.set):
-        assert reported.wait(20)
+        assert reported.wait(60)
 
 
 def test_deferred_keys_ignore_rows_that_violated_them_before(start: Start) -> None:

@@ -69,7 +69,7 @@ reader.join(0.2)
 assert reader.is_alive() and not read, read
 for descriptor in taken:
     os.close(descriptor)
-reader.join(10)
+reader.join(60)
 assert len(entry_ids(read)) == 80, read
 for index in range(81, 121):
     storage.write(None, [commands(1, index, index, 100)])

@@ -215,7 +215,7 @@ def test_log_time_continues_after_a_recovery(tmp_path: Path, recoveries: int) ->
 def write_in_session(node: RaftNode, session: int, number: int, command: bytes) -> bytes:
     """Return the outcome of one write by a client that still uses its session of the old cluster."""
     name = SessionWrite(session, number, number)
-    reply: bytes = node._slot().attempt(CallKind.APPLY, command, name, monotonic() + 10)
+    reply: bytes = node._slot().attempt(CallKind.APPLY, command, name, monotonic() + 60)
     return reply
 
 

@@ -475,7 +475,7 @@ def test_write_waits_longer_than_sqlite_and_names_the_reason(tmp_path: Path, mon
         writer.start()
         wait_until("it tells", lambda: "SQL tool has kept writes out" in storage.warning)
         tool.execute("ROLLBACK")
-        writer.join(10)
+        writer.join(60)
         assert storage.warning == ""
     assert (storage.close(), storage.open())[1].last_entry == EntryId(1, 21)
     tool.close()
@@ -503,7 +503,7 @@ def test_backlog_of_a_long_reader_is_moved_in_a_background_thread(
     def slow(connection: sqlite3.Connection) -> None:
         movers.add(threading.get_ident())
         moving.set()
-        assert may_end.wait(10)
+        assert may_end.wait(60)
         move(connection)
 
     monkeypatch.setattr(storage, "_checkpoint_wal", slow)

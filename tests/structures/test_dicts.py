@@ -11,6 +11,7 @@ import pytest
 from geraft.errors import ArgumentRefused, Conflict, Refused, WrongKind
 from geraft.structures import Dict, FellBehind, Structures
 from geraft.structures.base.handle import call_store
+from geraft.structures.collections import transactions
 
 
 def test_dict_key_expires_after_its_time_to_live(cluster: Any, store: Structures) -> None:
@@ -135,7 +136,7 @@ def test_transaction_can_change_values_in_place(store: Structures) -> None:
     assert orders["ann"] == [1, 2]
 
 
-def test_transaction_raises_conflict_at_its_timeout(store: Structures) -> None:
+def test_transaction_raises_conflict_at_its_timeout(store: Structures, monkeypatch: pytest.MonkeyPatch) -> None:
     held = store.dict("d")
 
     def change(transaction: Any) -> None:
@@ -143,13 +144,10 @@ def test_transaction_raises_conflict_at_its_timeout(store: Structures) -> None:
         held["n"] = count + 1
         transaction.dict("d")["n"] = 0
 
-    def was_tried_again() -> bool:
-        held["n"] = 0
-        with pytest.raises(Conflict):
-            store.transact(change, timeout_seconds=0.05)
-        return held["n"] > 1
-
-    assert any(was_tried_again() for _ in range(20))  # a busy machine may leave no time for a second attempt
+    monkeypatch.setattr(transactions, "monotonic", lambda: held.get("n", 0))  # each attempt takes a second
+    with pytest.raises(Conflict):
+        store.transact(change, timeout_seconds=2.5)
+    assert held["n"] == 3
     with pytest.raises(TypeError, match="single keys"):
         store.transact(lambda transaction: list(transaction.dict("d")))
 

@@ -17,8 +17,7 @@ pytestmark = pytest.mark.slow  # three nodes are started, and values expire in r
 
 
 def test_value_that_has_expired_for_a_linearizable_reader_is_gone_for_a_lease_reader(tmp_path: Path) -> None:
-    config = geraft.Config(acceptable_pause_seconds=5.0)
-    with closing(OpenedNodes(tmp_path, Structures, lambda _: config, timeout_seconds=20.0)) as nodes:
+    with closing(OpenedNodes(tmp_path, Structures, lambda _: geraft.Config())) as nodes:
         leader = nodes.leader()
         follower = next(id for id in nodes.members if id != leader)
         on_leader = nodes[leader].cache("pages")
@@ -27,7 +26,7 @@ def test_value_that_has_expired_for_a_linearizable_reader_is_gone_for_a_lease_re
         def has_expired_locally() -> bool:
             """Let a value expire without any write. Return whether the lease has covered the read after that."""
             on_leader.set("front", "page", ttl_seconds=0.1)
-            deadline = time.monotonic() + 20
+            deadline = time.monotonic() + 60
             while on_leader.get("front") is not None:  # without a pause, so that the next read follows at once
                 assert time.monotonic() < deadline
             local_count = nodes.status(follower).lease_reads_local

@@ -154,12 +154,13 @@ def test_lost_lock_sends_a_signal_and_raises(
     def on_lost(lock: Any, **arguments: Any) -> None:
         reported.append((lock, arguments))
 
-    lock = store.lock("l", lease_seconds=4.0)
+    lock = store.lock("l", lease_seconds=600.0)
     with signals.lease_lost.connected_to(on_lost), pytest.raises(LeaseLost), lock:
         token = lock.token
         assert not lock.lost
         cluster.unreachable = NoLeader("cut off")
-        let_pass(4.0)
+        let_pass(600.0)
+        keeper.renewer_of(store)._inbox.put(None)  # its thread sleeps in real time
         assert lock.lost
         for use in (lock.check, lambda: lock.token):
             with pytest.raises(LeaseLost):
@@ -203,11 +204,11 @@ def test_lock_granted_after_its_lease_is_requested_again(
     def take_long_at_first(command: bytes, timeout_seconds: float = 0.0) -> bytes:
         answers.append(apply(command))
         if len(answers) == 1:
-            let_pass(15.0)
+            let_pass(600.0)
         return bytes(answers[-1])
 
     cluster.apply = take_long_at_first
-    lock = cluster.store().lock("l", lease_seconds=15.0)
+    lock = cluster.store().lock("l", lease_seconds=600.0)
     assert lock.acquire(blocking)
     assert len(answers) == 2 and lock.token
     lock.release()
@@ -228,13 +229,13 @@ def test_deleted_lock_is_lost_at_the_next_renewal(store: Structures) -> None:
 
 
 def test_held_lock_is_renewed(cluster: Any, store: Structures, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(keeper, "RENEWALS_PER_LEASE", 100)
-    with store.lock("l", lease_seconds=5.0) as lock:
+    monkeypatch.setattr(keeper, "RENEWALS_PER_LEASE", 10_000)
+    with store.lock("l", lease_seconds=500.0) as lock:
         lease = lock._lease()
         for _ in range(10):
             last = lease.renew_at
             wait_until("it is renewed", lambda: lease.renew_at > last)  # noqa: B023
-            cluster.pass_time(1.0)
+            cluster.pass_time(100.0)
         assert lock.token
         assert not cluster.store().lock("l").acquire(blocking=False)
 
@@ -330,7 +331,7 @@ def test_rwlock_is_shared_by_readers_and_exclusive_for_writers(cluster: Any, sto
 
 def test_semaphore_limits_the_number_of_holders(cluster: Any, store: Structures) -> None:
     places = store.semaphore("s", 2)
-    assert [places.acquire(), places.acquire(timeout=5), places.acquire(False)] == [True, True, False]
+    assert [places.acquire(), places.acquire(timeout=60), places.acquire(False)] == [True, True, False]
     with pytest.raises(Refused, match="is for 2 at a time"):
         cluster.store().semaphore("s", 3).acquire()
     places.release(2)

@@ -11,7 +11,6 @@ from datetime import timedelta
 import pytest
 from interruptions import Interrupted, interrupted_at
 
-from geraft.common.time_limits import time_limits
 from geraft.errors import GeraftError
 from geraft.structures import Structures, Worker
 from geraft.structures.coordination.lease_renewer import renewer_of
@@ -161,9 +160,8 @@ def test_claims_of_an_interrupted_caller_are_released(
     assert strike(apart, use, every) == []
 
 
-def test_interruption_during_a_command_leaves_nothing_held(apart: Apart, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_interruption_during_a_command_leaves_nothing_held(apart: Apart) -> None:
     """The command is applied nevertheless, after the exception and before commands of others."""
-    monkeypatch.setattr(time_limits, "local_interrupt_seconds", 60.0)
     store, others = apart.object(), apart.object()
     others.queue("q").put("order")
     assert others.lock("l").acquire(blocking=False)

@@ -96,7 +96,8 @@ def test_locks_queues_and_limits_are_linearizable_while_leaders_change(stores: d
     for thread in threads:
         thread.start()
     for id in IDS:
-        time.sleep(0.8)
+        count = len(recorder.history())
+        wait_until("this leader has answered enough calls", lambda count=count: len(recorder.history()) > count + 300)
         with suppress(GeraftError):
             stores[id].node.transfer_leadership(id)
     models = {(Hold, Release): FencedLock(), (Enqueue, Dequeue): Queue(), (Spend,): Allowance(20)}
@@ -120,6 +121,7 @@ def test_waiting_caller_gets_the_lock_of_a_stopped_node(stores: dict[str, Struct
     leader = stores["n1"].node.wait_for_leader(30.0)
     lost = stores[leader].lock("l", lease_seconds=2.0)
     lost.acquire()
+    token = lost._lease().token  # the lease is short, so it may end at any moment
     got: list[Any] = []
     with Client([member.address for member in members], timeout_seconds=30.0) as client:
 
@@ -129,8 +131,7 @@ def test_waiting_caller_gets_the_lock_of_a_stopped_node(stores: dict[str, Struct
 
         waits = threading.Thread(target=work, daemon=True)
         waits.start()
-        wait_until("it waits", lambda: stores[leader].claim_waiting("lock", "l"))
-        token = lost.token
+        wait_until("it waits", lambda: got or stores[leader].claim_waiting("lock", "l"))
         stores[leader].node.stop()
         waits.join(60)
         assert got and got[0] > token
@@ -159,6 +160,12 @@ def test_callers_without_a_node_are_notified_of_applied_entries(
         if (batch := current_batch.get()) is not None:
             batch.add(what, key)
 
+    def note_and_listen(*arguments: Any) -> bool:
+        listens.set()  # the caller has looked in vain
+        return listen(*arguments)
+
+    listens, listen = threading.Event(), listener.TopicListener.listen
+    monkeypatch.setattr(listener.TopicListener, "listen", note_and_listen)
     monkeypatch.setattr(news, "PAUSE_SECONDS", 3600.0)
     monkeypatch.setattr(news, "PAUSE_SECONDS_FAR", 3600.0)
     monkeypatch.setattr(listener, "REQUEST_SECONDS_MAX", 280.0)
@@ -175,8 +182,9 @@ def test_callers_without_a_node_are_notified_of_applied_entries(
         for wait, change in waits:
             received: list[Any] = []
             waiting = threading.Thread(target=lambda wait=wait, received=received: received.append(wait()))
+            listens.clear()
             waiting.start()
-            time.sleep(0.05)  # usually the caller waits by then
+            assert listens.wait(60)
             change()
             waiting.join(30)
             assert received == ["a job"]

@@ -5,14 +5,16 @@ from __future__ import annotations
 import os
 import signal
 import threading
-import time
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
+from geraft.common.time_limits import time_limits
 from geraft.errors import NoLeader, OutcomeUnknown
 from geraft.structures import Message, Structures, Worker
 from geraft.testing.cluster import wait_until
+from geraft.watches import notifications
 
 
 class Unshowable(Exception):
@@ -87,8 +89,9 @@ def test_worker_processes_several_queues_in_threads(store: Structures) -> None:
     together = threading.Barrier(3)
     worker = Worker([urgent, other], lambda message: together.wait(30), threads=3)
     running = threading.Thread(target=worker.run)
+    waiting_count = notifications.waiting_count()
     running.start()
-    time.sleep(0.01)  # usually the caller waits by then
+    wait_until("the worker waits", lambda: notifications.waiting_count() > waiting_count)
     for queue in (other, urgent, other):
         queue.put(0)
     wait_until("all three were carried out at a time", lambda: not any(urgent.sizes() + other.sizes()))
@@ -98,21 +101,27 @@ def test_worker_processes_several_queues_in_threads(store: Structures) -> None:
     assert worker.run_next() is None
 
 
-def test_worker_waits_while_the_cluster_is_unreachable(cluster: Any, store: Structures) -> None:
+def test_worker_waits_while_the_cluster_is_unreachable(
+    cluster: Any, store: Structures, monkeypatch: pytest.MonkeyPatch
+) -> None:
     queue, done = store.queue("tasks"), []
     worker = Worker([queue], lambda message: done.append(message.value))
     running = threading.Thread(target=worker.run)
+    calls = Mock(wraps=cluster)
+    cluster.apply, cluster.read = calls.apply, calls.read
     for trouble in (NoLeader("nobody leads"), OutcomeUnknown("no answer")):
         cluster.unreachable = trouble
         if not running.is_alive():
             running.start()
-        time.sleep(0.02)
+        calls.reset_mock()
+        wait_until("the worker has tried again", lambda: len(calls.method_calls) >= 2)
     cluster.unreachable = None
     queue.put("later")
     wait_until("it goes on", lambda: done == ["later"])
     worker.stop()
     running.join(30)
     cluster.unreachable = NoLeader("nobody leads")
+    monkeypatch.setattr(time_limits, "call_seconds", 0.05)
     with pytest.raises(NoLeader):
         Worker([queue], done.append).run(until_empty=True)
 
