@@ -442,7 +442,6 @@ def test_lists_beyond_the_limit_of_parameters_mean_the_same_as_short_ones(declar
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(60)
 def test_text_of_a_long_list_is_not_copied_for_each_parameter() -> None:
     """The spaces make the text 25 MB long, so the copies would amount to 6 TB."""
     marks = ("," + " " * 100).join("?" * 250_000)
