@@ -793,7 +793,7 @@ MUTATIONS = (
     Mutation(
         "a silent future voter is waited for without end",
         "membership_changes.py",
-        "            if progress.heard_at_seconds < silent_since:",
+        "            if progress.heard_at_seconds + raft.patience_with(id) < silent_since:",
         "            if False:",
         ("test_rule_07_server_that_does_not_catch_up_is_removed_again",),
     ),
@@ -1074,7 +1074,7 @@ MUTATIONS = (
     Mutation(
         "a transfer never times out",
         "transfer.py",
-        "    elif raft.now >= transfer.deadline_seconds:",
+        "    elif raft.now >= transfer.deadline_seconds + raft.patience_with(transfer.target):",
         "    elif False:",
         ("test_rule_10_transfer_always_ends",),
     ),
