@@ -10,7 +10,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -23,6 +23,7 @@ from geraft.cli.serve import StorageParam, make_app_and_storage
 from geraft.common.environment import typed_size
 from geraft.common.platform import cpu_seconds_of
 from geraft.doctor.disk import filesystem_of
+from geraft.errors import NothingHappened, OutcomeUnknown
 
 if TYPE_CHECKING:
     from geraft.node.raft_node import RaftNode
@@ -270,7 +271,7 @@ def measure(setting: BenchmarkSetting, directory: Path) -> BenchmarkResult:
     try:
         with cluster:
             try:
-                _make_leader(node, cluster)
+                _make_leader(node)
                 return _through_node(setting, cluster, node)
             finally:
                 node.stop()  # while there are other nodes to transfer leadership to
@@ -278,15 +279,15 @@ def measure(setting: BenchmarkSetting, directory: Path) -> BenchmarkResult:
         node.stop()
 
 
-def _make_leader(node: RaftNode, cluster: LocalCluster) -> None:
-    """Make the node in this process the leader, by suspending any other leader until a new one is elected."""
+def _make_leader(node: RaftNode) -> None:
+    """Transfer the leadership to the node in this process, unless it has won the election."""
     deadline = time.monotonic() + TIMEOUT_SECONDS
-    while (leader_id := node.wait_for_leader(TIMEOUT_SECONDS)) != node.id:
-        with cluster.nodes[leader_id].halted():
-            while node.status().leader_id in ("", leader_id):
-                if time.monotonic() > deadline:
-                    raise Failed(f"{node.id} did not become the leader within {TIMEOUT_SECONDS:.0f} s")
-                time.sleep(0.05)
+    while node.wait_for_leader(TIMEOUT_SECONDS) != node.id:
+        if time.monotonic() > deadline:
+            raise Failed(f"{node.id} did not become the leader within {TIMEOUT_SECONDS:.0f} s")
+        with suppress(NothingHappened, OutcomeUnknown):
+            node.transfer_leadership(node.id, timeout_seconds=TIMEOUT_SECONDS)
+        time.sleep(0.05)
 
 
 def _through_node(setting: BenchmarkSetting, cluster: LocalCluster, node: RaftNode) -> BenchmarkResult:

@@ -7,7 +7,10 @@ import json
 import pytest
 from cli_processes import Command, ForkedCluster, run_here
 
+from geraft import MemoryStorage, RaftNode, to_raft_app
 from geraft.cli import bench
+from geraft.kv import KeyValueApp
+from geraft.testing.cluster import free_addresses
 
 
 @pytest.mark.extended
@@ -35,3 +38,14 @@ def test_bench_reports_consistent_figures(
     assert result["operations_per_second"] == pytest.approx(300 / result["seconds"])
     assert 0 < result["p50_ms"] <= result["p99_ms"] <= result["max_ms"]
     assert len(result["cpu_us_per_operation"]) == result["nodes"] + (result["through"] == "client")
+
+
+@pytest.mark.slow
+def test_bench_makes_its_node_the_leader_if_another_one_was_elected() -> None:
+    members = dict(zip(("n1", "n2"), free_addresses(2), strict=True))
+    nodes = {id: RaftNode(to_raft_app(KeyValueApp()), MemoryStorage(), id=id, bootstrap=members) for id in members}
+    with nodes["n1"], nodes["n2"]:
+        del nodes[nodes["n1"].wait_for_leader()]
+        (follower,) = nodes.values()
+        bench._make_leader(follower)
+        assert follower.status().role == "leader"
