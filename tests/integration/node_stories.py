@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import replace
 from typing import Any
 
 from blinker import Signal
@@ -21,10 +20,7 @@ BRISK = Config(
     apply_retry_seconds=0.2,
     stop_timeout_seconds=10.0,
 )
-"""Settings for short tests, slow enough that a busy machine causes no elections."""
-PATIENT = replace(BRISK, election_timeout_seconds=5.0, acceptable_pause_seconds=3.0)
-"""Settings for tests without elections: a slow machine may suspend the process for some seconds, also during a
-leadership transfer."""
+"""Settings with short intervals, for short tests."""
 
 
 def key_value_app() -> RaftApp:
