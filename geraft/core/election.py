@@ -34,7 +34,7 @@ def tick(raft: RaftState) -> None:
     if raft.campaign.at_seconds is None:
         if raft.role is Role.FOLLOWER and (raft.withholds_votes or not raft.watch.detector.suspects(raft.now)):
             return
-        if raft.leader_id in raft.peers.connected and raft.now < raft.watch.patient_until_seconds:
+        if raft.leader_id and raft.now < raft.watch.patient_until_seconds:
             return
         settings = raft.settings
         gone = raft.watch.detector.has_exited

@@ -254,6 +254,8 @@ class Raft(RaftState):
 
     def peer_disconnected(self, event: PeerDisconnected) -> None:
         self.peers.connected.discard(event.peer)
+        if event.peer == self.leader_id:
+            self.watch.patient_until_seconds = 0.0
         if self.leadership is not None:
             replication.peer_disconnected(self.leadership, event.peer)
             reads.peer_disconnected(self, self.leadership)

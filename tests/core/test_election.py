@@ -477,10 +477,9 @@ def test_log_helpers_build_the_expected_log() -> None:
     )
 
 
-def test_follower_is_patient_only_while_its_connection_to_the_leader_is_open() -> None:
-    """Behind a proxy, the end of the leader's process shows only as a closed connection."""
+def test_follower_is_patient_until_its_connection_to_the_leader_closes() -> None:
+    """A follower answers on the leader's connection, so it may be patient without one of its own."""
     raft = make_raft([2, 2], patience_seconds=60.0)
-    step(raft, PeerConnected(peer="3"))
     step(raft, from_peer(Heartbeat, "3", term=2, commit_index=0, round=1))
     assert not sent(pass_time(raft, 10.0), RequestVote)
     step(raft, PeerDisconnected(peer="3"))

@@ -163,6 +163,7 @@ def test_killed_node_restarts_from_a_requested_snapshot(tmp_path: Path) -> None:
         assert values_on(cluster, "n1", "folded") == written
 
 
+@pytest.mark.real_limits("member_patience_seconds")  # the proxies hide the end of the leader
 def test_snapshot_transfer_survives_kills_of_both_nodes_and_a_broken_stream(tmp_path: Path) -> None:
     """20 MB over a slow link: the stream is broken, the receiver killed, then the leader; the third node continues."""
     # The final read returns everything at once, which exceeds the default size of an answer.
