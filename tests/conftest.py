@@ -22,7 +22,7 @@ os.environ.update(GERAFT_SECRET="", GERAFT_SECRET_FILE="", GERAFT_PLAIN="")
 import pytest
 from file_order import FileOrder
 from gevent._hub_local import get_hub_if_exists
-from hypothesis import settings
+from hypothesis import HealthCheck, settings
 from leftover_nodes import LeftoverNodes
 
 from geraft.common import logs
@@ -40,7 +40,7 @@ IS_CI = bool(os.environ.get("CI"))
 
 # The time of an example depends on the load of the machine, not on the property. CI has fixed seeds, so that its result
 # depends on the commit alone. Other runs try new examples.
-settings.register_profile("geraft", deadline=None, derandomize=IS_CI)
+settings.register_profile("geraft", deadline=None, suppress_health_check=[HealthCheck.too_slow], derandomize=IS_CI)
 settings.load_profile("geraft")
 
 

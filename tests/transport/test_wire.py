@@ -6,7 +6,7 @@ from typing import Any
 from zlib import crc32
 
 import pytest
-from hypothesis import HealthCheck, given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from geraft.common.versions import FEATURE_LEVEL
@@ -29,8 +29,6 @@ from geraft.replicated.encoding import EntryVerdict, encode_level, encode_verdic
 from geraft.transport.members import snapshots
 from geraft.transport.protocol import wire
 from geraft.transport.protocol.wire import BadMessage
-
-patient = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])  # the machine may be busy
 
 names = st.text(st.characters(min_codepoint=0x21, max_codepoint=0x7E, exclude_characters=",="), min_size=1, max_size=8)
 addresses = st.builds("{}.test:{}".format, st.integers(1, 9), st.integers(0, 65535))
@@ -158,7 +156,6 @@ KINDS: dict[str, tuple[Any, Any, Any]] = {
 
 
 @pytest.mark.parametrize("kind", KINDS)
-@patient
 @given(data=st.data())
 @pytest.mark.slow
 def test_messages_survive_the_wire(kind: str, data: st.DataObject) -> None:
@@ -170,7 +167,6 @@ def test_messages_survive_the_wire(kind: str, data: st.DataObject) -> None:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-@patient
 @given(data=st.data())
 @pytest.mark.slow
 def test_damaged_bytes_are_rejected_or_decode_to_a_valid_message(kind: str, data: st.DataObject) -> None:
@@ -192,7 +188,6 @@ def test_damaged_bytes_are_rejected_or_decode_to_a_valid_message(kind: str, data
             expected = batch.last_index + 1
 
 
-@patient
 @given(st.binary(max_size=60))
 def test_arbitrary_bytes_are_rejected_or_decode_to_a_valid_message(encoded: bytes) -> None:
     for _, record_type, decode in KINDS.values():

@@ -55,7 +55,7 @@ def connect(cluster: WatchedCluster) -> Iterator[Callable[..., Connection]]:
         one.release()
 
 
-LEASE_SECONDS = 600
+LEASE_SECONDS = 30
 TASKS = Queue("tasks", Exchange("tasks"), "tasks")
 
 
@@ -318,6 +318,7 @@ def test_binding_that_failed_is_written_by_the_next_attempt(
 
 
 @pytest.mark.parametrize("error", [NoLeader("no leader"), RuntimeError("a fault")])
+@pytest.mark.real_limits("local_interrupt_seconds")  # a failed take waits for the unreachable cluster
 def test_threads_log_errors_and_go_on(
     hub: Hub,
     cluster: WatchedCluster,
