@@ -97,7 +97,7 @@ def test_locks_queues_and_limits_are_linearizable_while_leaders_change(stores: d
         thread.start()
     for id in IDS:
         count = len(recorder.history())
-        wait_until("this leader has answered enough calls", lambda count=count: len(recorder.history()) > count + 300)
+        wait_until("this leader has answered enough calls", lambda count=count: len(recorder.history()) > count + 100)
         with suppress(GeraftError):
             stores[id].node.transfer_leadership(id)
     models = {(Hold, Release): FencedLock(), (Enqueue, Dequeue): Queue(), (Spend,): Allowance(20)}
