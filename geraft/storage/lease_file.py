@@ -102,15 +102,12 @@ class LeaseFile:
     @property
     def read_count(self) -> int:
         """The number of reads that processes have counted since the node opened the file."""
-        return self._counter() if self._has_page() else 0
+        return int.from_bytes(os.pread(self._descriptor, COUNTER.size, COUNTER_AT), "little")  # 0 if it was emptied
 
     def count_read(self) -> None:
         """Call this only just after `read` has returned a record, which shows that the file is not empty."""
-        self._mapping[COUNTER_AT : COUNTER_AT + COUNTER.size] = COUNTER.pack((self._counter() + 1) % 2**64)
-
-    def _counter(self) -> int:
-        count: int = COUNTER.unpack_from(self._mapping, COUNTER_AT)[0]
-        return count
+        (count,) = COUNTER.unpack_from(self._mapping, COUNTER_AT)
+        self._mapping[COUNTER_AT : COUNTER_AT + COUNTER.size] = COUNTER.pack((count + 1) % 2**64)
 
 
 class LeaseFileReader:

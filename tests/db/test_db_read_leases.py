@@ -36,6 +36,7 @@ from geraft.storage.lease_file import LeaseFile, LeaseFileReader
 from geraft.structures import Structures
 from geraft.testing.cluster import free_addresses, wait_until
 from geraft.testing.fork_server import run_program
+from geraft.testing.idle import wait_until_idle
 from geraft.testing.links import Links
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux]
@@ -434,7 +435,9 @@ def test_rule_33_worker_asks_its_node_after_damage_to_the_lease_file(
         damage(worker.lease_path)
     assert read_after_commit(single, worker) == NEW
     worker.wait_until_local(NEW)
-    damage(worker.lease_path)  # now under the running node
+    # Now under the running node, between two turns of its loop: a file that is emptied within a write raises SIGBUS.
+    single["n1"].node.raft_node._runtime.parts.inbox.put(partial(damage, worker.lease_path))
+    wait_until_idle(single["n1"])
     assert read_after_commit(single, worker, 3) == 3
     assert worker.read() == (3, True)
 

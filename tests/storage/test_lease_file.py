@@ -65,6 +65,16 @@ def test_cleared_file_has_no_lease_for_a_reader_that_has_it_open(path: Path) -> 
     assert reader.read() is None
 
 
+def test_count_is_read_without_the_mapping(path: Path) -> None:
+    """The node reads it at each tick. An access to the mapping would end its process if the file was just emptied."""
+    file = publish(path)
+    reader_with_lease(path).count_read()
+    file._mapping.close()
+    assert file.read_count == 1
+    path.write_bytes(b"")
+    assert file.read_count == 0
+
+
 def test_torn_record_is_no_lease(path: Path) -> None:
     file, reader = publish(path), reader_with_lease(path)
     old = path.read_bytes()[:RECORD_BYTES]
