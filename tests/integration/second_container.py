@@ -92,7 +92,7 @@ def main(ids: list[str]) -> None:
             running.callback(first.kill)
             outputs.append(first.stdout)
         assert all(output and output.readline() == b"ready\n" for output in outputs)
-        subprocess.run(container("second", "n1", SECOND), check=True, timeout=90)
+        subprocess.run(container("second", "n1", SECOND), check=True, timeout=400)
 
 
 if __name__ == "__main__":

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import shutil
 import socket
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -66,6 +67,7 @@ def test_bootstrap_is_rejected_for_the_store_of_another_cluster(tmp_path: Path) 
         assert decode_value(node.read(get("kept"))) == b"1"
 
 
+@pytest.mark.real_limits("member_patience_seconds")
 @pytest.mark.parametrize("kind", ["a disk that was wiped", "a store in memory"])
 def test_node_with_a_lost_store_is_rejected_under_its_old_id(
     kind: str, tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
@@ -76,7 +78,8 @@ def test_node_with_a_lost_store_is_rejected_under_its_old_id(
     def storage(node: str) -> RaftStorage:
         return SqliteStorage(tmp_path / node / "log.db") if kind == "a disk that was wiped" else MemoryStorage()
 
-    with running(storage=storage) as nodes, caplog.at_level(logging.ERROR, "geraft"):
+    keeps_leader = replace(BRISK, acceptable_pause_seconds=60.0)
+    with running(storage=storage, config=keeps_leader) as nodes, caplog.at_level(logging.ERROR, "geraft"):
         leader, (follower, lost) = nodes.roles()
         leader.apply(put("promised", b"1"))
         # The leader records the store identity of each member as soon as it has all of them.
@@ -84,8 +87,7 @@ def test_node_with_a_lost_store_is_rejected_under_its_old_id(
         term = leader.status().term
         lost.stop()
         shutil.rmtree(tmp_path / lost.id, ignore_errors=True)
-        nodes.start(lost.id)
-        back = nodes[lost.id]
+        back = nodes.make(lost.id, config=BRISK).start()
 
         def refused(node: RaftNode, peer: str) -> bool:
             refusal = {peer.id: peer.refusal for peer in node.status().peers}[peer]
@@ -113,6 +115,7 @@ def test_node_with_a_lost_store_is_rejected_under_its_old_id(
         assert back.status().term <= term
         assert nodes.leader(leader.id, follower.id) is leader
         # The remaining two of three are a quorum. Without one of them, the vote of the new node must not count.
+        leader.tune(acceptable_pause_seconds=BRISK.acceptable_pause_seconds)
         follower.stop()
         wait_until("a single node of three does not lead", lambda: leader.status().role != "leader")
 

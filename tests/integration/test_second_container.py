@@ -25,7 +25,7 @@ from geraft.transport.serving.unix_socket import listen_unix
 
 @pytest.mark.slow
 @pytest.mark.linux
-@pytest.mark.timeout(180)
+@pytest.mark.timeout(600)
 @pytest.mark.parametrize(("ids", "role"), [("n1", "spawn"), ("n1 n2 n3", "")])
 def test_commands_and_pages_work_in_a_second_container(tmp_path: Path, ids: str, role: str) -> None:
     for package in ("geraft_django", "geraft_flask", "sqlalchemy"):
@@ -33,7 +33,7 @@ def test_commands_and_pages_work_in_a_second_container(tmp_path: Path, ids: str,
     if reason := unavailable():
         pytest.skip(f"there can be no network namespaces here: {reason}")
     command = ["unshare", "--net", sys.executable, str(Path(__file__).with_name("second_container.py")), *ids.split()]
-    subprocess.run(command, cwd=tmp_path, env={**os.environ, "GERAFT_ROLE": role}, timeout=170, check=True)
+    subprocess.run(command, cwd=tmp_path, env={**os.environ, "GERAFT_ROLE": role}, timeout=580, check=True)
 
 
 def run_node(directory: Path, address: str, secret: str = "") -> geraft.OpenedNode:

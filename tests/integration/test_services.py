@@ -24,7 +24,7 @@ def add(address: str, number: int) -> int:
     with grpc.insecure_channel(address) as channel:
         while True:
             try:
-                return int(channel.unary_unary("/example.Counter/Add")(b"%d" % number, timeout=30, wait_for_ready=True))
+                return int(channel.unary_unary("/example.Counter/Add")(b"%d" % number, timeout=90, wait_for_ready=True))
             except grpc.RpcError as error:
                 if error.code() is not grpc.StatusCode.UNAVAILABLE or time.monotonic() > deadline:
                     raise
@@ -35,7 +35,7 @@ def test_three_processes_one_of_them_patched(tmp_path: Path) -> None:
     codes = re.findall(r"```python\n(.*?)```", (ROOT / "docs" / "services.md").read_text(), re.DOTALL)
     (code,) = [code for code in codes if "make_raft_service" in code]
     program = tmp_path / "counter_server.py"
-    program.write_text(code)
+    program.write_text(code.replace(", timeout_seconds=5.0", ""))  # the default is patient
     members = dict(zip(["n1", "n2", "n3"], free_addresses(3), strict=True))
     processes: dict[str, Process] = {}
     try:

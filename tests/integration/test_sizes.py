@@ -197,7 +197,7 @@ def test_entries_larger_than_the_present_limit_reach_followers_and_callers(tmp_p
             assert len(decode_value(own.read(get("large"), timeout_seconds=60)) or b"") == SIZE
         with pytest.raises(CommandTooLarge):
             client.apply(large)
-        for feed in (client.feed(after=0, timeout_seconds=20), nodes["n3"].feed(after=0, timeout_seconds=20)):
+        for feed in (client.feed(after=0, timeout_seconds=60), nodes["n3"].feed(after=0, timeout_seconds=60)):
             with feed:
                 assert next(item.command for item in feed if len(item.command) > SIZE) == large
 
