@@ -63,13 +63,9 @@ def test_linearizable_read_does_not_wait_for_a_silent_follower(monkeypatch: pyte
         parts = leader._runtime.parts
         leadership = parts.raft.leadership
         assert leadership is not None
-
-        def fastest_follower() -> tuple[str, ...]:
-            leader.read(get("anything"))
-            return leadership.fastest_quorum
-
-        (fastest,) = wait_until("the leader has a fastest follower", fastest_follower)
         wait_until("the leader expects no tick", lambda: parts.ticks.expected_at > parts.raft.now + NEVER_SECONDS / 2)
+        wait_until("the last heartbeat has shown the fastest follower", lambda: not leadership.full_round)
+        (fastest,) = leadership.fastest_quorum
         with monkeypatch.context() as muted:
             muted.setattr(nodes[fastest]._runtime.transport, "send", lambda to, message: None)
             assert decode_value(leader.read(get("anything"))) is None
