@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 
 from tenacity import Retrying, retry_if_exception, stop_after_delay, wait_exponential
 
+from geraft.common.time_limits import time_limits
 from geraft.errors import GeraftError
 from geraft.storage.file_systems import BUCKET_PROTOCOLS, file_system_at, is_local_file_system
 
@@ -19,8 +20,6 @@ CONNECTIONS_MAX = 4
 """SSH servers often admit no more than ten connections at a time."""
 ANSWER_SECONDS = 30.0
 """Time limit for each answer of an SFTP server."""
-RESTART_SECONDS = 15.0
-"""For how long an operation is repeated after its server has gone away."""
 REFUSALS = (FileNotFoundError, NotADirectoryError, PermissionError, GeraftError)
 """Errors that another connection would not prevent."""
 
@@ -46,7 +45,7 @@ class Connections:
             return self.run_once(operation)
         retrying = Retrying(
             retry=retry_if_exception(lambda error: isinstance(error, Exception) and not isinstance(error, REFUSALS)),
-            stop=stop_after_delay(RESTART_SECONDS),
+            stop=stop_after_delay(time_limits.call_file_server_seconds),
             wait=wait_exponential(0.25, max=4),
             reraise=True,
         )

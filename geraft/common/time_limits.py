@@ -18,7 +18,7 @@ VARIABLE = "PYTEST_GERAFT_LIMITS"
 class TimeLimits:
     """The limits of a process. The first word of a name is the group of the limit."""
 
-    # call: a call waits for the cluster, and its caller has set no time limit.
+    # call: a call waits for an answer, and its caller has set no time limit.
 
     call_seconds: float = 5.0
     """Default time limit of a call."""
@@ -28,6 +28,8 @@ class TimeLimits:
     call_first_level_seconds: float = 5.0
     """How long a database's writer waits for the cluster to leave feature level 1. A new cluster stays at that level
     until its leader has learnt the levels of all members."""
+    call_file_server_seconds: float = 15.0
+    """For how long an operation on the files of a backup is repeated after their server has gone away."""
 
     # client: a caller gives up on a silent server, and asks another one or asks again.
 

@@ -19,6 +19,7 @@ import pytest
 from geraft.backups import connections, transfers
 from geraft.backups.location import BackupDirectory
 from geraft.common.platform import stands_still
+from geraft.common.time_limits import time_limits
 from geraft.errors import StorageFailed
 from geraft.testing.cluster import free_addresses, wait_until
 
@@ -99,7 +100,7 @@ def test_many_threads_read_across_a_restart(server: SftpServer, monkeypatch: pyt
 
 
 def test_faults_of_the_server_are_errors_that_end(server: SftpServer, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(connections, "RESTART_SECONDS", 0)
+    monkeypatch.setattr(time_limits, "call_file_server_seconds", 0)
     with pytest.raises(StorageFailed, match=r"^sftp://ann@.* can't be listed: Authentication failed"):
         BackupDirectory(server.url.replace("sesame", "wrong")).names(NOW)
 

@@ -51,7 +51,7 @@ def test_serve_stops_on_a_signal_while_its_output_is_not_read() -> None:
     command = geraft_command("serve", "--id", "n1", "--bootstrap", f"n1={address}", "--storage", "memory")
     process = subprocess.Popen(command, stdout=pipe, stderr=pipe, env=environment())
     try:
-        with Client(address, 30.0) as client:
+        with Client(address) as client:
             client.read_index()
         time.sleep(0.2)  # serve tries to print its line
         process.terminate()
