@@ -265,7 +265,7 @@ class DatabaseApp(DiskRaftApp, OffersExtras):
             keywords = peek_keywords(command)
         except ValueError:
             return CHANGES
-        if keywords & {"CREATE", "INSERT", "REPLACE"}:
+        if keywords is None or keywords & {"CREATE", "INSERT", "REPLACE"}:
             return ADDS
         if keywords <= {"DELETE", "DROP"}:
             return REMOVES

@@ -365,19 +365,20 @@ def unpack_statements(packed: bytes) -> tuple[int, list[Statement]]:
     return sqlite, read
 
 
-PEEKED_STATEMENTS_MAX = 1000
-PEEKED_CHARACTERS_MAX = 2000
+PEEKED_STATEMENTS_MAX = 20_000
+PEEKED_CHARACTERS_MAX = 1_000_000
+"""Limit for the keywords of a command and the comments in front of them, all together."""
 
 
-def peek_keywords(packed: bytes) -> set[str]:
+def peek_keywords(packed: bytes) -> set[str] | None:
     """Return the keywords of the statements in a command, so quickly that a node's hub may call this.
 
-    It decodes no parameters, and reads only the first PEEKED_STATEMENTS_MAX statements. The keyword is "" after
-    comments of more than PEEKED_CHARACTERS_MAX characters. Raises MalformedStatements.
+    It decodes no parameters. Returns None for a command beyond the two limits above. Raises MalformedStatements.
     """
     unpacker = msgpack.Unpacker(read_size=1024, max_buffer_size=0, max_array_len=0, max_map_len=0)
     unpacker.feed(packed)
     keywords = set()
+    characters_left = PEEKED_CHARACTERS_MAX
     try:
         count = unpacker.read_array_header() - 1
         if unpacker.unpack() != VERSION:
@@ -385,11 +386,17 @@ def peek_keywords(packed: bytes) -> set[str]:
         if count and packed[unpacker.tell()] not in _BEGINS_LIST:  # the version of SQLite
             unpacker.skip()
             count -= 1
-        for _ in range(min(count, PEEKED_STATEMENTS_MAX)):
+        if count > PEEKED_STATEMENTS_MAX:
+            return None
+        for _ in range(count):
             fields = unpacker.read_array_header()
             if not 1 <= fields <= len(Statement._fields) or type(sql := unpacker.unpack()) is not str:
                 raise ValueError("a list that is no statement")
-            keywords.add(keyword_of(sql[:PEEKED_CHARACTERS_MAX]))
+            found = _KEYWORD.match(sql, 0, characters_left)
+            characters_left -= found.end() if found else len(sql)
+            if characters_left <= 0:
+                return None
+            keywords.add(found[1].upper() if found else "")
             for _ in range(fields - 1):
                 unpacker.skip()
     except (ValueError, IndexError, msgpack.UnpackException) as error:
