@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -12,7 +13,9 @@ from runtime_parts import Journal, wait_until
 from geraft import Config, MemoryStorage, RaftNode, RaftStorage, SqliteStorage
 from geraft.calls.requests import MembershipRequest
 from geraft.core.membership import AddServer
+from geraft.core.state import RaftState
 from geraft.errors import ConfigError, JoinRefused, MembershipRefused
+from geraft.runtime.startup import joining
 from geraft.runtime.startup.joining import ClusterJoin
 from geraft.runtime.startup.lifecycle import Lifecycle
 from geraft.storage.newcomer_mark import NewcomerMark
@@ -149,14 +152,34 @@ def members(founder: RaftNode) -> set[str]:
 def test_node_that_is_removed_during_its_promotion_stays_removed(
     founder: RaftNode, ended_joins: list[ClusterJoin], monkeypatch: pytest.MonkeyPatch, held: str
 ) -> None:
+    pauses: list[float] = []
+    monkeypatch.setattr(joining, "sleep", lambda seconds: (pauses.append(seconds), sleep(seconds)))
     promotion = HeldPromotion(monkeypatch, held)
     with node("n2", join=[founder.address]) as n2:
         wait_until(lambda: promotion.is_held)
         founder.remove_server("n2")
         wait_until(lambda: n2.status().membership == "removed")
+        pauses.clear()
         promotion.is_released = True
-        wait_until(lambda: ended_joins)
+        wait_until(lambda: ended_joins or joining.SETTLE_PAUSE_SECONDS in pauses)
         assert members(founder) == {"n1"}
+
+
+def test_joining_node_that_replays_its_earlier_removal_becomes_a_voter(
+    founder: RaftNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The log of a node that joins for the second time holds its removal, and only later its second addition."""
+    is_removed, replayed = RaftState.is_removed, [True]
+
+    def is_removed_at_first(raft: RaftState) -> bool:
+        is_asked_by_the_join = sys._getframe(1).f_code is ClusterJoin.complete_membership.__code__
+        return replayed.pop() if is_asked_by_the_join and replayed and raft.id == "n2" else is_removed.__get__(raft)
+
+    monkeypatch.setattr(RaftState, "is_removed", property(is_removed_at_first))
+    monkeypatch.setattr(joining, "SETTLE_PAUSE_SECONDS", 0.01)
+    with node("n2", join=[founder.address]):
+        wait_until(lambda: voters(founder) == {"n1", "n2"})
+    assert not replayed
 
 
 def test_node_that_was_removed_while_it_was_down_stays_removed_at_a_new_address(

@@ -162,7 +162,7 @@ class ClusterJoin:
         """Report a changed address to the cluster, and request promotion if this node is meant to be a voter.
 
         Runs in its own greenlet and retries until both are done. Then it removes the mark in the store that identifies
-        the node as a newcomer. It gives up if the node was removed from the cluster.
+        the node as a newcomer. It requests nothing while the node is removed from the cluster.
         """
         said, patience_ends = "", monotonic() + UNSETTLED_SECONDS
         while self._life.phase is Phase.RUNNING and self._life.hub is not None:
@@ -173,8 +173,8 @@ class ClusterJoin:
                 is_current = raft.commit_index >= max(raft.log.configuration_index, raft.standing.catch_up_index)
                 if raft.standing.is_newcomer and not (raft.was_member and is_current):
                     sleep(CATCH_UP_POLL_SECONDS)
-                elif raft.is_removed:
-                    return
+                elif raft.is_removed:  # a later entry, which the node has yet to receive, may add it again
+                    sleep(SETTLE_PAUSE_SECONDS)
                 elif member is not None and self._spec.advertise not in ("", member.address):
                     self._report_address(member)
                 elif (self._spec.join or raft.standing.is_newcomer) and not self._spec.learner and not was_voter:
