@@ -134,3 +134,17 @@ def test_limits_are_patient_only_in_a_project_that_asks_for_it(setting: str, sec
         [sys.executable, "-m", "pytest"], cwd=tmp_path, env=environment, capture_output=True, text=True
     )
     assert "2 passed" in done.stdout, done.stdout + done.stderr
+
+
+@pytest.mark.slow
+def test_plugin_does_not_disturb_a_test_outside_any_module(tmp_path: Path) -> None:
+    (tmp_path / "check.case").touch()
+    (tmp_path / "conftest.py").write_text(
+        "import pytest\n"
+        "class Cases(pytest.File):\n"
+        "    def collect(self): yield pytest.Function.from_parent(self, name='case', callobj=lambda: None)\n"
+        "def pytest_collect_file(parent, file_path):\n"
+        "    if file_path.suffix == '.case': return Cases.from_parent(parent, path=file_path)\n"
+    )
+    done = subprocess.run([sys.executable, "-m", "pytest"], cwd=tmp_path, capture_output=True, text=True)
+    assert done.returncode == 0 and "1 passed" in done.stdout, done.stdout + done.stderr

@@ -12,7 +12,7 @@ import sys
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, nullcontext
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, Literal, Protocol
 
 import pytest
 
@@ -89,7 +89,12 @@ def _limits_of(node: Any) -> AbstractContextManager[None]:
     return using_limits(patient_except(*names, **seconds))
 
 
-@pytest.fixture(autouse=True, scope="module")
+def _scope_of_a_file(fixture_name: str, config: pytest.Config) -> Literal["module", "function"]:
+    """Projects without patient limits get no fixture of the scope "module", as their tests may belong to no module."""
+    return "module" if "patient_limits" in config.getini("usefixtures") else "function"
+
+
+@pytest.fixture(autouse=True, scope=_scope_of_a_file)
 def _geraft_limits_of_the_file(request: pytest.FixtureRequest) -> Iterator[None]:
     """Apply the file's marker real_limits to the clusters that its tests share."""
     with _limits_of(request.node):
