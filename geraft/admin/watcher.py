@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from geraft.admin.picture import ClusterSample, Figures, events_between, leader_of, picture_of
 from geraft.admin.survey import query_status, survey_members
 from geraft.common.logs import Logger
-from geraft.common.time_limits import time_limits
+from geraft.common.time_limits import DefaultSeconds, time_limits
 from geraft.doctor.faults import confirm_faults, faults_in
 from geraft.errors import GeraftError, ReadTimeout
 from geraft.threads.forked_greenlets import daemon_thread
@@ -23,6 +23,8 @@ if TYPE_CHECKING:
 log = Logger(__name__)
 
 INTERVAL_SECONDS = 1.0
+ANSWER_SECONDS = DefaultSeconds(1.0)
+"""Default time limit for the answer of a member. It stands for time_limits.client_monitor_seconds."""
 GRACE_SECONDS = 0.2
 """Time that the poller waits beyond the time limit of an answer.
 
@@ -112,7 +114,7 @@ class Watcher:
         client: Callable[[], Client],
         *,
         interval_seconds: float = INTERVAL_SECONDS,
-        answer_seconds: float | None = None,
+        answer_seconds: float = ANSWER_SECONDS,
         earlier: Callable[[], Iterable[tuple[float, str, str]]] = tuple,
         summarize: Callable[[ClusterSample, ClusterSample | None], Figures] = picture_of,
     ) -> None:
@@ -125,7 +127,9 @@ class Watcher:
         """
         self._client = client
         self._interval_seconds = interval_seconds
-        self._answer_seconds = time_limits.client_monitor_seconds if answer_seconds is None else answer_seconds
+        self._answer_seconds = (
+            time_limits.client_monitor_seconds if answer_seconds is ANSWER_SECONDS else answer_seconds
+        )
         self._changed = threading.Condition()
         self._sample: ClusterSample | None = None
         self._latest = NumberedPicture(0, {})
