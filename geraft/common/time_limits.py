@@ -25,6 +25,8 @@ class TimeLimits:
     call_database_seconds: float = 10.0
     """Time limit of a database's call that carries no pages. It is long enough to wait out an election, a takeover of
     the node by another process, or the commit of a large transaction."""
+    call_catch_up_seconds: float = 10.0
+    """How long a database's reader waits until the node of its machine has the version that it needs."""
     call_first_level_seconds: float = 5.0
     """How long a database's writer waits for the cluster to leave feature level 1. A new cluster stays at that level
     until its leader has learnt the levels of all members."""

@@ -242,7 +242,7 @@ class DatabaseLink:
         generation, version, entry_index = self._seen
         attempts = 0
         while not file.begin(version, commits):
-            if monotonic() > began_at + time_limits.call_database_seconds:
+            if monotonic() > began_at + time_limits.call_catch_up_seconds:
                 raise self._too_late(version)
             if attempts:
                 Waiter().wait(min(POLL_SECONDS * attempts**2, CATCH_UP_SECONDS / 4))

@@ -334,7 +334,7 @@ def test_present_worker_beside_a_node_of_0_4_0_asks_for_its_restart(
     calls = [(SELECT, "default", consistency) for consistency in (*CONSISTENCIES["0.4.0"], "lease")]
     calls.append(("UPDATE t SET v = v RETURNING v", "default", "linearizable"))
     with monkeypatch.context() as patch:
-        patch.setattr(time_limits, "call_database_seconds", 0.0)  # for the wait; queries keep their default
+        patch.setattr(time_limits, "call_catch_up_seconds", 0.0)
         assert {worker.execute(*call) for call in calls} == {
             "Unavailable: the node of this machine runs a release before 0.5.0, whose files this release can't read:"
             " restart the process that runs the node"

@@ -84,7 +84,7 @@ def test_reader_waits_for_a_lost_version_only_until_the_cluster_is_restored(conn
     connection = connect(consistency="stale")
     generation, version, entry_index = connection._link._seen
     connection._link._seen = generation, version + 1, entry_index
-    with patch.object(time_limits, "call_database_seconds", 0), pytest.raises(Unavailable, match="has not reached"):
+    with patch.object(time_limits, "call_catch_up_seconds", 0), pytest.raises(Unavailable, match="has not reached"):
         rows(connection)
     decode = Reply.decode
     with patch.object(Reply, "decode", lambda answer: decode(answer)._replace(generation=generation + 1)):
