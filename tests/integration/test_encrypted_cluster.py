@@ -173,6 +173,7 @@ def test_a_forked_child_reaches_the_node_of_its_parent_over_tls(certificates: Ce
 
 
 @pytest.mark.slow
+@pytest.mark.real_limits("client", "connection")  # a request may get no answer while the nodes change their protocol
 def test_running_cluster_is_switched_to_tls_and_back(certificates: Certificates) -> None:
     stores = {f"n{number}": MemoryStorage() for number in (1, 2, 3)}
     nodes = Nodes(storage=stores.__getitem__)
