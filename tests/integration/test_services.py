@@ -31,6 +31,7 @@ def add(address: str, number: int) -> int:
                 time.sleep(0.1)
 
 
+@pytest.mark.real_limits("member_patience_seconds")  # over gRPC, only its silence shows that a leader has ended
 def test_three_processes_one_of_them_patched(tmp_path: Path) -> None:
     codes = re.findall(r"```python\n(.*?)```", (ROOT / "docs" / "services.md").read_text(), re.DOTALL)
     (code,) = [code for code in codes if "make_raft_service" in code]
