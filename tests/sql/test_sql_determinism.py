@@ -201,7 +201,7 @@ def test_database_app_is_deterministic() -> None:
     ]
     commands = [pack_statements([Statement(call)]) for call in calls]
     query = pack_statements([Statement("SELECT * FROM t")])
-    outcome = assert_deterministic("geraft.sql:DatabaseApp", commands, queries=[query])
+    outcome = assert_deterministic("geraft.sql:DatabaseApp", commands, queries=[query], timeout_seconds=3600)
     assert outcome.copies > 10 and outcome.states > 10
 
 

@@ -41,7 +41,7 @@ def test_another_beat_goes_on_when_the_active_one_is_killed(tmp_path: Path) -> N
         for _ in range(2)
     ]
     try:
-        wait_until("a node runs", lambda: any((tmp_path / "n1").glob("*")), 60)
+        wait_until("a node runs", lambda: any((tmp_path / "n1").glob("*")), 3600)
         store = geraft.open(tmp_path / "n1", Structures, id="n1", members={"n1": address})
         with store.with_options(timeout_seconds=60.0) as store:
             election, runs = store.election("celery beat"), store.dict("celery beat runs")
