@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -21,6 +22,7 @@ from geraft.runtime.startup.lifecycle import Lifecycle
 from geraft.storage.newcomer_mark import NewcomerMark
 from geraft.testing.cluster import free_addresses
 from geraft.threads.waiters import sleep
+from geraft.transport.clients.seeds import SeedClient
 
 BRISK = Config(heartbeat_interval_seconds=0.05, election_timeout_seconds=0.5, acceptable_pause_seconds=2.0)
 
@@ -195,17 +197,25 @@ def test_node_that_was_removed_while_it_was_down_stays_removed_at_a_new_address(
         wait_until(lambda: "'n2' was removed from the cluster" in caplog.text)
 
 
-@pytest.mark.slow
-def test_start_without_an_answering_seed_reports_that() -> None:
+def test_start_without_an_answering_seed_reports_that(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(joining, "monotonic", lambda: math.inf)  # the time is up after the first attempt
     with pytest.raises(JoinRefused, match=r"no seed of 127\.0\.0\.1:9 answered as a member of a cluster"):
-        node("n2", join=["127.0.0.1:9"]).start(4.0)
+        node("n2", join=["127.0.0.1:9"]).start()
 
 
-@pytest.mark.slow
-def test_joining_node_reports_that_the_leader_can_not_reach_it(founder: RaftNode) -> None:
+def test_joining_node_reports_that_the_leader_can_not_reach_it(
+    founder: RaftNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Its own address is wrong, so it stays a learner that does not count."""
+    fulfil = SeedClient.fulfil
+
+    def fulfil_and_end_the_time(*arguments: Any) -> None:
+        fulfil(*arguments)
+        monkeypatch.setattr(joining, "monotonic", lambda: math.inf)
+
+    monkeypatch.setattr(SeedClient, "fulfil", fulfil_and_end_the_time)
     with pytest.raises(JoinRefused, match=r"does not reach it at 127\.0\.0\.1:9"):
-        node("n2", join=[founder.address], advertise="127.0.0.1:9").start(6.0)
+        node("n2", join=[founder.address], advertise="127.0.0.1:9").start()
     founder.apply(b"unharmed")
     founder.remove_server("n2")
 
