@@ -191,6 +191,10 @@ def answer_vote_request(raft: RaftState, request: RequestVote) -> None:
     up_to_date = request.last_entry >= raft.log.last_entry and not raft.lost_data
     if raft.standing.is_newcomer and not raft.was_member:
         up_to_date = False  # the candidate mistakes us for a lost server, whose votes and entries we lack
+    if raft.is_only_voter and may_campaign(raft):
+        # The only voter elects itself. If the candidate has a later configuration, our store may be an older copy that
+        # lacks committed entries (docs/hazards.md, rule 21).
+        up_to_date = False
     if request.pre_vote:
         granted = up_to_date and request.term > raft.term
         if granted:

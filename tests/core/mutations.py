@@ -1713,6 +1713,13 @@ MUTATIONS = (
         ("test_rule_21_only_voter_does_not_lead_for_a_while_after_it_has_met_a_rival",),
     ),
     Mutation(
+        "the only voter votes for another server",
+        "election.py",
+        "    if raft.is_only_voter and may_campaign(raft):",
+        "    if False:",
+        ("test_rule_21_only_voter_elects_only_itself",),
+    ),
+    Mutation(
         "a rival deposes any leader",
         "admission.py",
         "    if raft.is_only_voter:",

@@ -2765,6 +2765,20 @@ def test_rule_21_only_voter_does_not_lead_for_a_while_after_it_has_met_a_rival()
         assert raft.role is Role.LEADER
 
 
+@pytest.mark.parametrize("pre_vote", [True, False])
+@pytest.mark.parametrize("learners", ["", "2"])
+def test_rule_21_only_voter_elects_only_itself(learners: str, pre_vote: bool) -> None:
+    """Our store may be an image from before 2 and 3 became voters, and 2 may lack a write that we committed with 3."""
+    raft = make_raft(log=log_of(first=born(configuration("1", learners))))
+    effects = step(raft, vote_request(pre_vote=pre_vote))
+    when_durable = [send for persist in only(effects, Persist) for send in persist.then]
+    assert [reply.granted for reply in sent(effects + when_durable, RequestVoteReply)] == [False]
+    write(raft, effects)
+    for _ in range(60):
+        write(raft, pass_time(raft, 0.05))
+    assert raft.role is Role.LEADER
+
+
 def test_rule_21_leader_of_several_voters_ignores_a_rival() -> None:
     raft = make_leader()
     assert step(raft, RivalMet(leader="9")) == []

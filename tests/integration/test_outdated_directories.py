@@ -70,6 +70,13 @@ class Machines:
             assert node.status().membership == "voter"
             assert kv.decode_value(node.read(kv.get("order"), consistency="stale")) == b"1"
 
+    def assert_refuses_writes(self, id: str, reason: str) -> None:
+        """Wait until the node reports the reason, and check that a write fails with it."""
+        node = self.nodes[id]
+        wait_until(f"{id} reports the reason", lambda: reason in node.status().explanation)
+        with pytest.raises(UNANSWERED, match=reason):
+            node.apply(kv.put("lost", b"1"), 1.5)
+
     def set_aside(self) -> list[str]:
         return sorted(path.parts[-4] for path in self.directory.glob("n?/set-aside/2*/log.db"))
 
@@ -181,14 +188,35 @@ def test_rule_21_image_of_the_first_machine_acknowledges_nothing_until_its_clust
     machines.stop("n3", "n2", "n1")
     machines.copy("image", "n1")
     machines.start("n2", "n1")
-    with pytest.raises(UNANSWERED, match="is a copy from the time when it was the only voter"):
-        machines.nodes["n1"].apply(kv.put("lost", b"1"), 1.5)
+    with pytest.raises(UNANSWERED):  # from its first moment on
+        machines.nodes["n1"].apply(kv.put("lost", b"1"), 0.5)
+    machines.assert_refuses_writes("n1", "is a copy from the time when it was the only voter")
     machines.start("n3")
     machines.wait_until_ready()
     assert machines.set_aside() == ["n1"]
 
 
-def test_rule_21_swapped_directories_are_not_set_aside(machines: Machines) -> None:
+def test_rule_21_image_of_the_first_machine_elects_no_member_that_lacks_a_write(machines: Machines) -> None:
+    machines.run_alone()
+    machines.stop("n1")
+    machines.copy("n1", "image")
+    machines.start("n1", "n2", "n3")
+    machines.wait_until_ready()
+    machines.stop("n2")
+    machines.nodes["n1"].apply(kv.put("later", b"2"))
+    machines.stop("n3", "n1")
+    machines.copy("image", "n1")
+    machines.start("n2", "n1")
+    n2 = machines.nodes["n2"].raft_node._runtime.parts.raft
+    first_campaign = n2.campaign.number
+    wait_until("n2 has asked the image for its vote", lambda: n2.campaign.number > first_campaign + 3)
+    machines.start("n3")
+    machines.wait_until_ready()
+    assert kv.decode_value(machines.nodes["n2"].read(kv.get("later"))) == b"2"
+
+
+def test_rule_21_swapped_directories_are_not_set_aside(machines: Machines, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("geraft.runtime.startup.standing_watch.ORIGINAL_SECONDS", 0.5)
     machines.found()
     machines.stop("n3")
     with pytest.raises(StorageForeign, match="belongs to node 'n3', not to 'n2'"):
@@ -199,7 +227,6 @@ def test_rule_21_swapped_directories_are_not_set_aside(machines: Machines) -> No
             members=machines.listed,
             listen="127.0.0.1:0",
             secret=machines.secret,
-            timeout_seconds=2.5,
         )
     machines.start("n3")
     machines.wait_until_ready()
@@ -250,8 +277,7 @@ def test_rule_21_secret_that_names_a_cluster_founds_none(machines: Machines) -> 
     with pytest.raises(BootstrapRefused, match="made for an existing cluster"):
         machines.start("n1", members={"n1": machines.listed["n1"]})
     machines.start("n1", "n2", "n3")
-    with pytest.raises(UNANSWERED, match="made for an existing cluster"):
-        machines.nodes["n3"].apply(kv.put("lost", b"1"), 1)
+    machines.assert_refuses_writes("n3", "made for an existing cluster")
     machines.stop("n1")
     machines.copy("volume", "n1")
     machines.start("n1")
