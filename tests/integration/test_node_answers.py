@@ -16,10 +16,8 @@ from node_stories import BRISK, Heard, Nodes, key_value_app, running
 
 from geraft import Config, MakeSnapshot, MemoryRepository, MemoryStorage, RaftApp, RaftNode, signals, to_raft_app
 from geraft.calls.requests import TransferRequest
-from geraft.core import replication
 from geraft.errors import NodeStopped, NoLeader, OutcomeUnknown, ReadFailed, ReadTimeout, TransferFailed
 from geraft.kv import KeyValueApp, decode_value, get, put
-from geraft.runtime.loop import tick_schedule
 from geraft.testing.cluster import wait_until
 from geraft.testing.idle import wait_until_idle
 from geraft.threads.native import monotonic
@@ -51,25 +49,6 @@ def test_linearizable_read_from_a_follower_sees_the_latest_answered_write(nodes:
         leader.apply(put("turn", b"%d" % turn))
         consistency = ("linearizable", "lease")[turn % 2]
         assert decode_value(followers[turn % 2].read(get("turn"), consistency)) == b"%d" % turn
-
-
-def test_linearizable_read_does_not_wait_for_a_silent_follower(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The leader asks only the fastest follower at first, and the other one without waiting for its next heartbeat."""
-    with running() as nodes:
-        leader, followers = nodes.roles()
-        wait_until_idle(leader, *followers)
-        monkeypatch.setattr(replication, "heartbeat_pause_seconds", lambda *_: NEVER_SECONDS)
-        monkeypatch.setattr(tick_schedule, "IDLE_HEARTBEATS", NEVER_SECONDS / BRISK.heartbeat_interval_seconds)
-        parts = leader._runtime.parts
-        leadership = parts.raft.leadership
-        assert leadership is not None
-        wait_until("the leader expects no tick", lambda: parts.ticks.expected_at > parts.raft.now + NEVER_SECONDS / 2)
-        wait_until("the last heartbeat has shown the fastest follower", lambda: not leadership.full_round)
-        (fastest,) = leadership.fastest_quorum
-        with monkeypatch.context() as muted:
-            muted.setattr(nodes[fastest]._runtime.transport, "send", lambda to, message: None)
-            assert decode_value(leader.read(get("anything"))) is None
-        monkeypatch.undo()
 
 
 class Held(KeyValueApp):

@@ -10,7 +10,7 @@ from typing import Any
 
 import grpc
 import pytest
-from cluster_stories import KEEPS_LEADER, make_impatient
+from cluster_stories import KEEPS_LEADER, NEVER_SECONDS, make_impatient
 from node_stories import BRISK, Nodes, running
 
 from geraft import RaftNode
@@ -22,6 +22,7 @@ from geraft.pb import geraft_pb2 as pb
 from geraft.pb.geraft_pb2_grpc import RaftStub
 from geraft.runtime.loop import tick_schedule
 from geraft.testing.cluster import LinkedCluster, free_addresses, wait_until
+from geraft.testing.idle import wait_until_idle
 from geraft.transport.protocol.frames import FrameConnection
 
 
@@ -42,6 +43,24 @@ def roles_without_heartbeats(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> t
     wait_until("the follower can confirm its leader", lambda: confirms(follower))
     monkeypatch.setattr(replication, "send_round", lambda *_, **__: None)
     return leader, follower
+
+
+def test_linearizable_read_does_not_wait_for_a_silent_follower(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The leader asks only the fastest follower at first, and the other one without waiting for its next heartbeat."""
+    leader, followers = nodes.roles()
+    wait_until_idle(leader, *followers)
+    monkeypatch.setattr(replication, "heartbeat_pause_seconds", lambda *_: NEVER_SECONDS)
+    monkeypatch.setattr(tick_schedule, "IDLE_HEARTBEATS", NEVER_SECONDS / BRISK.heartbeat_interval_seconds)
+    parts = leader._runtime.parts
+    leadership = parts.raft.leadership
+    assert leadership is not None
+    wait_until("the leader expects no tick", lambda: parts.ticks.expected_at > parts.raft.now + NEVER_SECONDS / 2)
+    wait_until("the last heartbeat has shown the fastest follower", lambda: not leadership.full_round)
+    (fastest,) = leadership.fastest_quorum
+    with monkeypatch.context() as muted:
+        muted.setattr(nodes[fastest]._runtime.transport, "send", lambda to, message: None)
+        assert decode_value(leader.read(get("anything"))) is None
+    monkeypatch.undo()
 
 
 def test_follower_reads_need_no_round_of_heartbeats(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
