@@ -246,8 +246,13 @@ def test_write_of_unknown_outcome_is_not_retried(cluster: StubCluster) -> None:
         leader.call_error, leader.answer_calls = None, False
         with pytest.raises(OutcomeUnknown, match="may have happened"):
             client.apply(b"w", timeout_seconds=0.4)
-        with pytest.raises(ReadTimeout):
-            client.read(b"r", timeout_seconds=0.4)
+
+        def read_times_out() -> bool:
+            with pytest.raises((ReadTimeout, NoLeader, Unreachable)) as raised:  # the time may end during the search
+                client.read(b"r", timeout_seconds=0.4)
+            return raised.type is ReadTimeout
+
+        wait_until(read_times_out)
 
         def stop_once_sent() -> None:
             wait_until(lambda: any(call.message == b"last" for call in leader.calls))

@@ -34,7 +34,7 @@ def three() -> Iterator[dict[str, RaftNode]]:
     nodes["n1"].wait_for_leader(30)
     yield nodes
     for node in nodes.values():
-        node.stop(5.0)
+        node.stop()
 
 
 @pytest.fixture

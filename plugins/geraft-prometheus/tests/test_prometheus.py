@@ -70,7 +70,7 @@ def three(registry: CollectorRegistry) -> Iterator[dict[str, RaftNode]]:
         node.start()
     yield nodes
     for node in nodes.values():
-        node.stop(5.0)
+        node.stop()
     exporter.disconnect()
 
 
@@ -161,7 +161,7 @@ def test_failing_app_and_lagging_peer_are_visible(registry: CollectorRegistry, t
     value = scraper(registry)
     gone, stays = (id for id in three if id != leader.id)
     wait_until("it has reported its log", lambda: value("geraft_peer_lag_entries", node=leader.id, peer=gone) == 0)
-    three[gone].stop(5.0)
+    three[gone].stop()
     assert value("geraft_term", node=gone) is None, "a node that stopped has no figures"
     assert leader.status().role == "leader"
     app = three[stays]._runtime.parts.app.app
