@@ -103,6 +103,8 @@ def test_stall_of_the_leader_causes_no_election_and_fails_no_call(raft_cluster: 
         with raft_cluster.nodes[leader].halted():
             write = pool.submit(client.apply, put("key", b"during"))
             assert not wait([write], 4.0).done  # longer than the real limits of elections and connections
+            for follower in raft_cluster.members.keys() - {leader}:
+                assert "silent" not in raft_cluster.status(follower).not_ready_reason
         write.result()
     assert {raft_cluster.status(node).term for node in raft_cluster.members} == {term}
 

@@ -89,6 +89,11 @@ class TimeLimits:
     """How long a restarted member waits for the seeds, to check that they belong to its cluster."""
     member_standing_seconds: float = 0.5
     """Time limit for a server's answer about its standing. It is short, because the start of a node may wait for it."""
+    member_unreachable_seconds: float = 3.0
+    """Time without a connection to the leader after which a follower is not ready, and asks for another leader. The
+    delay allows for a reconnect."""
+    member_commit_seconds: float = 5.0
+    """Time after which a node is not ready if it has uncommitted entries and none of them gets committed."""
     member_removed_seconds: float = 2.0
     """Longest time for which the link to a removed member stays open for forwarded calls."""
 

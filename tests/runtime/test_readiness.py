@@ -21,9 +21,9 @@ from geraft import Config, MemoryStorage, RaftNode, to_raft_app
 from geraft.common.time_limits import time_limits
 from geraft.kv import KeyValueApp, put
 from geraft.names import split_address
-from geraft.runtime.reports import readiness as checks
 from geraft.testing.cluster import free_addresses, wait_until
 from geraft.testing.links import Links
+from geraft.testing.patience import using_limits
 from geraft.web import readiness
 
 pytestmark = pytest.mark.slow
@@ -83,10 +83,10 @@ def test_node_that_has_answered_a_write_is_ready_before_its_next_tick(start: Sta
 
 
 @pytest.mark.parametrize("has_forwarded", [False, True])
+@pytest.mark.real_limits(member_unreachable_seconds=0.5)
 def test_follower_that_gets_heartbeats_but_cannot_call_the_leader_is_not_ready(
-    start: Start, has_forwarded: bool, monkeypatch: pytest.MonkeyPatch
+    start: Start, has_forwarded: bool
 ) -> None:
-    monkeypatch.setattr(checks, "UNREACHABLE_SECONDS", 0.5)
     listed = members(3)
     with Links() as links:
         n1, n2 = start("n1", bootstrap=listed), start("n2", bootstrap=listed)
@@ -102,8 +102,20 @@ def test_follower_that_gets_heartbeats_but_cannot_call_the_leader_is_not_ready(
         wait_for(n3, "")
 
 
-def test_leader_that_a_quorum_cannot_call_hands_over(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(checks, "UNREACHABLE_SECONDS", 0.5)
+def test_patient_follower_waits_for_its_connection_to_the_leader(monkeypatch: pytest.MonkeyPatch) -> None:
+    """On a busy machine, a new leader may need seconds to accept that connection."""
+    world = World(idle_seconds=0.0)
+    checks = world.followers[0].parts.readiness
+    monkeypatch.setattr(checks._transport, "keep_connected", lambda peer: peer != checks._raft.leader_id)
+    world.pass_seconds(10.0)
+    assert (checks.not_ready_reason, checks.leader_to_replace) == ("", "")
+    with using_limits({}):
+        world.pass_seconds(1.0)
+    assert checks.leader_to_replace
+
+
+@pytest.mark.real_limits(member_unreachable_seconds=0.5)
+def test_leader_that_a_quorum_cannot_call_hands_over(start: Start) -> None:
     listed = members(3)
     with Links() as links:
         dial = {listed["n1"]: links.add("others", "n1", listed["n1"])}
@@ -118,8 +130,8 @@ def test_leader_that_a_quorum_cannot_call_hands_over(start: Start, monkeypatch: 
             wait_for(n1, "no leader is known")
 
 
-def test_leader_stays_if_no_follower_could_be_elected(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(checks, "UNREACHABLE_SECONDS", 0.5)
+@pytest.mark.real_limits(member_unreachable_seconds=0.5)
+def test_leader_stays_if_no_follower_could_be_elected(start: Start) -> None:
     listed = members(3)
     with Links() as links:
         dial = {address: links.add("followers", "all", address) for address in listed.values()}
@@ -175,8 +187,8 @@ def test_node_with_a_stuck_app_is_not_ready(start: Start, monkeypatch: pytest.Mo
     wait_for(node, "")
 
 
-def test_node_whose_disk_hangs_is_not_ready(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(checks, "UNCOMMITTED_SECONDS", 0.5)
+@pytest.mark.real_limits(member_commit_seconds=0.5)
+def test_node_whose_disk_hangs_is_not_ready(start: Start) -> None:
     node, go_on = start("n1", bootstrap=members(1)), threading.Event()
     wait_for(node, "")
     node._runtime.parts.log_writer.queue.put(lambda: go_on.wait(30))
@@ -188,17 +200,18 @@ def test_node_whose_disk_hangs_is_not_ready(start: Start, monkeypatch: pytest.Mo
     wait_for(node, "")
 
 
+@pytest.mark.real_limits
 def test_leader_with_an_uncommitted_entry_at_each_check_is_ready_while_commits_advance() -> None:
     world = World(idle_seconds=0.0)
     leader = world.leader
-    for _ in range(round(2 * checks.UNCOMMITTED_SECONDS / STEP_SECONDS)):
+    for _ in range(round(2 * time_limits.member_commit_seconds / STEP_SECONDS)):
         leader.take(write(world))
         world.pass_seconds(STEP_SECONDS)  # the tick precedes the acknowledgements
         assert leader.parts.readiness.not_ready_reason == ""
     for follower in world.followers:
         follower.disk_works = False
     leader.take(write(world))
-    world.pass_seconds(checks.UNCOMMITTED_SECONDS + 1.0)
+    world.pass_seconds(time_limits.member_commit_seconds + 1.0)
     assert leader.parts.readiness.not_ready_reason == "entries are not being committed"
 
 

@@ -18,6 +18,7 @@ from campaign import CANDIDATES, WANTED, chosen
 
 import geraft
 from geraft.calls.requests import CallKind, Consistency, RemoteCall
+from geraft.common.time_limits import TimeLimits
 from geraft.core import raft as core
 from geraft.core import reads, transfer
 from geraft.objects.snapshots import items_of
@@ -66,7 +67,7 @@ def test_transfers_of_leaders_that_followers_cannot_call_are_safe(monkeypatch: p
         return not mail._world.injector.is_active or raft is None or peer != raft.leader_id
 
     monkeypatch.setattr(SimulatedMail, "keep_connected", keep_connected)
-    monkeypatch.setattr("geraft.runtime.reports.readiness.UNREACHABLE_SECONDS", 0.25)
+    monkeypatch.setattr("geraft.runtime.reports.readiness.time_limits", TimeLimits(member_unreachable_seconds=0.25))
     transfers, hand_over = [], transfer._hand_over_unreachable
     monkeypatch.setattr(
         transfer, "_hand_over_unreachable", lambda *of: transfers.append(hand_over(*of)) or transfers[-1]

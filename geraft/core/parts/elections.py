@@ -31,7 +31,7 @@ class LeaderWatch:
         # may be shortened. The safety of reads depends on GrantedLease.
         self.alive_until_seconds = now_seconds + (settings.election_timeout_seconds if may_have_had_leader else 0)
         self.last_leader_id = ""  # the last known leader; "" once we have voted for another server
-        # We don't campaign before this time. Any sign that the leader is gone ends that patience.
+        # We don't suspect the leader before this time. Any sign that the leader is gone ends that patience.
         self.patient_until_seconds = 0.0
         self._recent_exits: deque[tuple[str, float]] = deque(maxlen=EXITS_MAX)  # (server, time of its exit)
 

@@ -13,6 +13,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
+from geraft.common.time_limits import time_limits
 from geraft.core.quorum import is_quorum
 from geraft.runtime.applying.applier import Applier
 from geraft.runtime.applying.watchdog import Watchdog
@@ -22,13 +23,9 @@ CHECK_SECONDS = 0.25
 """Shortest interval between two checks."""
 STEP_SECONDS_MAX = 1.0
 """Longest normal gap between two checks. A longer gap counts as a pause of this process."""
-UNREACHABLE_SECONDS = 3.0
-"""Time without a connection to the leader after which a follower is not ready. The delay allows for a reconnect."""
 NO_QUORUM_SECONDS = 0.5
 """Time without connections to a quorum after which a leader is not ready. The leader steps down only later, after an
 election timeout."""
-UNCOMMITTED_SECONDS = 5.0
-"""Time after which a node is not ready if it has uncommitted entries and none of them gets committed."""
 
 
 class Readiness:
@@ -159,7 +156,7 @@ class Readiness:
     def _could_replace_leader(self) -> bool:
         """Whether this follower is cut off from its leader, and its vote requests would reach a quorum."""
         raft = self._raft
-        if raft.leadership is not None or self._unreachable_seconds < UNREACHABLE_SECONDS:
+        if raft.leadership is not None or self._unreachable_seconds < time_limits.member_unreachable_seconds:
             return False
         others = sorted(raft.configuration.voter_ids - {raft.id, raft.leader_id})
         return is_quorum({raft.id, *filter(self._transport.keep_connected, others)}, raft.configuration.quorum_groups)
@@ -169,11 +166,11 @@ class Readiness:
         if raft.leadership is not None:
             if self._unreachable_seconds >= NO_QUORUM_SECONDS:
                 return "this leader is connected to no quorum"
-        elif raft.watch.detector.suspects(raft.now):  # a learner keeps its leader, as it never campaigns
-            return f"the leader {raft.leader_id} is silent"
-        elif self._unreachable_seconds >= UNREACHABLE_SECONDS:
+        elif raft.watch.detector.suspects(raft.now) and raft.now >= raft.watch.patient_until_seconds:
+            return f"the leader {raft.leader_id} is silent"  # a learner keeps its leader, as it never campaigns
+        elif self._unreachable_seconds >= time_limits.member_unreachable_seconds:
             return f"this node can't connect to the leader {raft.leader_id} to forward calls: check its firewall"
-        if self._uncommitted_seconds >= UNCOMMITTED_SECONDS:
+        if self._uncommitted_seconds >= time_limits.member_commit_seconds:
             return "entries are not being committed"
         return ""
 
