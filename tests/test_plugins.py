@@ -318,7 +318,6 @@ def test_new_plugin_rejects_a_taken_name(tmp_path: Path, monkeypatch: pytest.Mon
 
 
 @pytest.mark.extended  # installs a package, and builds it
-@pytest.mark.timeout(600)
 def test_plugin_tutorial_works(tmp_path: Path) -> None:
     """Runs the commands in order, in an environment with geraft but without plugins."""
     page = (ROOT / "docs" / "plugins.md").read_text()

@@ -21,7 +21,7 @@ import pytest
 
 from geraft.testing.cluster import free_addresses, wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).resolve().parents[2]
 COMMANDS = dict(re.findall(r"^\| \[(\w+)\].*\| `([^`]+)`", (ROOT / "examples" / "README.md").read_text(), re.MULTILINE))

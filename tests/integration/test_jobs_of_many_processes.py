@@ -30,7 +30,7 @@ IDS = ("n1", "n2", "n3")
     ("processes", "slots", "until_killed"),
     [
         pytest.param(1, 40, 15, marks=pytest.mark.slow, id="a-few"),
-        pytest.param(4, 1000, 100, marks=[pytest.mark.long, pytest.mark.timeout(600)], id="a-thousand"),
+        pytest.param(4, 1000, 100, marks=pytest.mark.long, id="a-thousand"),
     ],
 )
 def test_each_slot_of_a_job_runs_once_or_is_reported_as_missed(

@@ -83,7 +83,6 @@ def one(tmp_path: Path) -> Iterator[Cluster]:
         yield cluster
 
 
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize("size", [5, pytest.param(8, marks=pytest.mark.long)])
 def test_cluster_grows_from_one_node_and_survives_a_power_failure(one: Cluster, size: int) -> None:
     """Each node joins through another one. All nodes get the writes made meanwhile, and the membership."""

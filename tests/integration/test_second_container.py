@@ -25,7 +25,6 @@ from geraft.transport.serving.unix_socket import listen_unix
 
 @pytest.mark.slow
 @pytest.mark.linux
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize(("ids", "role"), [("n1", "spawn"), ("n1 n2 n3", "")])
 def test_commands_and_pages_work_in_a_second_container(tmp_path: Path, ids: str, role: str) -> None:
     for package in ("geraft_django", "geraft_flask", "sqlalchemy"):

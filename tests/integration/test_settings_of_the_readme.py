@@ -116,7 +116,6 @@ def write_project(release: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.linux
-@pytest.mark.timeout(600)
 def test_site_survives_growth_a_deploy_and_a_lost_machine(tmp_path: Path, machines: list[Machine]) -> None:
     first, *spares = machines
     old, new = tmp_path / "release 1", tmp_path / "release 2"
@@ -155,7 +154,6 @@ def test_site_survives_growth_a_deploy_and_a_lost_machine(tmp_path: Path, machin
 
 @pytest.mark.extended
 @pytest.mark.linux
-@pytest.mark.timeout(600)
 def test_backup_is_complete_when_the_followers_stop_just_after_the_leader(
     tmp_path: Path, machines: list[Machine]
 ) -> None:

@@ -16,7 +16,6 @@ pytestmark = [pytest.mark.required] if os.geteuid() == 0 else []
 
 @pytest.mark.slow
 @pytest.mark.linux
-@pytest.mark.timeout(600)
 def test_site_grows_replaces_a_machine_and_rotates_its_secret_by_starts_and_stops(tmp_path: Path) -> None:
     pytest.importorskip("geraft_django", reason="make .venv/dev installs it")
     if reason := unavailable():

@@ -27,7 +27,7 @@ from geraft.client import Client
 from geraft.errors import GeraftError
 from geraft.testing.cluster import free_addresses, wait_until
 
-pytestmark = [pytest.mark.long, pytest.mark.real_limits, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.long, pytest.mark.real_limits]
 
 PROGRAMS = Path(__file__).with_name("programs")
 HOSTS = ["127.0.0.1", "127.0.0.2", "127.0.0.3"]

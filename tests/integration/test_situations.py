@@ -24,7 +24,6 @@ LARGE = os.urandom(1000) * 100_000  # 100 MB
 
 
 @pytest.mark.extended
-@pytest.mark.timeout(300)
 def test_one_node_is_started_and_stopped_ten_times(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, 1)
     with cluster.client() as client:

@@ -31,7 +31,6 @@ from geraft.testing.cluster import free_addresses
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.required,
-    pytest.mark.timeout(600),
     pytest.mark.skipif(not find_spec("gunicorn"), reason="make .venv/dev installs gunicorn"),
     pytest.mark.skipif(not shutil.which("curl") or not shutil.which("bash"), reason="the pages use curl and a shell"),
     pytest.mark.skipif(not fork_server.POSSIBLE, reason="this system can't wait for the end of any process"),

@@ -8,7 +8,7 @@ import pytest
 from imitated import run_python
 
 TESTS = Path(__file__).resolve().parent.parent
-pytestmark = [pytest.mark.extended, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.extended
 
 
 @pytest.mark.interpreter

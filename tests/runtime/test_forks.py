@@ -165,7 +165,6 @@ def run(program: str, timeout_seconds: float) -> str:
     return said
 
 
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize("patch", ["", PATCH], ids=["unpatched", "patched"])
 def test_clients_and_nodes_work_in_children_of_a_busy_process(patch: str) -> None:
     assert run(patch + BUSY_PARENT, 280) == "done\n"

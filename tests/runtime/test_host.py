@@ -238,7 +238,6 @@ def test_two_of_three_nodes_quiesce_without_the_third_and_accept_its_return(host
     hosts.quiesce("a")
 
 
-@pytest.mark.timeout(400)  # six rounds, each of which may take long
 @pytest.mark.slow
 def test_reads_of_every_consistency_work_after_quiescence(hosts: Hosts, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reads, "LEASES_WANTED_SECONDS", 1.0)  # how long a leader stays awake after a lease read

@@ -36,7 +36,6 @@ def failed(tmp_path_factory: pytest.TempPathFactory) -> dict[str, set[str] | str
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(300)  # the first one runs all mutations
 @pytest.mark.parametrize("mutation", MUTATIONS, ids=lambda mutation: mutation.name.replace(" ", "-"))
 def test_broken_quiescence_is_detected(mutation: Mutation, failed: dict[str, set[str] | str]) -> None:
     assert failed[mutation.name] == set(mutation.tests)

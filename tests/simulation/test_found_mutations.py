@@ -315,7 +315,6 @@ def found(tmp_path_factory: Any) -> dict[str, tuple[int | None, str]]:
 
 
 @pytest.mark.extended
-@pytest.mark.timeout(500)
 @pytest.mark.parametrize(
     "name",
     [

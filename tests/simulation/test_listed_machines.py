@@ -49,7 +49,6 @@ def found() -> dict[str, list[object] | str]:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(500)
 @pytest.mark.parametrize("mutation", MUTATIONS, ids=lambda mutation: mutation.name.replace(" ", "-"))
 def test_listed_machines_find_a_broken_rule(mutation: Mutation, found: dict[str, list[object] | str]) -> None:
     result = found[mutation.name]

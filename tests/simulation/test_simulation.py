@@ -208,7 +208,6 @@ def test_command_accepts_an_app(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(500)
 def test_campaign_reaches_the_rare_situations() -> None:
     """Every rule holds in these situations, also for quiescent groups, which faults wake."""
     met: Counter[str] = Counter()

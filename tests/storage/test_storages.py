@@ -100,7 +100,6 @@ class TestRocksdbStorage(Suite):
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(400)  # on a busy machine
 def test_all_stores_agree_with_a_model_for_random_calls() -> None:
     """Hypothesis takes longer to generate the calls than any store to run them."""
     suites = [TestMemoryStorage(), TestSqliteStorage(), TestFileStorage(), TestFileStorageOfShortSegments()]

@@ -152,7 +152,6 @@ def answered(history: Iterable[Operation], since: float = 0.0, until: float = in
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(300)
 @pytest.mark.real_limits
 def test_answers_during_chaos_are_linearizable(tmp_path: Path) -> None:
     lines: list[str] = []
@@ -196,7 +195,6 @@ def test_answers_during_chaos_are_linearizable(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize("tls", [False, True], ids=["plain", "tls"])
 @pytest.mark.real_limits
 def test_cluster_survives_every_kind_of_fault(tmp_path: Path, tls: bool) -> None:
@@ -207,7 +205,6 @@ def test_cluster_survives_every_kind_of_fault(tmp_path: Path, tls: bool) -> None
 
 
 @pytest.mark.extended
-@pytest.mark.timeout(300)
 @pytest.mark.real_limits
 def test_stale_reads_are_detected_and_all_files_kept(tmp_path: Path) -> None:
     geraft = [sys.executable, "-m", "geraft", "chaos"]

@@ -34,7 +34,6 @@ with NamespacedCluster(pathlib.Path(sys.argv[1])) as cluster, cluster.client() a
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(300)
 @pytest.mark.real_limits("member", "client", "connection")
 def test_leader_with_lost_packets_is_replaced(tmp_path: Path) -> None:
     if reason := unavailable():

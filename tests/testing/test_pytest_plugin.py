@@ -10,8 +10,6 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.timeout(300)  # each test runs a separate pytest
-
 ROOT = Path(__file__).resolve().parent.parent.parent
 PLUGIN = "geraft.testing.pytest_plugin"
 

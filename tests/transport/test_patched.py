@@ -22,7 +22,6 @@ FILES = (
 )
 
 
-@pytest.mark.timeout(600)  # for whole test files, each of which has its own limit
 def test_the_transport_tests_pass_in_a_patched_process() -> None:
     patched = [sys.executable, "-m", "gevent.monkey", "--module", "pytest"]
     done = subprocess.run(

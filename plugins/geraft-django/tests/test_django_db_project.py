@@ -19,7 +19,7 @@ pytest.importorskip("apsw", reason="make .venv/dev installs it")
 
 from geraft.testing.cluster import free_addresses, wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]  # starts Django in several processes
+pytestmark = pytest.mark.slow  # starts Django in several processes
 
 FILES = {
     "manage.py": """

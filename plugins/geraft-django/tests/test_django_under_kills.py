@@ -19,7 +19,7 @@ from geraft.security.secret import new_secret
 from geraft.storage.store_lock import holder_of, is_held
 from geraft.testing.cluster import free_addresses, wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]  # starts three processes and kills each of them
+pytestmark = pytest.mark.slow  # starts three processes and kills each of them
 
 README = Path(__file__).resolve().parents[1] / "README.md"
 SECRET = new_secret()

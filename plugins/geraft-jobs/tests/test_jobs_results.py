@@ -433,7 +433,6 @@ def test_task_whose_retry_is_given_up_is_delivered_again(
         wait_until("the first message comes again", lambda: retries == [0, 0], 30)
 
 
-@pytest.mark.timeout(60)
 @pytest.mark.parametrize("shutdown", ["warm", "cold"])
 def test_process_gets_the_errors_of_an_outage_again_after_its_worker_has_ended(
     app: Celery, cluster: Counting, shutdown: str
