@@ -6,7 +6,6 @@ import re
 import subprocess
 import sys
 import threading
-import time
 import warnings
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack
@@ -17,7 +16,6 @@ from typing import Any
 import pytest
 
 from geraft import Config, MakeSnapshot, MemoryRepository, MemoryStorage, RaftNode, signals, to_raft_app
-from geraft.common.time_limits import time_limits
 from geraft.errors import SnapshotFailed, StorageFailed
 from geraft.kv import KeyValueApp, commands
 from geraft.testing.cluster import free_addresses, wait_until
@@ -210,43 +208,36 @@ def test_members_send_signals_about_each_other(received: list[tuple[str, object,
     }
 
 
-class SlowStorage(MemoryStorage):
-    """Delays each write by a given time."""
-
-    seconds = 0.0
-
-    def write(self, *args: Any) -> None:
-        time.sleep(self.seconds)
-        super().write(*args)
-
-
-class SlowApp(KeyValueApp):
-    """Delays each command by a given time."""
-
-    seconds = 0.0
-
-    def process_write(self, request: bytes, entry_index: int) -> Any:
-        time.sleep(self.seconds)
-        return super().process_write(request, entry_index)
-
-
 @pytest.mark.slow
-@pytest.mark.real_limits("slow_process_seconds")
+@pytest.mark.real_limits("slow_process_seconds", slow_app_seconds=0.3, slow_disk_seconds=0.3)
 def test_signals_of_stalls_are_sent_while_the_stall_lasts(
     received: list[tuple[str, object, dict[str, Any]]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(time_limits, "slow_app_seconds", 0.3)
-    monkeypatch.setattr(time_limits, "slow_disk_seconds", 0.3)
+    awaited: set[str] = set()
+
+    def stall_until(name: str, part: object, method: str) -> None:
+        """Once this signal is awaited, block the method until the node has sent it."""
+        work = getattr(part, method)
+
+        def work_late(*arguments: Any) -> Any:
+            wait_until(f"{name} is sent", lambda: name not in awaited or signals_from(received, name, node))
+            return work(*arguments)
+
+        monkeypatch.setattr(part, method, work_late)
+
     (address,) = free_addresses(1)
-    app, storage = SlowApp(), SlowStorage()
+    app, storage = KeyValueApp(), MemoryStorage()
+    stall_until("apply_stuck", app, "process_write")
+    stall_until("disk_slow", storage, "write")
     node = RaftNode(to_raft_app(app, MemoryRepository()), storage, id="n1", bootstrap={"n1": address})
     with node:
         node.apply(commands.put("a", b"1"), timeout_seconds=30.0)
-        app.seconds = 1.0
+        wait_until_idle(node)
+        received.clear()  # a slow start may have caused the same signals
+        awaited.add("apply_stuck")
         node.apply(commands.put("a", b"2"), timeout_seconds=30.0)
-        app.seconds, storage.seconds = 0.0, 1.0
+        awaited.add("disk_slow")
         node.apply(commands.put("a", b"3"), timeout_seconds=30.0)
-        storage.seconds = 0.0
         # The detector takes samples, and may miss a short stall on a busy machine: this one lasts until its report.
         is_reported = threading.Event()
         node._runtime.hub.post(is_reported.wait, 60)  # as a log handler of the host's might do

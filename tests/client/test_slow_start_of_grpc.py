@@ -14,12 +14,10 @@ from geraft.client import Client, checked_requests
 from geraft.errors import Unreachable
 from geraft.kv import KeyValueApp
 from geraft.testing.cluster import free_addresses, wait_until
+from geraft.transport.protocol.dialer import channel_options
 from geraft.transport.serving import grpc_server, port
 
-pytestmark = [
-    pytest.mark.slow,  # each test waits for the start
-    pytest.mark.real_limits("connection_ping_seconds"),  # also the limit for gRPC to connect
-]
+pytestmark = pytest.mark.slow  # each test waits for the start
 
 START_SECONDS = 2.5
 
@@ -32,6 +30,11 @@ def leader_and_follower(monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[RaftN
         time.sleep(START_SECONDS)  # This is the fault under test: a start as slow as on a busy machine.
         return make_server(*arguments)
 
+    def connect_impatiently(*arguments: Any) -> list[tuple[str, int]]:
+        """Only the limit for gRPC to connect is under test, not the one for its pings."""
+        return list({**dict(channel_options(*arguments)), "grpc.min_reconnect_backoff_ms": 1000}.items())
+
+    monkeypatch.setattr("geraft.transport.protocol.dialer.channel_options", connect_impatiently)
     monkeypatch.setattr(port, "OWN", True)
     monkeypatch.setattr(grpc_server, "_grpc_server", make_slowly)
     members = dict(zip(("n1", "n2"), free_addresses(2), strict=True))

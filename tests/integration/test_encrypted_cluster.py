@@ -8,10 +8,11 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from node_stories import Nodes
+from node_stories import BRISK, Nodes
 
 import geraft
 from geraft import Client, MemoryStorage
@@ -85,7 +86,7 @@ def test_all_certificates_and_the_authority_are_replaced_under_load(
 
     write(old, old)
     credentials = {name: Tls(tmp_path / name) for name in owners}
-    nodes = Nodes(storage=lambda _: MemoryStorage())
+    nodes = Nodes(config=replace(BRISK, acceptable_pause_seconds=60.0))  # also while the members connect again
     for id in nodes.members:
         nodes.make(id, tls=credentials[id]).start()
     try:

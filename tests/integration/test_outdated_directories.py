@@ -60,7 +60,7 @@ class Machines:
     def is_ready(self, id: str) -> bool:
         try:
             return not self.nodes[id].status().not_ready_reason
-        except geraft.GeraftError:
+        except geraft.errors.GeraftError:
             return False  # the node starts again
 
     def wait_until_ready(self) -> None:

@@ -7,6 +7,7 @@ import re
 import signal
 import subprocess
 import sys
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -50,7 +51,8 @@ def test_each_receiver_that_the_node_process_lacks_gets_one_warning(tmp_path: Pa
     (tmp_path / "shop.py").write_text(SHOP)
     done = subprocess.run([sys.executable, "-c", WORKER], cwd=tmp_path, capture_output=True, text=True, timeout=60)
     assert done.returncode == 0 and int(done.stdout), done.stderr
-    os.kill(int(done.stdout), signal.SIGKILL)  # the node process would linger
+    with suppress(ProcessLookupError):  # the node process may still linger
+        os.kill(int(done.stdout), signal.SIGKILL)
     assert re.findall(r"the receiver (\S+) of the signal (\w+) is never called", done.stderr) == [
         ("__main__.early", "leader_confirmed"),
         ("__main__.late", "node_started"),
