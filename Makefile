@@ -37,7 +37,7 @@ page: $(VENV)/runtime ## Three temporary nodes and their web page, until Ctrl-C
 	@$(BIN)/python -c "import geraft_web" 2>/dev/null || PYTHONWARNINGS=ignore $(BIN)/python $(INSTALL) -e plugins/geraft-web
 	$(BIN)/geraft web --try --open
 
-test: $(VENV)/dev ## Lint, types, and the most important tests: about three minutes on two cores
+test: $(VENV)/dev ## Lint, types, and the most important tests: three to five minutes on two cores
 	@$(MAKE) --no-print-directory --jobs 2 lint types tests
 
 # Without bytecode, each of the five processes would compile all modules at the first run.
@@ -53,7 +53,7 @@ chromium:
 	tools/install-chromium
 
 # One target after the other, also with --jobs: each of them keeps two cores busy.
-test-all: ## Before a release: all three tiers of tests, all Pythons and the lowest versions: about 30 minutes
+test-all: ## Before a release: all three tiers of tests, all Pythons and the lowest versions: 30 minutes or more
 	@for target in test test-rest test-django6 test-lowest environments test-pythons; do \
 		echo "== make $$target"; $(SUBMAKE) $$target || exit 1; \
 	done
