@@ -6,6 +6,7 @@ import faulthandler
 import gc
 import os
 import signal
+import sqlite3
 import sys
 from collections.abc import Generator, Iterator
 from typing import Any
@@ -145,6 +146,12 @@ def gevent_knows_the_time() -> None:
 def every_line_is_logged() -> None:
     """Reset the limits of loggers, so that messages of earlier tests do not suppress those of this one."""
     logs._lines.clear()
+
+
+@pytest.fixture(autouse=True)
+def sqlite_reports_no_tracebacks() -> None:
+    """Restore the default of sqlite3. An import of Datasette in an earlier test changes it for the whole process."""
+    sqlite3.enable_callback_tracebacks(False)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
