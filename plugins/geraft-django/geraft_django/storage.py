@@ -20,6 +20,7 @@ from asgiref.sync import sync_to_async
 from django import db, http
 from django.core import exceptions, files
 from django.core.files.storage import FileSystemStorage, Storage, storages
+from django.db.models.fields.files import FieldFile
 from django.utils import cache, deconstruct
 from django.views.decorators.http import require_safe
 
@@ -115,12 +116,11 @@ class StoredFile(files.File):  # type: ignore[misc]
         copy.writelines(parts)
         copy.flush()
         self.file, self._copy = open(copy.name, mode.replace("x", "w"), **options), copy  # noqa: SIM115
-        self._exception_at_open = sys.exception()
         self._report_unclosed = weakref.finalize(self, _warn_of_unclosed_file, self.name)
         return self
 
     def close(self, *, discard: bool = False) -> None:
-        """Store a written file. While an exception is handled that began after `open`, it replaces no file."""
+        """Store a written file, or raise. With `discard`, drop the written content instead."""
         if (copy := self.__dict__.pop("_copy", None)) is None:  # the file was only read, or is closed already
             self.file.close()
             return
@@ -128,22 +128,27 @@ class StoredFile(files.File):  # type: ignore[misc]
         with copy:
             self.file.close()
             if not discard:
-                self._store(files.File(copy))
-
-    def _store(self, content: files.File) -> None:
-        # The `with` blocks of FieldFile and of other wrappers call `close` without passing their exception on.
-        error = sys.exception()
-        is_interrupted = error is not None and error is not self._exception_at_open and not _is_normal_end(error)
-        may_replace = "x" not in self.mode
-        if is_interrupted and may_replace and self._storage.exists(self.name):
-            logger.warning(
-                "the file %r keeps its old content: it was closed during %s", self.name, type(error).__name__
-            )
-        else:
-            self._storage.write(self.name, content, overwrite=may_replace)
+                self._storage.write(self.name, files.File(copy), overwrite="x" not in self.mode)
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         self.close(discard=kind is not None)
+
+    def _keep_old_content(self, error: BaseException) -> None:
+        """Discard the written content if it would replace a file."""
+        if "_copy" in self.__dict__ and "x" not in self.mode and self._storage.exists(self.name):
+            self.close(discard=True)
+            logger.warning("the file %r keeps its old content: %s ended its block", self.name, type(error).__name__)
+
+
+def _exit_field_file(self: FieldFile, kind: object, error: BaseException | None, traceback: object) -> Any:
+    """End the `with` block of a model's file. Django's method calls `close` without passing the exception on."""
+    file = getattr(self, "_file", None)
+    if isinstance(file, StoredFile) and error is not None and not _is_normal_end(error):
+        file._keep_old_content(error)
+    return _exit_of_django(self, kind, error, traceback)
+
+
+_exit_of_django, FieldFile.__exit__ = FieldFile.__exit__, _exit_field_file
 
 
 def _is_normal_end(error: BaseException) -> bool:

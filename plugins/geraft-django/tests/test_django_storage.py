@@ -165,35 +165,57 @@ def test_written_file_is_discarded_after_an_exception(storage: Any) -> None:
     assert content_of(storage, "a") == b"old"
 
 
-@pytest.mark.parametrize("wrapper", ["model", "closing", "text"])
-def test_exception_in_the_block_of_a_wrapper_keeps_the_old_content(
-    storage: Any, wrapper: str, caplog: pytest.LogCaptureFixture
-) -> None:
+def file_of_a_model(storage: Any) -> Any:
+    return FieldFile(None, FileField(storage=storage), "a")
+
+
+@pytest.mark.parametrize("wrapper", ["none", "model", "text"])
+def test_file_that_is_closed_during_an_exception_is_stored(storage: Any, wrapper: str) -> None:
     openers = {
-        "model": lambda: FieldFile(None, FileField(storage=storage), "a").open("w"),
-        "closing": lambda: closing(storage.open("a", "w")),
+        "none": lambda: storage.open("a", "w"),
+        "model": lambda: file_of_a_model(storage).open("w"),
         "text": lambda: io.TextIOWrapper(storage.open("a", "wb")),
     }
     storage.save("a", ContentFile("old"))
+    with pytest.raises(KeyError), closing(openers[wrapper]()) as file:
+        file.write("new")
+        raise KeyError
+    assert content_of(storage, "a") == b"new"
+
+
+def test_exception_in_the_block_of_a_model_keeps_the_old_content(
+    storage: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    storage.save("a", ContentFile("old"))
     try:
-        with openers[wrapper]() as file:
+        with file_of_a_model(storage).open("w") as file:
             file.write("half")
             raise KeyError
     except KeyError:
         assert content_of(storage, "a") == b"old"
-        with openers[wrapper]() as file:
+        with file.open("w"):
             file.write("of the handler")
+    with pytest.raises(KeyError), file.open("r"):
+        raise KeyError
     assert content_of(storage, "a") == b"of the handler"
-    assert caplog.messages.count("the file 'a' keeps its old content: it was closed during KeyError") == 1
+    assert caplog.messages.count("the file 'a' keeps its old content: KeyError ended its block") == 1
+
+
+def test_block_of_a_model_stores_a_new_file_as_on_a_file_system(storage: Any, tmp_path: Path) -> None:
+    for one in (storage, FileSystemStorage(tmp_path)):
+        with pytest.raises(KeyError), file_of_a_model(one).open("w") as file:
+            file.write("half")
+            raise KeyError
+        assert (file.closed, content_of(one, "a")) == (True, b"half")
 
 
 @pytest.mark.parametrize(
     ("end", "content"),
     [(StopIteration(), b"new"), (GeneratorExit(), b"new"), (SystemExit(0), b"new"), (SystemExit(1), b"old")],
 )
-def test_file_that_is_closed_at_a_normal_end_is_stored(storage: Any, end: BaseException, content: bytes) -> None:
+def test_file_of_a_model_is_stored_at_a_normal_end(storage: Any, end: BaseException, content: bytes) -> None:
     storage.save("a", ContentFile("old"))
-    with pytest.raises(type(end)), closing(storage.open("a", "w")) as file:
+    with pytest.raises(type(end)), file_of_a_model(storage).open("w") as file:
         file.write("new")
         raise end
     assert content_of(storage, "a") == content
