@@ -51,7 +51,7 @@ def open_with_web_server(open_node: Callable[[], object], load_rest: Callable[[]
         uwsgi.post_fork_hook = _in_turn(getattr(uwsgi, "post_fork_hook", lambda: None), start)
     elif is_uwsgi or is_mod_wsgi or packages.intersection(SERVER_PACKAGES):
         _unfinished_loads.append(load_rest)
-        _start(open_node, _loading_call(frames))
+        _start(open_node, _watch_call(_loading_call(frames)))
 
 
 def finish_loading() -> None:
@@ -70,13 +70,13 @@ def _start_with_gunicorn_worker(start: Callable[[], None]) -> bool:
     return False
 
 
-def _start(open_node: Callable[[], object], loading_call: FrameType | None = None) -> None:
+def _start(open_node: Callable[[], object], is_loading: Callable[[], bool] = lambda: False) -> None:
     from geraft.client.retry import exponential_pause
     from geraft.threads.forked_greenlets import daemon_thread
     from geraft.threads.waiters import sleep
 
     def run() -> None:
-        while loading_call is not None and not _has_returned(loading_call):
+        while is_loading():
             sleep(POLL_SECONDS)
         reported = ""
         for failures in count():
@@ -118,7 +118,7 @@ def _call_at_shutdown_of_uvicorn(leave: Callable[[], None]) -> None:
 
 
 def _loading_call(frames: list[FrameType]) -> FrameType:
-    """Return the call by which the server loads the site: an import, or the call of a factory."""
+    """Return the call by which the server loads the site: an import, a factory or an ASGI lifespan."""
     found = frames[0]
     for frame in frames:
         if _package_of(frame) in (*SERVER_PACKAGES, "__main__"):
@@ -127,17 +127,25 @@ def _loading_call(frames: list[FrameType]) -> FrameType:
     return found
 
 
-def _has_returned(frame: FrameType) -> bool:
-    try:
-        frame.clear()
-    except RuntimeError:  # Python refuses to clear a running frame
-        return False
-    return True
+def _watch_call(call: FrameType) -> Callable[[], bool]:
+    """Return a function that checks, from any thread, whether this call is still on the caller's stack.
+
+    A coroutine leaves the stack when it waits. Its return would be too late, as a lifespan lasts as long as the server.
+    The function keeps only code objects, because a frame would keep the site's local variables alive.
+    """
+    from greenlet import getcurrent
+
+    from geraft.threads.native import native_ident
+    from geraft.threads.stacks import calls_of
+
+    thread, caller = native_ident(), getcurrent()
+    outer_codes = [frame.f_code for frame, _ in walk_stack(call)]
+    return lambda: [code for code, _ in calls_of(thread, caller)[-len(outer_codes) :]] == outer_codes
 
 
 def _callers() -> list[FrameType]:
-    """Return the running calls, the innermost first."""
-    return [frame for frame, _ in walk_stack(sys._getframe(1))]
+    """Return the calls around the calling function, the innermost first. Its own frame would form a cycle."""
+    return [frame for frame, _ in walk_stack(sys._getframe(1))][1:]
 
 
 def _package_of(frame: FrameType) -> str:

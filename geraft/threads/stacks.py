@@ -21,6 +21,7 @@ from types import CodeType
 from typing import Any, TypeVar, cast
 
 from gevent.hub import Hub
+from greenlet import greenlet
 
 T = TypeVar("T")
 
@@ -32,15 +33,23 @@ def stack_of(thread: int) -> str:
 
     The result is "" for an unknown thread, and for a hub that waits in its event loop.
     """
-    innermost: Iterable[Any] = map(dict.get, map(operator.call, [sys._current_frames]), [thread])
-    # The walk goes to the end of the stack, because `accumulate` keeps its last item.
-    frames = takewhile(bool, accumulate(chain(innermost, repeat("f_back")), getattr))
-    calls: list[tuple[CodeType, int]] = _without_collection(
-        partial(list, map(operator.attrgetter("f_code", "f_lineno"), frames))
-    )[:FRAMES_MAX]
+    calls = calls_of(thread)[:FRAMES_MAX]
     if calls and calls[0][0] is Hub.run.__code__:
         return ""
     return "".join(f'  File "{code.co_filename}", line {line}, in {code.co_name}\n' for code, line in reversed(calls))
+
+
+def calls_of(thread: int, within: greenlet | None = None) -> list[tuple[CodeType, int]]:
+    """Return the code and the line of each call of the thread with this ident, the innermost first.
+
+    within: a greenlet of that thread. While it is suspended, its calls are returned instead.
+    """
+    suspended: Iterable[Any] = map(getattr, [within], ["gr_frame"], [None])
+    running: Iterable[Any] = map(dict.get, map(operator.call, [sys._current_frames]), [thread])
+    innermost: Iterable[Any] = map(next, [filter(None, chain(suspended, running))], [None])
+    # The walk goes to the end of the stack, because `accumulate` keeps its last item.
+    frames = takewhile(bool, accumulate(chain(innermost, repeat("f_back")), getattr))
+    return _without_collection(partial(list, map(operator.attrgetter("f_code", "f_lineno"), frames)))
 
 
 def _without_collection(read: Callable[[], T]) -> T:
