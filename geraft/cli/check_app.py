@@ -33,7 +33,9 @@ def check_app(factory: str, file: BinaryIO | None, is_base64: bool, timeout_seco
     """Replay commands under all conditions that can differ between nodes, and report where replies or states differ.
 
     FACTORY is a class or function without arguments that creates the app. Each replay has another hash seed, clock and
-    random numbers, and some save and install a snapshot after each entry. Exits with 1 if replies or states differ.
+    random numbers, and some save and install a snapshot after each entry. Exits with 1 if replies or states differ, or
+    if the app makes no snapshot by which states could be compared.
+
     Without --commands, commands are generated: calls that fit the annotations of a ReplicatedObject, valid commands of
     geraft.kv, or random bytes for other apps.
 
@@ -63,6 +65,8 @@ def check_app(factory: str, file: BinaryIO | None, is_base64: bool, timeout_seco
     click.echo(str(outcome))
     if outcome.differences:
         raise Failed(f"{factory} is not deterministic")
+    if not outcome.states:
+        raise Failed(f"{factory} made no snapshot, so its states were not compared: implement copy_snapshot()")
 
 
 def _calls(factory: str, file: BinaryIO | None) -> Calls | None:

@@ -23,12 +23,13 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from geraft.app import DiskRaftApp, LogTime, MakeSnapshot, RaftApp, needs_copied_snapshots, overrides_time_passed
 from geraft.common.versions import FEATURE_LEVEL
-from geraft.errors import ConfigError, Refused, StorageFailed
+from geraft.errors import ConfigError, Refused, StorageFailed, StorageForeign
 from geraft.objects.calls import describe_call
 from geraft.objects.factory import app_from_factory, open_empty
 from geraft.objects.replicated import ReplicatedObject
@@ -110,7 +111,7 @@ class DeterminismResult:
         )
         note = f" ({self.note})" if self.note else ""
         if not self.differences:
-            return f"deterministic: {tried}{note}"
+            return f"{'deterministic' if self.states else 'inconclusive'}: {tried}{note}"
         lines = [f"  {one}" for one in self.differences[:SHOWN_MAX]]
         if len(self.differences) > SHOWN_MAX:
             lines.append(f"  and {len(self.differences) - SHOWN_MAX} replays more")
@@ -155,13 +156,13 @@ def check_determinism(
     Further replays cover these cases:
     - The process has applied the commands before.
     - Snapshots are saved and installed between entries, both copied by the app and folded from the log.
+    - Later commands are applied before a copy is stored or a fold is made, as on a node.
     - The disk is full at the first attempt of each command, so that a node would have to repeat the command.
     - The refused commands are left out. This finds apps that change their state before they raise Refused.
 
     Every reply must equal the reply in the first replay, and so must the state wherever it can be read. A log of more
-    than 200 commands is compared at 200 entries. The state of a plain RaftApp can be read only by folding, or at
-    entries for which process_write returns MakeSnapshot.COPY. At other entries, the answers to the queries are
-    compared.
+    than 200 commands is compared at 200 entries. The state of a plain RaftApp is read from its copies, or from its
+    folds if it makes no copy. If it does neither, only replies and answers are compared, and the result has no states.
 
     app_factory: creates an app that shares no file and no global with other apps. It is called often, also in other
     processes, so it must be a module-level class or function, or a string "module:name".
@@ -362,7 +363,7 @@ class _Clock:
 class _Replica:
     """One instance of the app that applies the log. Its replies are returned as text."""
 
-    def __init__(self, factory: AppFactory) -> None:
+    def __init__(self, factory: AppFactory, directory: Path) -> None:
         made: Any = app_from_factory(factory)
         self.simple = made if isinstance(made, SimpleRaftApp) else None
         if isinstance(made, SimpleRaftApp):
@@ -370,6 +371,8 @@ class _Replica:
             self.app: RaftApp = to_raft_app(made, self._repository)
         elif isinstance(made, RaftApp):
             self.app = made
+            self._directory = tempfile.TemporaryDirectory(dir=directory)  # deleted with this replica
+            made.keep_beside(os.path.join(self._directory.name, "snapshots"))
         else:
             raise ConfigError(
                 f"the factory returned a {type(made).__name__}, not a ReplicatedObject, SimpleRaftApp or RaftApp"
@@ -423,14 +426,21 @@ class _Replica:
         """Return a snapshot of the present state made by the app itself; None if it made none at this entry."""
         if self.simple is not None and not extras_of(self.app).database_statuses():
             self._repository.save(entry, [self.simple.snapshot()])
-        elif self.simple is not None or self._on_disk is not None:
-            store = self.app.copy_snapshot(entry)
-            if store is None:
-                return None
+        elif (store := self.begin_copy(entry)) is not None:
             store()
-        elif self._copied != entry:
+        else:
             return None
         return list(self.app.open_snapshot(entry))
+
+    def begin_copy(self, entry: int) -> Callable[[], None] | None:
+        """Copy the state as a node does, and return the function that stores it; None if the app makes no copy."""
+        try:
+            store = self.app.copy_snapshot(entry)
+        except StorageForeign:  # all commands so far were unknown, so a node would make no snapshot either
+            return None
+        if store is None and self._copied == entry:
+            return lambda: None  # process_write has stored the snapshot
+        return store
 
     def install(self, chunks: Iterable[bytes], entry: int) -> None:
         """Install the snapshot as if another node had sent it, which splits it into chunks of other sizes."""
@@ -470,7 +480,8 @@ def _full_disk() -> Iterator[None]:
 class _Replayer:
     """Replays the log in one process under several conditions."""
 
-    def __init__(self, job: dict[str, Any]) -> None:
+    def __init__(self, job: dict[str, Any], directory: Path) -> None:
+        self._directory = directory
         self.commands = _from_text(job["commands"])
         self.queries = _from_text(job["queries"])
         self.checkpoints = set(job["checkpoints"])
@@ -491,9 +502,9 @@ class _Replayer:
             replays += [self.plain("once more in the same process"), self.copied_after_each()]
             replays.append(self.plain("on a disk that is full at the first attempt", _Replica.write_on_a_full_disk))
             replays += [self.copied_once(entry) for entry in self.restores]
-            replays += self.folded(first)
+            replays += [self.copied_beside_writes(), *self.folded()]
             replays += self.without_refused(replays[0])
-            if not self.copies:
+            if not self.copies and not self.folds:
                 self.note = "; ".join(filter(None, (self.note, "the app made no snapshot itself")))
         return {
             "replays": replays,
@@ -504,7 +515,7 @@ class _Replayer:
         }
 
     def _new(self) -> _Replica:
-        return _Replica(self._factory)
+        return _Replica(self._factory, self._directory)
 
     @contextmanager
     def _replay(self, changed: str) -> Iterator[dict[str, Any]]:
@@ -565,7 +576,19 @@ class _Replayer:
             for entry in self._entries(replica, replay, write=write):
                 if entry in self.checkpoints:
                     self._record_state(replica, entry, replay)
+            if not replay["states"] and self._can_fold():
+                self._record_folded_states(replay)
         return replay
+
+    def _record_folded_states(self, replay: dict[str, Any]) -> None:
+        """Record the states of an app that can be read only by folding."""
+        folder, before = self._new(), 0
+        for entry in sorted(self.checkpoints):
+            replay["entry"] = entry
+            commands = [self.commands[one - 1] for one in range(before + 1, entry + 1) if one not in self._left_out]
+            folder.app.fold_snapshot(before or None, commands, entry)
+            replay["states"][entry] = _encode(b"".join(folder.app.open_snapshot(entry)))
+            before = entry
 
     def without_refused(self, first: dict[str, Any]) -> list[dict[str, Any]]:
         """Replay the log without the commands that the app refused.
@@ -608,24 +631,65 @@ class _Replayer:
                         self._record_state(replica, entry, replay)
         return replay
 
-    def folded(self, first: _Replica) -> list[dict[str, Any]]:
-        """Run two replays that install folded snapshots, and return their records.
+    def _beside_writes(
+        self, replica: _Replica, replay: dict[str, Any], begin: Callable[[int], Callable[[], None] | None]
+    ) -> Iterator[int]:
+        """Begin a snapshot at each checkpoint, and store it only at the next one. Yield the entry of each snapshot."""
+        store, begun = None, 0
+        for entry in self._entries(replica, replay):
+            if entry in self.checkpoints:
+                if store is not None:
+                    store()
+                    yield begun
+                self._run_in_process(replica, entry, replay)
+                store, begun = begin(entry), entry
+        if store is not None:
+            store()
+            yield begun
 
-        One replay folds each snapshot from the previous snapshot and the entries since. The other replay folds the
-        whole log into one snapshot.
-        """
-        if needs_copied_snapshots(first.app):
-            return []  # nodes copy the state of such an app instead
-        self.note = first.cannot_fold()
+    def copied_beside_writes(self) -> dict[str, Any]:
+        with self._replay("with each copy stored after later commands") as replay:
+            replica = self._new()
+            for entry in self._beside_writes(replica, replay, replica.begin_copy):
+                self._record_state(self._installed(replica.app.open_snapshot(entry), entry), entry, replay)
+                self.copies += 1
+        return replay
+
+    def folded_beside_writes(self) -> dict[str, Any]:
+        def begin(entry: int) -> Callable[[], None]:
+            return partial(replica.app.fold_snapshot, before or None, self.commands[before:entry], entry)
+
+        with self._replay("with each fold made by the running app after later commands") as replay:
+            replica, before = self._new(), 0
+            for before in self._beside_writes(replica, replay, begin):
+                replay["states"][before] = _encode(b"".join(replica.app.open_snapshot(before)))
+        return replay
+
+    def _can_fold(self) -> bool:
+        """Return whether a node would fold snapshots of the app. If the app is unable to, note the reason."""
+        replica = self._new()
+        if needs_copied_snapshots(replica.app):
+            return False  # nodes copy the state of such an app instead
+        self.note = replica.cannot_fold()
         if self.note:
-            return []
+            return False
         try:
-            self._new().app.fold_snapshot(None, self.commands[:1], 1)
+            replica.app.fold_snapshot(None, self.commands[:1], 1)
         except NotImplementedError as error:
             self.note = f"the app does not fold: {error!r}"
-            return []
+            return False
         except Exception:
-            pass  # the replay below raises and records it
+            pass  # the replay raises and records it
+        return True
+
+    def folded(self) -> list[dict[str, Any]]:
+        """Run the replays with folded snapshots, and return their records.
+
+        The first folds each snapshot from the previous snapshot and the entries since. The second folds the whole log
+        into one snapshot. The third folds in the app that also applies the commands.
+        """
+        if not self._can_fold():
+            return []
         with self._replay("with each folded snapshot installed in a new app") as each:
             replica, folder, before = self._new(), self._new(), 0
             for entry in sorted(self.checkpoints):
@@ -642,7 +706,7 @@ class _Replayer:
             folder = self._new()
             folder.app.fold_snapshot(None, self.commands, last)
             self._run_in_process(self._installed(self._folded(folder, last, whole), last), last, whole)
-        return [each, whole]
+        return [each, whole, self.folded_beside_writes()]
 
     def _folded(self, folder: _Replica, entry: int, replay: dict[str, Any]) -> list[bytes]:
         chunks = list(folder.app.open_snapshot(entry))
@@ -804,7 +868,7 @@ def _spread(count: int, at_most: int) -> list[int]:
 
 
 def _main(job_path: str, result_path: str) -> None:
-    result = _Replayer(json.loads(Path(job_path).read_text())).run()
+    result = _Replayer(json.loads(Path(job_path).read_text()), Path(job_path).parent).run()
     Path(result_path).write_text(json.dumps(result))
 
 

@@ -13,7 +13,9 @@ import wrong_apps
 
 from geraft.errors import ConfigError
 from geraft.kv import KeyValueApp, compare_and_set, delete, list_pairs, put
+from geraft.structures import Structures
 from geraft.testing.determinism import AppFactory, Difference, assert_deterministic, check_determinism
+from geraft.testing.objects import record
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 pytestmark = pytest.mark.extended  # each check starts processes: together they take about half a minute
@@ -37,7 +39,7 @@ def test_the_key_value_app_is_deterministic() -> None:
     commands = [put("a", b"1"), put("b", b"2"), compare_and_set("a", b"1", b"3"), delete("b"), b"\xff"] * 4
     outcome = assert_deterministic(KeyValueApp, commands, queries=[list_pairs()])
     assert (outcome.commands, outcome.states) == (20, 20)
-    assert outcome.copies == 20 + 16
+    assert outcome.copies == 20 + 16 + 20
     assert outcome.folds == 20 + 1
     assert outcome.note == ""
 
@@ -66,6 +68,9 @@ def test_a_refusal_is_an_answer_like_any_other() -> None:
         (wrong_apps.ForgetsOverASnapshot, 10, "each snapshot installed", "reply", None),
         (wrong_apps.LosesAKey, 2, "each snapshot installed", "state", "beta"),
         (wrong_apps.FoldsWrongly, 3, "each folded snapshot", "state", "gamma"),
+        (wrong_apps.CopiesTooLate, 1, "copy stored after later commands", "state", None),
+        (wrong_apps.BeginsWithoutACopy, 1, "copy stored after later commands", "state", "beta"),
+        (wrong_apps.FoldsIntoItsState, 1, "fold made by the running app", "state", None),
         (wrong_apps.Raises, 3, "first replay", "reply", None),
         (wrong_apps.ChangesBeforeItRefuses, 3, "without the commands that it refused", "state", "gamma"),
         (wrong_apps.CanNotRestore, 1, "each snapshot installed", "snapshot", None),
@@ -105,8 +110,18 @@ def test_missing_fold_is_reported() -> None:
 
 def test_raft_app_with_occasional_copies_passes() -> None:
     outcome = assert_deterministic(wrong_apps.LongHand, WORDS, queries=[b""])
-    assert (outcome.states, outcome.copies, outcome.folds) == (4, 4 + 3, 0)
+    assert (outcome.states, outcome.copies, outcome.folds) == (4, 4 + 3 + 4, 0)
     assert "does not fold" in outcome.note
+
+
+@pytest.mark.parametrize("factory", [wrong_apps.OnlyCopies, wrong_apps.AsksForCopies, wrong_apps.OnlyFolds])
+def test_states_of_a_raft_app_are_compared_at_each_entry(factory: AppFactory) -> None:
+    assert assert_deterministic(factory, WORDS, queries=[b""]).states == len(WORDS)
+
+
+def test_object_whose_log_begins_with_an_unknown_command_passes() -> None:
+    calls = record(Structures, lambda store: store.dict("words").incr("alpha"))
+    assert assert_deterministic(Structures, [b"unknown", *calls.commands]).states == 2
 
 
 def test_incomplete_snapshot_is_detected_by_answers() -> None:
@@ -144,6 +159,13 @@ def test_check_app_on_the_key_value_app() -> None:
     done = check_app("geraft.kv:KeyValueApp")
     assert (done.returncode, done.stderr) == (0, b"")
     assert done.stdout.startswith(b"deterministic: 100 commands")
+
+
+def test_check_app_fails_if_it_has_compared_no_state() -> None:
+    done = check_app("wrong_apps:MakesNoSnapshot", "--commands", "-", stdin=b"alpha")
+    assert done.returncode == 1
+    assert done.stdout.startswith(b"inconclusive: 1 commands, 0 states compared")
+    assert b"made no snapshot" in done.stderr
 
 
 @pytest.mark.parametrize("is_base64", [False, True])

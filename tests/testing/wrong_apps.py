@@ -6,13 +6,13 @@ import json
 import random
 import tempfile
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import datetime
 from typing import Any, ClassVar
 
 from geraft.app import MakeSnapshot, RaftApp
 from geraft.errors import Refused, StorageFailed
-from geraft.simple import MemoryRepository, SimpleRaftApp
+from geraft.simple import FileRepository, MemoryRepository, SimpleRaftApp
 
 
 class Words(SimpleRaftApp):
@@ -146,7 +146,7 @@ class LongHand(RaftApp):
 
     def __init__(self) -> None:
         self.words: list[str] = []
-        self.stored = MemoryRepository()
+        self.stored: MemoryRepository | FileRepository = MemoryRepository()
 
     def process_read(self, request: bytes) -> bytes:
         return b"%d" % len(self.words)
@@ -200,3 +200,54 @@ class LongHandForgets(LongHand):
     def install_snapshot(self, snapshot_index: int | None) -> None:
         super().install_snapshot(snapshot_index)
         self.words = self.words[:7]
+
+
+class MakesNoSnapshot(LongHand):
+    def process_write(self, request: bytes, entry_index: int) -> tuple[bytes, MakeSnapshot]:
+        self.words.append(request.decode())
+        return b"", MakeSnapshot.NONE
+
+
+class OnlyCopies(MakesNoSnapshot):
+    """Correct: copies when the node asks for it."""
+
+    def copy_snapshot(self, snapshot_index: int) -> Callable[[], None]:
+        snapshot = json.dumps(self.words).encode()
+        return lambda: self.stored.save(snapshot_index, [snapshot])
+
+
+class AsksForCopies(OnlyCopies):
+    """Correct: returns COPY and leaves the storing to copy_snapshot. It has no repository before keep_beside."""
+
+    def __init__(self) -> None:
+        pass
+
+    def keep_beside(self, path: str) -> None:
+        self.stored = FileRepository(path)
+
+    def process_write(self, request: bytes, entry_index: int) -> tuple[bytes, MakeSnapshot]:
+        return super().process_write(request, entry_index)[0], MakeSnapshot.COPY
+
+
+class OnlyFolds(MakesNoSnapshot):
+    """Correct: its state can be read only by folding."""
+
+    def fold_snapshot(self, old_snapshot_index: int | None, requests: Sequence[bytes], snapshot_index: int) -> None:
+        words = [] if old_snapshot_index is None else json.loads(b"".join(self.stored.open(old_snapshot_index)))
+        self.stored.save(snapshot_index, [json.dumps(words + [one.decode() for one in requests]).encode()])
+
+
+class CopiesTooLate(OnlyFolds):
+    def copy_snapshot(self, snapshot_index: int) -> Callable[[], None]:
+        return lambda: self.stored.save(snapshot_index, [json.dumps(self.words).encode()])
+
+
+class BeginsWithoutACopy(Words):
+    def begin_snapshot(self) -> Callable[[], bytes]:
+        return self.snapshot
+
+
+class FoldsIntoItsState(MakesNoSnapshot):
+    def fold_snapshot(self, old_snapshot_index: int | None, requests: Sequence[bytes], snapshot_index: int) -> None:
+        self.words += [one.decode() for one in requests]
+        self.stored.save(snapshot_index, [json.dumps(self.words).encode()])
