@@ -18,7 +18,13 @@ class Counter(geraft.SimpleRaftApp):
     count = 0
 
     def process_write(self, request, entry_index):
-        self.count += int(request)
+        try:
+            count = self.count + int(request)
+        except ValueError:  # the node would retry the command for ever after any exception but Refused
+            raise geraft.Refused("a command is a number") from None
+        if abs(count) >= 2**63:
+            raise geraft.Refused("the count must fit into 64 bits")
+        self.count = count
         return b"%d" % self.count
 
     def process_read(self, request):

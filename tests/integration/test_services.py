@@ -46,6 +46,9 @@ def test_three_processes_one_of_them_patched(tmp_path: Path) -> None:
         for process in processes.values():
             assert line_of(process) == "ready\n"
         assert [add(address, 1) for address in members.values()] == [1, 2, 3]
+        with pytest.raises(grpc.RpcError) as raised:
+            add(members["n1"], 2**63)
+        assert raised.value.code() is grpc.StatusCode.INVALID_ARGUMENT
         processes["n1"].kill()
         with Client([members["n2"], members["n3"]]) as client:
             wait_until("another leads", lambda: client.cluster_info().leader_id in ("n2", "n3"))
