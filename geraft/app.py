@@ -25,7 +25,7 @@ class LogTime(NamedTuple):
     """Time of a log entry, equal on every node.
 
     elapsed_seconds: the total time for which the cluster has had a leader. Use it for durations: it never decreases,
-    and neither a clock adjustment nor a time without a leader makes it jump.
+    and no clock adjustment makes it jump. With a single voter, it also counts the time in which the node did not run.
     wall_seconds: the Unix time, for dates. It decreases if a majority of the clocks was ahead and is corrected.
     generation: a number that rises each time the cluster is recovered from a single store or restored from a backup.
     The indexes of the lost entries are then used again, so an identifier that must stay unique needs both the

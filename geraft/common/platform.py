@@ -64,6 +64,19 @@ def clock_identity() -> bytes:
     return identity
 
 
+def machine_identity() -> bytes:
+    """Return a value that identifies this machine across its boots; b"" if unknown.
+
+    It is a hash, as machine-id(5) requires. It includes the host name, because copies of an image may share their id.
+    """
+    from hashlib import sha256  # here, as only the process of a node needs it
+
+    with suppress(OSError), open("/etc/machine-id", "rb") as file:
+        if id := file.read().strip():
+            return sha256(b"geraft %s %s" % (id, os.fsencode(os.uname().nodename))).digest()
+    return b""
+
+
 # Files ---------------------------------------------------------------------------------------------------------------
 
 FSYNC_REACHES_DISK = not _ON_MACOS

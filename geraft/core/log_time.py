@@ -2,7 +2,7 @@
 
 The first, elapsed time, counts how long the cluster has had a leader. It does not depend on wall clocks, because these
 can be reset. It follows the leader's monotonic clock, but runs no faster than the clocks of a majority, and never
-decreases.
+decreases. A sole voter also counts its pauses, and the time between its runs (runtime/clock_anchor.py).
 
 The second, the calendar, is the date and time according to the wall clocks of a majority. It goes back if these clocks
 are set back.

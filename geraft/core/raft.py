@@ -202,7 +202,8 @@ class Raft(RaftState):
             if leader is not None:
                 for progress in leader.progress.values():
                     progress.heard_at_seconds += paused
-                if not event.was_quiescent:
+                # A sole voter counts its pauses, as its machine may sleep for most of the time.
+                if not event.was_quiescent and self.configuration.voter_ids != {self.id}:
                     leader.clock.exclude_pause(paused)
         if leader is None:
             election.tick(self)

@@ -257,6 +257,8 @@ class RaftStorage(ABC):
     """The Unix socket by which other processes of this machine reach the node; "" if the store offers none."""
     lease_path: str = ""
     """The file in which the node shows its read lease to these processes; "" if the store offers none."""
+    clock_path: str = ""
+    """The file in which a sole voter relates log time to its machine's clock; "" if the store offers none."""
     member_address: str = ""
     """The address at which other members reach the node. The node sets it before it calls announce()."""
 

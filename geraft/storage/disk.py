@@ -63,6 +63,7 @@ class DiskStorage(RaftStorage):
         self.lock_path = lock_path
         self.socket_path = f"{lock_path.removesuffix('.lock')}.sock"
         self.lease_path = f"{lock_path.removesuffix('.lock')}.lease"
+        self.clock_path = f"{lock_path.removesuffix('.lock')}.clock"
         self._lock: FileLock | None = None
         self._pid = 0
         self._state: StoredState | None = None

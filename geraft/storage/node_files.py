@@ -10,8 +10,8 @@ from geraft.storage.base import LOG_NAMES
 
 STORE_SUFFIXES = (".lock", ".identity", ".joining", "-wal", "-shm")
 """Suffixes that are added to the path of a log to name the other files of its store."""
-TRANSIENT_SUFFIXES = ("-journal", ".sock", ".lease", ".processes")
-"""Suffixes of further files beside a log, which matter only while a process uses the store."""
+TRANSIENT_SUFFIXES = ("-journal", ".sock", ".lease", ".clock", ".processes")
+"""Suffixes of further files beside a log, which hold none of its data."""
 
 SUFFIXES = "|".join(map(re.escape, STORE_SUFFIXES + TRANSIENT_SUFFIXES))
 LOGS = "|".join(map(re.escape, LOG_NAMES.values()))

@@ -73,7 +73,7 @@ class Structures(
 
     Timing: A waiting caller checks again at most 50 times a second. A process renews its leases together, each three
     times within its duration. An expired item may stay readable for one heartbeat. If the leader's process pauses for
-    about 2 s or more, the pause does not count as log time.
+    about 2 s or more, the pause does not count as log time, unless the leader is the only voter.
 
     Subclasses: A command, __init__, restore and time_passed share the values that they read or store with the
     structures until they return, and may change these values in place. Queries get copies. items(), values(), copy()

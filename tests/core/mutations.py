@@ -183,6 +183,13 @@ MUTATIONS = (
         ("test_rule_15_time_stands_still_while_the_leader_is_suspended",),
     ),
     Mutation(
+        "the pause of a sole voter does not count",
+        "raft.py",
+        "was_quiescent and self.configuration.voter_ids != {self.id}:",
+        "was_quiescent:",
+        ("test_rule_15_sole_voter_counts_its_pause",),
+    ),
+    Mutation(
         "a pause that the followers tolerate does not count",
         "log_time.py",
         "seconds > self._clock.tolerated_pause_seconds + self._clock.tick_seconds",

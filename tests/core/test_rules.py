@@ -1991,6 +1991,15 @@ def test_rule_15_time_stands_still_while_the_leader_is_suspended(
     assert after.elapsed_us - before.elapsed_us == pytest.approx(counted_seconds * 1e6, abs=5)
 
 
+def test_rule_15_sole_voter_counts_its_pause() -> None:
+    raft = make_raft(log=log_of(first=configuration("1")))
+    write(raft, write(raft, pass_time(raft, 3.0)))
+    (before,) = stamps(step(raft, Propose(token=1, commands=(b"x",))))
+    step(raft, Tick(now_seconds=raft.now + 60, wall_us=2 * 10**15))  # the jump of the wall clock does not count
+    (after,) = stamps(step(raft, Propose(token=2, commands=(b"x",))))
+    assert after.elapsed_us - before.elapsed_us == pytest.approx(60e6, abs=5)
+
+
 def test_rule_15_each_batch_has_a_later_time() -> None:
     raft = make_leader()
     times = [stamps(step(raft, Propose(token=token, commands=(b"x",))))[0] for token in range(5)]

@@ -27,6 +27,7 @@ from geraft.replicated.app_extras import extras_of
 from geraft.runtime.applying.applier import Applier
 from geraft.runtime.applying.applier_events import NodeApplierEvents, cluster_view
 from geraft.runtime.applying.watchdog import StallHistory, Watchdog
+from geraft.runtime.clock_anchor import ClockAnchorFile
 from geraft.runtime.disk_reserve import DiskReserve
 from geraft.runtime.file_care import FileCare
 from geraft.runtime.key_authorizer import KeyAuthorizer
@@ -131,7 +132,8 @@ class NodeComponents:
         self.log_writer = LogWriter(storage, events.persisted, events.put, on_crash, storage_pool)
         self.log_writer.traced = self._spans("log_write")
         self.disk = DiskReserve(self.extras, storage.path, settings.disk_reserve_bytes, label)
-        self.store_opener = StoreOpener(storage, self.disk)
+        self._anchor = ClockAnchorFile(storage.clock_path, lambda item: self.log_writer.queue.put(item))
+        self.store_opener = StoreOpener(storage, self.disk, self._anchor)
         self.log_writer.on_written = self.disk.written
         self.log_reader = LogReader(storage, events.put, on_crash, storage_pool)
         self.applier = applier = self.applier_kind(
@@ -195,6 +197,7 @@ class NodeComponents:
         checker = applier.hash_checker
         usable = usable_snapshots(state, snapshot)
         applied_index = max(applier.done_index, usable[-1].index if usable else 0)
+        now_seconds, wall_us = self.clock(), to_microseconds(self._wall_clock())
         self.raft = raft = self.raft_kind(
             id=identity.node_id,
             store_id=identity.store_id,
@@ -202,11 +205,11 @@ class NodeComponents:
             log=log_from(state),
             settings=self._settings.core,
             rng=rng,
-            now_seconds=self.clock(),
-            wall_us=to_microseconds(self._wall_clock()),
+            now_seconds=now_seconds,
+            wall_us=wall_us,
             tick_seconds=tick_seconds,
             snapshots=usable,
-            log_time=max(self.store_opener.log_time, applier.time),
+            log_time=self._anchor.resumed_time(max(self.store_opener.log_time, applier.time), now_seconds, wall_us),
             applied_index=applied_index,
             edited_index=edited_index_at_start(applied_index, applier.feed_indexes) if self.has_user_code else 0,
             check_mode=state_check_mode(self.app, is_advisory=checker.is_advisory),
@@ -310,7 +313,7 @@ class NodeComponents:
         PeerHandler(driver, callers, transport, calls, readiness, self.raft_signals, label)
         driver.add_handlers(
             {
-                Persist: log_writer.queue.put,
+                Persist: partial(self._anchor.persist, self.raft),
                 RecordSnapshot: log_writer.queue.put,
                 CompactLog: log_writer.queue.put,
                 LoadEntries: self.log_reader.queue.put,

@@ -11,6 +11,7 @@ from geraft.core.parts.app import StateCheckMode
 from geraft.core.snapshots import Snapshot
 from geraft.replicated.app_extras import AppExtras
 from geraft.runtime.applying.applier import Applier
+from geraft.runtime.clock_anchor import ClockAnchorFile
 from geraft.runtime.disk_reserve import DiskReserve
 from geraft.runtime.log_io import read_log
 from geraft.runtime.loop.raft_driver import time_of_last_entry
@@ -25,9 +26,10 @@ class StoreOpener:
     log_time: the log time of the last entry when the store was opened.
     """
 
-    def __init__(self, storage: RaftStorage, disk: DiskReserve) -> None:
+    def __init__(self, storage: RaftStorage, disk: DiskReserve, anchor: ClockAnchorFile) -> None:
         self._storage = storage
         self._disk = disk
+        self._anchor = anchor
         self.is_open = False
         self.log_time = NO_TIME
 
@@ -37,6 +39,7 @@ class StoreOpener:
         self.is_open = True
         self._disk.measure()
         self.log_time = time_of_last_entry(self._storage, state)
+        self._anchor.load(state)
         return state
 
     def close(self) -> None:
