@@ -74,6 +74,7 @@ MAY_IMPORT: dict[str, set[str]] = {
     "common.environment": {"errors"},
     "config": {"common.environment", "errors"},
     "replicated.encoding": {"common.versions", "errors", "names", "pb", *CORE_TYPES},
+    "replicated.query_time": {"app"},
     "replicated.applied_time": {"app", "core.entries", "pb"},
     "feeds": {"app", "calls.requests", "common.lazy", "common.logs", "errors", "feeds", "names", "pb", "threads"},
     "replicated.sessions": {"errors", "pb"},
@@ -237,6 +238,7 @@ MAY_IMPORT: dict[str, set[str]] = {
     "pages.app": {
         *("app", "errors", "names", "objects.app", "pages", "runtime.loop.lease_handler", "runtime.reports.status"),
         *("common.versions", "files", "replicated.app_databases", "replicated.app_extras", "simple"),
+        "replicated.query_time",
         "watches.notifications",
     },
     "pages.leases": {
@@ -310,6 +312,7 @@ MAY_IMPORT: dict[str, set[str]] = {
         "pages.app",
         "replicated.background_work",
         "replicated.layered_dict",
+        "replicated.query_time",
         "replicated.seeded_dict",
         "replicated.state_hash",
         "rights",

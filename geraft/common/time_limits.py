@@ -94,6 +94,9 @@ class TimeLimits:
     delay allows for a reconnect."""
     member_commit_seconds: float = 5.0
     """Time after which a node is not ready if it has uncommitted entries and none of them gets committed."""
+    member_expiry_seconds: float = 1.0
+    """Time that the leader has to remove an expired item of a cache, on all nodes at once. After it, the queries of
+    each node leave the item out."""
     member_removed_seconds: float = 2.0
     """Longest time for which the link to a removed member stays open for forwarded calls."""
 

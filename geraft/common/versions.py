@@ -96,6 +96,13 @@ FEATURE_LEVELS = (
         5,
         5,
     ),
+    FeatureLevel(
+        6,
+        "0.6.0",
+        ("the items of caches also age by the date and time, and therefore during an outage",),
+        6,
+        6,
+    ),
 )
 """All feature levels. Any change in how entries are applied needs a new row. Released rows never change."""
 FEATURE_LEVEL = FEATURE_LEVELS[-1].number

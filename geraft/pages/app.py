@@ -44,6 +44,7 @@ from geraft.pages.state import DatabaseState, Head, Writer
 from geraft.pages.upkeep import FileUpkeep
 from geraft.replicated.app_databases import FileNeeds
 from geraft.replicated.app_extras import AppExtras, extras_of
+from geraft.replicated.query_time import last_entry_age
 from geraft.runtime.reports.status import DatabaseStatus
 from geraft.simple import SnapshotRepository, TimedAppAdapter
 from geraft.watches.notifications import notify
@@ -96,6 +97,9 @@ class DatabasesApp(TimedAppAdapter):
         self._writes_behind: Callable[[], bool] = bool
         self._count_voters: Callable[[], int] | None = None
         self._space_use = SpaceUse(self._state_of)
+        self._wall_clock: Callable[[], float] = float
+        self._last_applied: tuple[LogTime | None, float] = None, 0.0
+        """The log time of the last entry, and the node's wall clock when it applied that entry."""
         self._has_shrunk = False
         self._freeing_times: list[float] = []
         self._databases: dict[str, DatabaseState] = {}
@@ -200,7 +204,12 @@ class DatabasesApp(TimedAppAdapter):
 
     def process_read(self, request: bytes) -> bytes:
         if not request.startswith(MARK):
-            return self.app.process_read(request)
+            time, applied_at = self._last_applied
+            token = last_entry_age.set((time, self._wall_clock() - applied_at))
+            try:
+                return self.app.process_read(request)
+            finally:
+                last_entry_age.reset(token)
         try:
             return self._reply(decode_request(request), is_accepted=False)
         except ValueError as error:
@@ -304,6 +313,11 @@ class DatabasesApp(TimedAppAdapter):
         while self._freeing_times and self._freeing_times[0] <= time.elapsed_seconds:
             del self._freeing_times[0]
         self.app.time_passed(time, entry_index)
+        if applied_at := self._wall_clock():  # 0 until the node has set its clock
+            self._last_applied = time, applied_at
+
+    def _geraft_use_wall_clock(self, wall_clock: Callable[[], float]) -> None:
+        self._wall_clock = wall_clock
 
     def next_deadline(self) -> float | None:
         deadline = self.app.next_deadline()

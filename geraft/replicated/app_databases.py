@@ -50,6 +50,9 @@ class AppDatabases(Protocol):
         of_node: the app that the node runs. A wrapper gets full snapshots, because it may change their bytes.
         """
 
+    def _geraft_use_wall_clock(self, wall_clock: Callable[[], float]) -> None:
+        """Set the node's wall clock, by which queries leave out the expired items of caches. Any thread."""
+
     def _geraft_has_files(self) -> bool:
         """Return whether there are files to look after. Any thread."""
 

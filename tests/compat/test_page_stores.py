@@ -21,7 +21,7 @@ from database_user import DatabaseUser, released_user
 from released import Export, environment_of, run
 
 import geraft.db
-from geraft.common.versions import REFERENCES_LEVEL
+from geraft.common.versions import FEATURE_LEVEL, REFERENCES_LEVEL
 from geraft.pages.files.names import FileKind, find_files
 from geraft.pages.snapshots.references import open_stored_snapshot, split_reference
 from geraft.pages.snapshots.stream import decode_snapshot
@@ -190,7 +190,7 @@ def test_0_4_0_fails_on_directories_with_references_and_loses_nothing(before_ref
         site.wait_until_level(4)
         site.take_snapshots()
         site.stop(*IDS)
-        del site.settings["feature_level_max"]
+    site.settings["feature_level_max"] = REFERENCES_LEVEL
     site.start(PRESENT, *IDS)
     site.wait_until_level(REFERENCES_LEVEL)
     if before_reference == "reference":
@@ -234,7 +234,7 @@ pickle.dump(files, sys.stdout.buffer)
 @pytest.mark.extended
 def test_0_4_0_decodes_the_stream_of_a_reference(site: Site, export: Export) -> None:
     site.start(PRESENT, *IDS)
-    site.wait_until_level(REFERENCES_LEVEL)
+    site.wait_until_level(FEATURE_LEVEL)
     site.write()
     site.write()
     site.assert_whole()

@@ -336,6 +336,7 @@ class NodeComponents:
         if (databases := self.extras.databases) is not None:
             self.monitor.disk_chores.append(FileCare(databases, applier, snapshot_manager, self.disk, label).look_soon)
             databases._geraft_allow_references(self.app, cluster.count_voters)
+            databases._geraft_use_wall_clock(self._wall_clock)
         log_writer.connect(transport)
 
         self.compactor = PeriodicFold(settings.compaction_interval_seconds, snapshot_manager.fold, self.clock())

@@ -45,6 +45,15 @@ STALE_DEADLINES_MIN = 64
 
 The outdated entries must also be as numerous as the valid ones.
 """
+DATE_AGES_LEVEL = 6
+"""The feature level from which the items of caches also age by the date and time."""
+DATE_GAIN_SECONDS_MIN = 0.01
+"""Smallest gain of the date and time on log time that makes items older. Smaller gains add up until they reach it."""
+DATE_LOSS_SECONDS_MIN = 1.0
+"""Smallest loss of the date and time against log time that counts as a clock that was set back.
+
+A smaller loss may come from the late reply of a member. Items do not age when the date makes up for it.
+"""
 HASH_METHOD = 1 << 31
 """A bit in state_hash_version that identifies the present hash method. It is set for subclasses too.
 
@@ -78,10 +87,13 @@ class Structure:
     unhashed: ClassVar[frozenset[str]] = frozenset({"deadlines", "expiring", "removed"})
     """Names of the attributes that are left out of the hash. If they differ between nodes, hashed attributes differ
     later as a result."""
+    ages_by_date: ClassVar[bool] = False
+    """Whether the deadlines also count skipped time. Never set it for leases, because a wall clock can jump."""
 
     def __init__(self) -> None:
         self.deadlines: dict[bytes, float] = {}
-        """Deadlines in log time, by a key that the structure chooses. Only StructureState changes it."""
+        """Deadlines by a key that the structure chooses, in the time of StructureState._geraft_time_of(). Only
+        StructureState changes it."""
         self._hash: IncrementalStateHash | None = None
         self._name = ""
         """The name of the structure, used in the topics that it notifies. Set by StructureState."""
@@ -173,7 +185,7 @@ UNSAVED_ATTRIBUTES = frozenset(
     {
         *("_held", "_due", "_due_max", "_last_number", "_watched", "_geraft_beside", "_counted", "_touched", "_sum"),
         *("_pack", "_snapshot", "_frozen", "_geraft_open_snapshots", "_geraft_loans", "_geraft_windows"),
-        *("_geraft_initial_attributes", "_geraft_initial_names"),
+        *("_geraft_initial_attributes", "_geraft_initial_names", "_geraft_due_by_date"),
     }
 )
 """Attributes that snapshots contain in another form, or that are not part of the state."""
@@ -189,13 +201,17 @@ def register_structure(kind: type[S]) -> type[S]:
 
 
 class StructureState(ReplicatedObject):
-    """The state that the commands of all kinds work on. One heap contains the deadlines of all structures.
+    """The state that the commands of all kinds work on. Two heaps contain the deadlines of all structures.
 
     A subclass may have attributes and commands of its own. Its __init__ has to call that of this class first.
     """
 
     _geraft_date = 0.0
     """Date and time of the last applied entry, in Unix time, from feature level 2 on."""
+    _geraft_skipped_seconds = 0.0
+    """Skipped time: the total time that has passed by the date and time but not by log time, as in an outage."""
+    _geraft_date_lead_seconds: float | None = None
+    """Date and time minus log time, as far as skipped time accounts for it; None below DATE_AGES_LEVEL."""
     _geraft_loans: Loans | None = None
     """The values that a running command of a subclass shares with the structures; None while none runs."""
     _geraft_windows: dict[Structure, list[KeyWindow]] | None = None
@@ -217,6 +233,8 @@ class StructureState(ReplicatedObject):
     def __init__(self) -> None:
         self._held: dict[str, Structure] = {}
         self._due: list[tuple[float, str, bytes]] = []
+        self._geraft_due_by_date: list[tuple[float, str, bytes]] = []
+        """Like _due, for the structures that age by the date."""
         self._due_max = STALE_DEADLINES_MIN
         self._last_number = 0
         self._watched: dict[str, KeyChanges] = {}
@@ -431,17 +449,24 @@ class StructureState(ReplicatedObject):
         what: the key of the deadline. An earlier deadline with the same key is replaced.
         seconds: the delay, which the caller must have validated with check_seconds().
         """
-        deadline = self.context.elapsed_seconds + seconds
-        self._held[name].deadlines[what] = deadline
-        heappush(self._due, (deadline, name, what))
-        if len(self._due) > self._due_max:
-            self._due = [one for one in self._due if self._holds(*one)]
-            heapify(self._due)
-            self._due_max = 2 * len(self._due) + STALE_DEADLINES_MIN
+        held = self._held[name]
+        deadline = held.deadlines[what] = self._geraft_time_of(held) + seconds
+        heappush(self._geraft_due_by_date if held.ages_by_date else self._due, (deadline, name, what))
+        if len(self._due) + len(self._geraft_due_by_date) > self._due_max:
+            self._due_max = STALE_DEADLINES_MIN
+            for due in (self._due, self._geraft_due_by_date):
+                due[:] = [one for one in due if self._holds(due, *one)]
+                heapify(due)
+                self._due_max += 2 * len(due)
 
-    def _holds(self, deadline: float, name: str, what: bytes) -> bool:
+    def _geraft_time_of(self, held: Structure) -> float:
+        """Return the time to which the structure's deadlines refer: log time, plus skipped time if it ages by that."""
+        return self.context.elapsed_seconds + (self._geraft_skipped_seconds if held.ages_by_date else 0.0)
+
+    def _holds(self, due: list[tuple[float, str, bytes]], deadline: float, name: str, what: bytes) -> bool:
+        """Return whether an entry of the heap `due` is still valid. Its name may belong to another kind by now."""
         found = self._held.get(name)
-        return found is not None and found.deadlines.get(what) == deadline
+        return found is not None and found.deadlines.get(what) == deadline and found.ages_by_date != (due is self._due)
 
     def time_passed(self) -> None:
         if self.context.feature_level > 1:
@@ -452,20 +477,36 @@ class StructureState(ReplicatedObject):
                         self._touch(name)
                         found.clock_set_back(self._geraft_date)
         now = self.context.elapsed_seconds
-        while self._due and self._due[0][0] <= now:
-            deadline, name, what = heappop(self._due)
-            if self._holds(deadline, name, what):
-                self._touch(name)
-                found = self._held[name]
-                del found.deadlines[what]
-                found.deadline_passed(self, name, what)
-                if found.is_empty():
-                    del self._held[name]
+        if self.context.feature_level >= DATE_AGES_LEVEL and self._geraft_date:
+            self._geraft_count_skipped_time(self._geraft_date - now)
+        for due, skipped_seconds in ((self._due, 0.0), (self._geraft_due_by_date, self._geraft_skipped_seconds)):
+            while due and due[0][0] - skipped_seconds <= now:
+                deadline, name, what = heappop(due)
+                if self._holds(due, deadline, name, what):
+                    self._touch(name)
+                    found = self._held[name]
+                    del found.deadlines[what]
+                    found.deadline_passed(self, name, what)
+                    if found.is_empty():
+                        del self._held[name]
+
+    def _geraft_count_skipped_time(self, lead_seconds: float) -> None:
+        """Add the gain of the date and time on log time to skipped time. A date that goes back subtracts nothing."""
+        before = self._geraft_date_lead_seconds
+        if before is None or before - lead_seconds >= DATE_LOSS_SECONDS_MIN:
+            self._geraft_date_lead_seconds = lead_seconds
+        elif lead_seconds - before >= DATE_GAIN_SECONDS_MIN:
+            self._geraft_skipped_seconds += lead_seconds - before
+            self._geraft_date_lead_seconds = lead_seconds
 
     def next_deadline(self) -> float | None:
-        while self._due and not self._holds(*self._due[0]):
-            heappop(self._due)
-        return self._due[0][0] if self._due else None
+        first = None
+        for due, skipped_seconds in ((self._due, 0.0), (self._geraft_due_by_date, self._geraft_skipped_seconds)):
+            while due and not self._holds(due, *due[0]):
+                heappop(due)
+            if due and (first is None or due[0][0] - skipped_seconds < first):
+                first = due[0][0] - skipped_seconds
+        return first
 
     # Snapshots
 
@@ -541,9 +582,11 @@ class StructureState(ReplicatedObject):
         for name, found in self._held.items():
             found._name = name
             found.restored()
-            self._due += [(deadline, name, what) for what, deadline in found.deadlines.items()]
+            due = self._geraft_due_by_date if found.ages_by_date else self._due
+            due += [(deadline, name, what) for what, deadline in found.deadlines.items()]
         heapify(self._due)
-        self._due_max = 2 * len(self._due) + STALE_DEADLINES_MIN
+        heapify(self._geraft_due_by_date)
+        self._due_max = 2 * (len(self._due) + len(self._geraft_due_by_date)) + STALE_DEADLINES_MIN
 
 
 def last_key(items: dict[Any, Any]) -> Any:

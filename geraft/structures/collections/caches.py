@@ -6,9 +6,12 @@ from collections.abc import Iterable, Iterator, Mapping
 from heapq import nsmallest
 from typing import Any, Generic, TypeVar
 
+from geraft.common.time_limits import time_limits
 from geraft.errors import FeatureLevelTooLow, ReadFailed, Refused
+from geraft.objects.context import QUERY
 from geraft.objects.methods import command, query
 from geraft.replicated.layered_dict import first_keys
+from geraft.replicated.query_time import last_entry_age
 from geraft.structures.base.handle import StructureHandle, call_store, checked_key, checked_ttl, is_unknown_query
 from geraft.structures.base.pages import PAGE_BYTES, StructurePage, make_page
 from geraft.structures.base.state import StructureState, check_seconds, describe_argument, register_structure
@@ -32,6 +35,7 @@ class CacheState(DictState):
     """The state of one cache. Its items are ordered by the time of their last write."""
 
     kind = "cache"
+    ages_by_date = True
 
     def put(self, key: Any, value: Any) -> None:
         self.item_changes(key)
@@ -116,15 +120,32 @@ class CacheCommands(StructureState):
         if self._find(CacheState, name) is not None:
             del self._held[name]
 
+    def _geraft_unexpired(self, held: CacheState, keys: list[Any]) -> list[Any]:
+        """Return the keys without the expired ones whose removal by an entry is overdue."""
+        due = self._geraft_due_by_date
+        if not due or self._geraft_date_lead_seconds is None:
+            return keys
+        context = self.context
+        time, seconds = last_entry_age.get()
+        seconds -= time_limits.member_expiry_seconds
+        now = context.time.elapsed_seconds + self._geraft_skipped_seconds + seconds
+        # A command must depend on the log alone, also if an undo repeats it before a query.
+        if now < due[0][0] or time != context.time or context._purpose != QUERY:
+            return keys
+        return [key for key in keys if key not in held.expiring or now < held.deadlines[held.expiring[key]]]
+
     @query
     def cache_get(self, name: str, keys: list[Any]) -> dict[Any, Any]:
         """Return the values of the keys that exist."""
         held = self._find(CacheState, name)
-        return {} if held is None else held.get_many(keys)
+        return {} if held is None else held.get_many(self._geraft_unexpired(held, keys))
 
     @query
     def cache_seconds_left(self, name: str, key: Any) -> float | None:
         """Return the seconds until the key expires; None if it never does, or does not exist."""
+        held = self._find(CacheState, name)
+        if held is None or not self._geraft_unexpired(held, [key]):
+            return None
         return seconds_left(self, CacheState, name, key)
 
     @query
@@ -151,6 +172,8 @@ class CacheCommands(StructureState):
         held = self._find(CacheState, name)
         keys = () if held is None else held.items
         wanted = [key for key in keys if type(key) is str and key.startswith(prefix) and (after is None or key > after)]
+        if held is not None:
+            wanted = self._geraft_unexpired(held, wanted)
         page, characters = [], 0
         for key in nsmallest(PAGE_KEYS, wanted):
             page.append(key)
@@ -181,6 +204,9 @@ class Cache(StructureHandle[CacheCommands], Generic[V]):
     When a new key is added to a cache of maxsize items, the oldest 1 / cull_frequency of the items are dropped; a
     cull_frequency of 0 drops all. maxsize 0 means no limit. Each write applies the limits of its own caller, so pass
     the same limits everywhere. Reading an item does not extend its life.
+
+    A time to live also runs during an outage, by the wall clocks of a majority. Items expire early if these clocks are
+    set forward.
     """
 
     kind = "cache"

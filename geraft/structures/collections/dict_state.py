@@ -347,7 +347,7 @@ def seconds_left(state: StructureState, kind: type[DictState], name: str, key: A
     held = state._find(kind, name)
     if held is None or key not in held.expiring:
         return None
-    return max(held.deadlines[held.expiring[key]] - state.context.elapsed_seconds, 0.0)
+    return max(held.deadlines[held.expiring[key]] - state._geraft_time_of(held), 0.0)
 
 
 def add_numbers(value: Any, amount: Any) -> Any:

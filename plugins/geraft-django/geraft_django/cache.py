@@ -84,7 +84,7 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
     TIMEOUT_SECONDS: the time limit of a call to the cluster.
     CONSISTENCY: "linearizable", "lease" or "stale"; by default that of the site.
 
-    Expiry uses log time, so an item expires on all nodes at once.
+    A timeout is real time: it also runs while the cluster is stopped, or while its machines sleep.
 
     Values other than numbers are pickled, and signed with SECRET_KEY. So an attacker with access to the port of a node
     can neither run code in a worker, nor move a value to another key, such as another visitor's session. A value counts

@@ -18,6 +18,7 @@ from collections import Counter, OrderedDict, deque, namedtuple
 from datetime import date, datetime, timedelta
 from enum import Enum, EnumType
 from functools import lru_cache
+from time import time as wall_clock
 from types import ModuleType
 from typing import Any, NamedTuple, cast
 
@@ -132,8 +133,8 @@ class GeraftCache(BaseCache):
         self._signed_only = signed_only
         self._app: Flask | None = None
         self._reported: set[str] = set()
-        self._written_at = -math.inf
-        """When the last successful set began, on the monotonic clock."""
+        self._written_at = -math.inf, -math.inf
+        """When the last successful set began, on the monotonic clock and on the wall clock. Items age by both."""
 
     def _items(self) -> _Items:
         store, name, pickles = self._store, self._name, self._pickles
@@ -255,7 +256,8 @@ class GeraftCache(BaseCache):
         if left_seconds is None or ttl_seconds is None:
             return left_seconds is None and ttl_seconds is None
         # The node counts from the cluster's last write, which may be as old as the last one of this object.
-        return (1 - RENEWAL) * ttl_seconds + (monotonic() - self._written_at) <= left_seconds <= ttl_seconds
+        passed_seconds = max(monotonic() - self._written_at[0], wall_clock() - self._written_at[1])
+        return (1 - RENEWAL) * ttl_seconds + passed_seconds <= left_seconds <= ttl_seconds
 
     def set_many(self, mapping: dict[str, Any], timeout: Timeout = None) -> list[str]:
         ttl_seconds = self._ttl_seconds(timeout)
@@ -267,7 +269,7 @@ class GeraftCache(BaseCache):
         if outdated := mapping.keys() - forms:
             items.cache.delete_many(outdated)
         if forms:
-            began_at = monotonic()
+            began_at = monotonic(), wall_clock()
             items.cache.set_many(forms, ttl_seconds=ttl_seconds)
             self._written_at = began_at
         return [*forms]

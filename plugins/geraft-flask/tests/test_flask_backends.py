@@ -512,11 +512,13 @@ def test_unchanged_session_is_written_only_to_prolong_it(cluster: MemoryCluster[
         assert visitor.get("/me").text == "ann"
 
 
+@pytest.mark.parametrize(("running", "standing"), [("monotonic", "wall_clock"), ("wall_clock", "monotonic")])
 def test_session_is_prolonged_while_nothing_else_is_written(
-    cluster: MemoryCluster[Structures], store: Structures, monkeypatch: pytest.MonkeyPatch
+    cluster: MemoryCluster[Structures], store: Structures, monkeypatch: pytest.MonkeyPatch, running: str, standing: str
 ) -> None:
     now = [0.0]  # log time stands still, as on a node without new entries
-    monkeypatch.setattr("geraft_flask.cache.monotonic", lambda: now[0])
+    monkeypatch.setattr(f"geraft_flask.cache.{running}", lambda: now[0])
+    monkeypatch.setattr(f"geraft_flask.cache.{standing}", lambda: 0.0)
     visitor = site_with_sessions(store, "a", PERMANENT_SESSION_LIFETIME=100).test_client()
     visitor.get("/login")
     writes = []
