@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import struct
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
@@ -11,6 +12,7 @@ from itertools import chain
 from typing import TYPE_CHECKING, Any
 
 from geraft.app import LogTime, MakeSnapshot
+from geraft.common.time_limits import time_limits
 from geraft.common.versions import REFERENCES_LEVEL
 from geraft.errors import ReadFailed, Refused, SnapshotFailed, StorageCorrupt
 from geraft.files import wait_for_disk
@@ -100,6 +102,8 @@ class DatabasesApp(TimedAppAdapter):
         self._wall_clock: Callable[[], float] = float
         self._last_applied: tuple[LogTime | None, float] = None, 0.0
         """The log time of the last entry, and the node's wall clock when it applied that entry."""
+        self._overdue_at = math.inf
+        """The time of that clock before which no deadline is overdue, so that queries need not check any."""
         self._has_shrunk = False
         self._freeing_times: list[float] = []
         self._databases: dict[str, DatabaseState] = {}
@@ -204,6 +208,8 @@ class DatabasesApp(TimedAppAdapter):
 
     def process_read(self, request: bytes) -> bytes:
         if not request.startswith(MARK):
+            if self._wall_clock() < self._overdue_at:
+                return self.app.process_read(request)
             time, applied_at = self._last_applied
             token = last_entry_age.set((time, self._wall_clock() - applied_at))
             try:
@@ -315,12 +321,17 @@ class DatabasesApp(TimedAppAdapter):
         self.app.time_passed(time, entry_index)
         if applied_at := self._wall_clock():  # 0 until the node has set its clock
             self._last_applied = time, applied_at
+            self._overdue_at = applied_at + time_limits.member_expiry_seconds
 
     def _geraft_use_wall_clock(self, wall_clock: Callable[[], float]) -> None:
         self._wall_clock = wall_clock
 
     def next_deadline(self) -> float | None:
         deadline = self.app.next_deadline()
+        time, applied_at = self._last_applied
+        if time is not None:
+            left_seconds = math.inf if deadline is None else deadline - time.elapsed_seconds
+            self._overdue_at = applied_at + left_seconds + time_limits.member_expiry_seconds
         if self._freeing_times and (deadline is None or self._freeing_times[0] < deadline):
             deadline = self._freeing_times[0]
         for database in self._databases.values():

@@ -122,15 +122,15 @@ class CacheCommands(StructureState):
 
     def _geraft_unexpired(self, held: CacheState, keys: list[Any]) -> list[Any]:
         """Return the keys without the expired ones whose removal by an entry is overdue."""
-        due = self._geraft_due_by_date
-        if not due or self._geraft_date_lead_seconds is None:
+        age = last_entry_age.get()
+        if age is None or self._geraft_date_lead_seconds is None:
             return keys
         context = self.context
-        time, seconds = last_entry_age.get()
+        time, seconds = age
         seconds -= time_limits.member_expiry_seconds
         now = context.time.elapsed_seconds + self._geraft_skipped_seconds + seconds
         # A command must depend on the log alone, also if an undo repeats it before a query.
-        if now < due[0][0] or time != context.time or context._purpose != QUERY:
+        if time != context.time or context._purpose != QUERY:
             return keys
         return [key for key in keys if key not in held.expiring or now < held.deadlines[held.expiring[key]]]
 
@@ -138,7 +138,9 @@ class CacheCommands(StructureState):
     def cache_get(self, name: str, keys: list[Any]) -> dict[Any, Any]:
         """Return the values of the keys that exist."""
         held = self._find(CacheState, name)
-        return {} if held is None else held.get_many(self._geraft_unexpired(held, keys))
+        if held is None:
+            return {}
+        return held.get_many(keys if last_entry_age.get() is None else self._geraft_unexpired(held, keys))
 
     @query
     def cache_seconds_left(self, name: str, key: Any) -> float | None:
