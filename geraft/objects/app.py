@@ -14,6 +14,7 @@ from geraft.app import LogTime
 from geraft.common.logs import Logger
 from geraft.errors import Refused
 from geraft.objects.calls import FAILED, pack_failure
+from geraft.objects.carried_variables import Rows, insert_rows, split_rows
 from geraft.objects.context import Context
 from geraft.objects.omitted import OmittedEntries, add_omit_hint, omit_instructions
 from geraft.objects.replay_check import NO_RESULT, REFUSAL, Outcome, ReplayCheck
@@ -55,6 +56,7 @@ class ObjectApp(SimpleRaftApp, OffersExtras):
         self.kind = kind = live.kind
         self._next_deadline: Callable[[Any], float | None] | None = getattr(kind, "next_deadline", None)
         self._user_code = UserCode(kind)
+        self._carried = self._user_code.carried
         self._omitted = OmittedEntries() or None
         self._unknown_commands = UnknownCommandGuard(log)
         self._last = LastEntries()
@@ -106,6 +108,8 @@ class ObjectApp(SimpleRaftApp, OffersExtras):
         with live.lock:
             if live.is_half_changed:
                 undo.roll_back()
+            if self._carried.unplaced:
+                self._carried.place()
             if check.last_index and self._copier.is_state_small and check.has_failed(entry_index):
                 self._copier.copy_small_state()  # as in the first run, so that the undo replays nothing
             live.context.begin(entry_index)
@@ -144,6 +148,8 @@ class ObjectApp(SimpleRaftApp, OffersExtras):
         with live.lock:
             if live.is_half_changed:
                 self._undo.roll_back()
+            if self._carried.unplaced:
+                self._carried.place()
             if self._dispatcher.has_time_passed:
                 if self._user_code.has_time_passed:
                     self._last.time_index = entry_index
@@ -245,6 +251,8 @@ class ObjectApp(SimpleRaftApp, OffersExtras):
         with live.lock:
             if live.is_half_changed:
                 self._undo.roll_back()
+            if self._carried.unplaced:
+                self._carried.place()
             return self._dispatcher.run_query(request)
 
     def keys_of(self, request: bytes, is_command: bool) -> list[Key] | None:
@@ -276,7 +284,12 @@ class ObjectApp(SimpleRaftApp, OffersExtras):
         with self._live.lock:
             self._undo.roll_back_if_half_changed()
             self._own_hash.recompute_if_compared()
-            return self._copier.snapshot()
+            return insert_rows(self._copier.snapshot(), self._encode_variables())
+
+    def _encode_variables(self) -> Rows:
+        if self._check.outcomes is None:  # without batches, the changes of commands and of other code look the same
+            return self._carried.encode(self._live.state)
+        return self._user_code.encode_variables(self._live.state)
 
     def _prepare_snapshot(self) -> bool:
         with self._live.lock:
@@ -289,12 +302,24 @@ class ObjectApp(SimpleRaftApp, OffersExtras):
             if self._check.outcomes is not None:
                 self._user_code.check_before_snapshot(self._live.state)
             complete = self._copier.begin_snapshot(check_hashes=self._own_hash.is_compared)
-        return super().begin_snapshot() if complete is None else complete
+            rows = {} if complete is None else self._encode_variables()
+        if complete is None:
+            return super().begin_snapshot()
+
+        def complete_with_variables() -> list[bytes]:
+            first, *others = complete()
+            return [insert_rows(first, rows), *others]
+
+        return complete_with_variables
 
     def restore(self, snapshot: bytes | None) -> None:
+        snapshot, rows = (None, {}) if snapshot is None else split_rows(snapshot)
         state = self._live.decode(snapshot)
         with self._live.lock:
+            has_moved_attributes = self._carried.install(rows, state)
             self._live.replace(state)
+            if has_moved_attributes:
+                snapshot = self._live.encode()  # an undo must keep them
             self._live.has_log_data = snapshot is not None
             self._undo.reset(snapshot)
             self._copier.reset(snapshot)

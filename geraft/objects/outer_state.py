@@ -1,4 +1,4 @@
-"""OuterState: finds class attributes and global variables that commands change. No snapshot contains them."""
+"""OuterState: finds class attributes and global variables that commands change."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import count
 from types import CodeType, FunctionType, ModuleType
 from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
 from zlib import crc32
 
 import msgpack
@@ -22,11 +23,28 @@ length, and by its content only before a snapshot."""
 
 
 class Variable(NamedTuple):
-    """A class attribute or a global variable. label: its name in messages."""
+    """A class attribute or a global variable.
 
-    label: str
+    owner: "module:Class" or "module:". The name of the replicated class's own module is left out, because that module
+    may be __main__ in one process and not in another.
+    """
+
+    owner: str
     name: str
-    is_of_class: bool
+
+    @property
+    def is_of_class(self) -> bool:
+        return not self.owner.endswith(":")
+
+    def __str__(self) -> str:
+        module, _, kind = self.owner.partition(":")
+        if kind:
+            return f"the class attribute {kind.rpartition('.')[2]}.{self.name}"
+        return f"the global variable {module}.{self.name}" if module else f"the global variable {self.name}"
+
+
+_changed_by_class: WeakKeyDictionary[type, list[Variable]] = WeakKeyDictionary()
+"""The changed variables outlive a node. The process's next node may replay the same commands, and see no change."""
 
 
 class _Seen(NamedTuple):
@@ -49,38 +67,43 @@ class OuterState:
     def __init__(self, kind: type, functions: Iterable[Callable[..., Any]]) -> None:
         self._kind = kind
         self._functions = list(functions)
+        self._owners: dict[str, Any] = {}  # classes, and the dicts of modules
+        self._dotted_owners: set[str] = set()  # those whose variables the code may name as attributes
         self._namespaces: list[Mapping[str, Any]] = []
         self._variables: dict[Variable, Mapping[str, Any]] = {}
         self._names_count = -1
-        self._assigned: set[Variable] = set()
-        self._classes: set[str] = set()  # the prefixes of their labels
+        self._assigned_attributes: set[str] = set()
+        self._assigned_globals: set[str] = set()
+        self._seen_owners: set[str] = set()
         self._seen: dict[Variable, _Seen] = {}
         self._is_in_batch = False
-        self.changed: list[Variable] = []
+        self.changed = _changed_by_class.setdefault(kind, [])
+
+    # Changes
 
     def begin_batch(self) -> None:
         self._is_in_batch = True
         if self._variables or self._names_count != sum(map(len, self._namespaces)):
             self._look()
 
-    def end_batch(self) -> bool:
-        """Return whether commands have changed any variable so far."""
+    def end_batch(self) -> None:
         self._is_in_batch = False
         if self._variables or self._names_count != sum(map(len, self._namespaces)):
-            self.changed += self._look()
-        return bool(self.changed)
+            self.mark_as_changed(*self._look())
 
     def check_large_values(self) -> None:
         """Compare the contents of the large values, too."""
         if not self._is_in_batch:
             self._look()
-        self.changed += self._look(is_thorough=True)
+        self.mark_as_changed(*self._look(is_thorough=True))
+
+    def mark_as_changed(self, *variables: Variable) -> None:
+        self.changed += [variable for variable in variables if variable not in self.changed]
 
     def _look(self, *, is_thorough: bool = False) -> list[Variable]:
         """Return the variables that have changed since the last call, unless they are in `changed` already."""
-        known_classes = self._classes
-        if self._names_count != sum(map(len, self._namespaces)):  # a name was defined
-            self._find_variables()
+        self._find_new_variables()
+        known_owners, self._seen_owners = self._seen_owners, set(self._owners)
         changed = []
         for variable, namespace in self._variables.items():
             value: Any = namespace.get(variable.name)
@@ -92,18 +115,58 @@ class OuterState:
             content = self._content_of(value)
             now = self._seen[variable] = _Seen(shape, len(content), crc32(content), value)
             if before is None:  # a new global variable or class may be defined below geraft.open
-                is_changed = content != NO_DATA and variable.label.removesuffix(variable.name) in known_classes
+                is_changed = content != NO_DATA and variable.is_of_class and variable.owner in known_owners
             else:
                 is_changed = before.checksum != now.checksum
-            if is_changed and (variable in self._assigned or (before is not None and before.value is value)):
+            if is_changed and (self.is_assigned(variable) or (before is not None and before.value is value)):
                 changed.append(variable)
         return changed
 
-    def _find_variables(self) -> None:
-        # The names of attributes, and of global variables. A call of a class does not name its __init__.
-        names: dict[bool, set[str]] = {True: {"__init__", "__post_init__"}, False: set()}
-        assigned: set[tuple[bool, str]] = set()
-        owners: dict[int, tuple[str, Mapping[str, Any], bool]] = {}
+    # Access to the variables
+
+    def class_attribute(self, name: str) -> Variable:
+        """Return the attribute that the replicated class has or inherits under this name. It need not exist."""
+        kind = next((base for base in self._kind.__mro__ if name in vars(base)), self._kind)
+        return Variable(self._owner_name(kind), name)
+
+    def namespace_of(self, variable: Variable) -> Mapping[str, Any]:
+        self._find_new_variables()
+        return _namespace_of(self._owners.get(variable.owner, {}))
+
+    def is_assigned(self, variable: Variable) -> bool:
+        """Return whether the code of the commands assigns to the variable's name, or deletes it."""
+        if variable.owner in self._dotted_owners and variable.name in self._assigned_attributes:
+            return True
+        return not variable.is_of_class and variable.name in self._assigned_globals
+
+    def can_hold_data(self, variable: Variable) -> bool:
+        """Return whether the variable exists and is no function or class, or commands create it in a class."""
+        namespace = self.namespace_of(variable)
+        if variable.name in namespace:
+            return not _code_in(namespace[variable.name])
+        return variable.is_of_class and variable.owner in self._owners and self.is_assigned(variable)
+
+    def assign(self, variable: Variable, value: Any) -> None:
+        if variable.is_of_class:
+            setattr(self._owners[variable.owner], variable.name, value)
+        else:
+            self._owners[variable.owner][variable.name] = value
+
+    def delete(self, variable: Variable) -> None:
+        if not variable.is_of_class:
+            self._owners[variable.owner].pop(variable.name, None)
+        elif variable.name in self.namespace_of(variable):
+            delattr(self._owners[variable.owner], variable.name)
+
+    # The search in the code
+
+    def _find_new_variables(self) -> None:
+        """Search the code again if a name was defined since the last search."""
+        if self._names_count == sum(map(len, self._namespaces)):
+            return
+        attributes = {"__init__", "__post_init__"}  # a call of a class does not name its __init__
+        global_names: set[str] = set()
+        places: dict[int, tuple[Any, set[str]]] = {}  # owners, each with the names by which the code may use it
         visited: dict[int, Any] = {}
         own_inits = [vars(base).get("__init__") for base in self._kind.__mro__]
         waiting: list[Any] = [*self._kind.__mro__, *self._functions]
@@ -112,20 +175,20 @@ class OuterState:
                 visited[id(value)] = value
                 if type(value) is FunctionType and self._is_application(value.__globals__.get("__name__")):
                     for step in _steps_of(value.__code__):
-                        is_attribute = "GLOBAL" not in step.opname
-                        names[is_attribute].add(step.argval)
-                        if step.opname.startswith("STORE_"):
-                            assigned.add((is_attribute, step.argval))
-                    owners[id(value.__globals__)] = "", value.__globals__, False
+                        is_global = "GLOBAL" in step.opname
+                        (global_names if is_global else attributes).add(step.argval)
+                        if step.opname.startswith(("STORE_", "DELETE_")):
+                            (self._assigned_globals if is_global else self._assigned_attributes).add(step.argval)
+                    places[id(value.__globals__)] = value.__globals__, global_names
                 elif issubclass(type(value), type) and self._is_application(value.__module__):
-                    owners[id(value)] = f"{value.__name__}.", vars(value), True
+                    places[id(value)] = value, attributes
                 elif type(value) is ModuleType and self._is_application(value.__name__):
-                    owners[id(value)] = f"{value.__name__}.", vars(value), False
+                    places[id(value)] = vars(value), attributes
             found = {
-                Variable(prefix + name, name, is_of_class): namespace
-                for prefix, namespace, is_of_class in owners.values()
-                for name in sorted(names[bool(prefix)])
-                if name in namespace
+                Variable(self._owner_name(owner), name): _namespace_of(owner)
+                for owner, names in places.values()
+                for name in sorted(names)
+                if name in _namespace_of(owner)
             }
             reached = [*waiting, *(namespace.get(variable.name) for variable, namespace in found.items())]
             waiting = [
@@ -134,11 +197,16 @@ class OuterState:
                 for code in _code_in(value)
                 if id(code) not in visited and not any(code is init for init in own_inits)
             ]
-        self._variables = {one: namespace for one, namespace in found.items() if not _code_in(namespace.get(one.name))}
-        self._assigned = {one for one in self._variables if (one.label != one.name, one.name) in assigned}
-        self._namespaces = [namespace for _, namespace, _ in owners.values()]
+        # A variable that was deleted stays, so that its deletion counts as a change.
+        self._variables |= {one: namespace for one, namespace in found.items() if not _code_in(namespace.get(one.name))}
+        self._owners = {self._owner_name(owner): owner for owner, _ in places.values()}
+        self._dotted_owners = {self._owner_name(owner) for owner, names in places.values() if names is attributes}
+        self._namespaces = [_namespace_of(owner) for owner, _ in places.values()]
         self._names_count = sum(map(len, self._namespaces))
-        self._classes = {prefix for prefix, _, is_of_class in owners.values() if is_of_class}
+
+    def _owner_name(self, owner: Any) -> str:
+        module, kind = (owner.get("__name__"), "") if type(owner) is dict else (owner.__module__, owner.__qualname__)
+        return f":{kind}" if module == self._kind.__module__ else f"{module}:{kind}"
 
     def _content_of(self, value: Any) -> bytes:
         """Return bytes that change with the value's data. The objects of libraries, such as loggers, have none."""
@@ -163,6 +231,10 @@ class OuterState:
             return False
         path = getattr(sys.modules.get(package), "__file__", None) or ""
         return package == self._kind.__module__.partition(".")[0] or "-packages" not in path
+
+
+def _namespace_of(owner: Any) -> Mapping[str, Any]:
+    return owner if type(owner) is dict else vars(owner)
 
 
 def _code_in(value: Any) -> list[Any]:

@@ -174,8 +174,8 @@ class ReplayCheck:
         return ClassEdited(
             f"{difference}. The code was edited, or depends on more than the object and its arguments, such as a clock,"
             " the order of a set, a query that changes the object, or set-up that follows geraft.open. Nothing is lost:"
-            " after an edit, start the node once with the earlier code, and stop it cleanly. If commands change a class"
-            " attribute or a global variable, run `geraft snapshot` before that stop. To apply the log with the present"
+            " after an edit, start the node once with the earlier code, and stop it cleanly. If that stop makes no"
+            " snapshot, its log gives the reason, and docs/objects.md the remedy. To apply the log with the present"
             " code instead, which may change what callers were told,"
             f" set {VARIABLE}={accepted_index or self._recorded_index}-{self._store_mark}"
         )

@@ -31,6 +31,8 @@ VERSIONS = "versions in use"
 OMITTED = "entries left out"
 """Names of the snapshot records that store the Context. They contain spaces, so they can't collide with attribute
 names."""
+VARIABLES = "variables outside the object"
+"""Name of the record with class attributes and global variables (carried_variables.py)."""
 CONTEXT_RECORDS_MAX = 4
 """Maximum number of records at the start of a snapshot that store the Context: a header with the format and the
 class name, and the records TIME, VERSIONS and OMITTED."""
@@ -239,7 +241,7 @@ def items_of(snapshot: bytes) -> dict[str, Any]:
     records = unpack_stream(BytesIO(snapshot))
     next(records, None)
     for kind, attribute, value in records:
-        if attribute in (TIME, VERSIONS, OMITTED):
+        if attribute in (TIME, VERSIONS, OMITTED, VARIABLES):
             continue
         if kind == ADD and isinstance(value, list) and isinstance(items.get(attribute), dict):
             value = dict(zip(value[::2], value[1::2], strict=True))
@@ -265,8 +267,8 @@ def check_round_trip(state: Any) -> None:
             layer = [part for whole in layer if type(whole) not in PLAIN for part in parts_of(whole)]
 
 
-def check_unshared(state: Any, parts_max: int | None) -> None:
-    """Raise Unserializable if a snapshot would not restore the state faithfully.
+def check_unshared(attributes: Mapping[str, Any], parts_max: int | None) -> None:
+    """Raise Unserializable if a snapshot would not restore these attributes faithfully.
 
     That is the case if a mutable value is referenced twice, because it would be restored as two separate values, or if
     a value would be restored as another type.
@@ -275,7 +277,7 @@ def check_unshared(state: Any, parts_max: int | None) -> None:
     """
     seen: set[int] = set()
     left = parts_max or sys.maxsize
-    for attribute, value in vars(state).items():
+    for attribute, value in attributes.items():
         waiting = [value]
         while waiting and left > 0:
             part = waiting.pop()

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from geraft.common.logs import Logger
-from geraft.objects.outer_state import OuterState
+from geraft.common.versions import VARIABLES_LEVEL
+from geraft.objects.carried_variables import CarriedVariables, Rows
+from geraft.objects.outer_state import OuterState, Variable
 from geraft.objects.registry import by_name
 from geraft.objects.snapshots import check_unshared, has_snapshot_methods
 from geraft.objects.values import Unserializable
@@ -36,27 +38,58 @@ class UserCode:
         self.has_snapshot = has_snapshot_methods(kind) and is_user_code(kind.snapshot)
         functions = [method.function for method in self.commands]
         self.outer = OuterState(kind, [*functions, kind.time_passed] if self.has_time_passed else functions)
+        self.carried = CarriedVariables(self.outer)
+        self._reported_count = 0
         self._known_types = set(by_name)
         self._reported: set[str] = set()
 
     def __bool__(self) -> bool:
         return bool(self.commands) or self.has_time_passed
 
-    def describe_variables(self) -> str:
-        """Return a warning that names the variables outside the object that commands have changed; "" for none."""
-        if not self.outer.changed:
-            return ""
-        names = " and ".join(
-            f"the {'class attribute' if variable.is_of_class else 'global variable'} {variable.label}"
-            for variable in self.outer.changed
-        )
-        return (
-            f"commands change {names}, which no snapshot contains: keep all state in attributes that __init__ sets."
-            " Until then a stop makes no snapshot, so run `geraft snapshot` before you edit a command"
+    @property
+    def has_unreported_variables(self) -> bool:
+        return len(self.outer.changed) > self._reported_count
+
+    def report_variables(self, state: Any) -> None:
+        """Log the variables outside the object that commands have changed. The caller holds the object's lock."""
+        self._reported_count = len(self.outer.changed)
+        self.carried.encode(state)  # finds those that are left out
+        self._warn_once(
+            self.describe_variables(state)
+            or f"commands change {_names_of(self.outer.changed)}, which snapshots contain. However, nodes do not"
+            " compare such a variable, and do not undo a failed call in it: see docs/objects.md"
         )
 
-    def report_variables(self) -> None:
-        self._warn_once(self.describe_variables())
+    def describe_variables(self, state: Any, *, has_repeated_commands: bool = False) -> str:
+        """Return a warning if variables outside the object prevent the snapshot at a stop; otherwise "". Any thread.
+
+        has_repeated_commands: whether an undo has run commands again, which may have changed the variables twice.
+        """
+        changed = self.outer.changed
+        if not changed or self.carried.left_out:
+            return self._describe_left_out()
+        if not all(self.carried.is_of_object(variable, state) for variable in changed):
+            reason = "the program may set a variable outside the replicated class again after geraft.open"
+        elif state.context.feature_level < VARIABLES_LEVEL:
+            reason = f"a cluster below feature level {VARIABLES_LEVEL} may run a release that ignores such variables"
+        elif has_repeated_commands:
+            reason = "the undo of a failed call has repeated commands"
+        else:
+            return ""
+        return (
+            f"commands change {_names_of(changed)}, which snapshots contain. A stop makes no snapshot, because"
+            f" {reason}: see docs/objects.md before you edit a command"
+        )
+
+    def _describe_left_out(self) -> str:
+        left_out = self.carried.left_out
+        if not left_out:
+            return ""
+        return (
+            f"commands change {_names_of(left_out)}, which no snapshot contains, as the value can't be encoded. If it"
+            " is state, add a command that copies it into an attribute of the object, and call that before the next"
+            " backup or snapshot. A stop makes no snapshot: see docs/objects.md before you edit a command"
+        )
 
     def _warn_once(self, message: str) -> None:
         if message not in self._reported:
@@ -64,24 +97,44 @@ class UserCode:
             log.warning("%s", message)
 
     def check_before_snapshot(self, state: Any) -> None:
-        """Warn about anything that the snapshot may not reproduce. The snapshot is made nevertheless: a variable
-        outside the object may be a mere cache, backups need a snapshot, and the log must not grow without end."""
+        """Warn about anything that the snapshot may not reproduce. The snapshot is made nevertheless: backups need a
+        snapshot, and the log must not grow without end."""
         try:
-            self.check_restorable(state, WARNED_PARTS_MAX)
+            self._check_values(state, WARNED_PARTS_MAX)
         except Unserializable as error:
-            self._warn_once(f"a snapshot of the {type(state).__name__} may not restore its state exactly: {error}")
+            self._warn_of_snapshot(state, str(error))
 
-    def check_restorable(self, state: Any, parts_max: int | None) -> None:
+    def encode_variables(self, state: Any) -> Rows:
+        """Return the variables for a snapshot, and warn about those that are left out. They may be mere caches."""
+        self.outer.check_large_values()
+        rows = self.carried.encode(state)
+        if warning := self._describe_left_out():
+            self._warn_of_snapshot(state, warning)
+        return rows
+
+    def _warn_of_snapshot(self, state: Any, reason: str) -> None:
+        self._warn_once(f"a snapshot of the {type(state).__name__} may not restore its state exactly: {reason}")
+
+    def check_restorable(self, state: Any, parts_max: int | None, *, has_repeated_commands: bool = False) -> None:
         """Raise Unserializable if a snapshot may not reproduce this state, although a replay of the log would.
 
         parts_max: as for check_unshared.
+        has_repeated_commands: as for describe_variables.
         """
         self.outer.check_large_values()
-        if warning := self.describe_variables():
+        self.carried.encode(state)  # finds those that are left out
+        if warning := self.describe_variables(state, has_repeated_commands=has_repeated_commands):
             raise Unserializable(warning)
+        self._check_values(state, parts_max)
+
+    def _check_values(self, state: Any, parts_max: int | None) -> None:
         if late := sorted(by_name.keys() - self._known_types):
             raise Unserializable(
                 f"the type {late[0]} was registered after the object was opened: register it before geraft.open()"
             )
-        if not self.has_snapshot:
-            check_unshared(state, parts_max)
+        variables = {one.name: self.outer.namespace_of(one).get(one.name) for one in self.outer.changed}
+        check_unshared(variables if self.has_snapshot else variables | vars(state), parts_max)
+
+
+def _names_of(variables: Iterable[Variable]) -> str:
+    return " and ".join(map(str, variables))

@@ -51,6 +51,14 @@ STRUCTURES = "Bank(geraft.ReplicatedObject)", "Bank(Structures)"
 EXPIRY = "    @geraft.query", "    def time_passed(self):\n        self.fee = 1\n\n    @geraft.query"
 
 
+def in_class(line: str) -> tuple[str, str]:
+    return "    def __init__", f"    {line}\n    def __init__"
+
+
+def in_module(line: str) -> tuple[str, str]:
+    return "LIMIT = ", f"import collections, itertools\n{line}\nLIMIT = "
+
+
 def source_with(*edits: tuple[str, str]) -> str:
     source = BANK
     for old, new in edits:

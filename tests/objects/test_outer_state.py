@@ -6,20 +6,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from restarts import STRUCTURES, Machine, bank_class
+from restarts import STRUCTURES, Machine, bank_class, in_class, in_module
 
 from geraft.objects.user_code import UserCode
-from geraft.objects.values import Unserializable
 
 CLOSE = "del self.balances[account]"
-
-
-def in_class(line: str) -> tuple[str, str]:
-    return "    def __init__", f"    {line}\n    def __init__"
-
-
-def in_module(line: str) -> tuple[str, str]:
-    return "LIMIT = ", f"import collections, itertools\n{line}\nLIMIT = "
 
 
 ORDER = "class Order:\n    last = 0\n    def __init__(self): Order.last += 1"
@@ -48,8 +39,8 @@ def test_variable_that_a_command_changes_is_named(definition: tuple[str, str], s
     code.outer.begin_batch()
     bank.close("bob")
     code.outer.end_batch()
-    with pytest.raises(Unserializable, match=f"the {named},"):
-        code.check_restorable(bank, None)
+    code.outer.check_large_values()
+    assert list(map(str, code.outer.changed)) == [f"the {named}"]
 
 
 def test_variables_that_the_rest_of_the_program_changes_are_no_state() -> None:
@@ -76,7 +67,7 @@ def test_variables_that_the_rest_of_the_program_changes_are_no_state() -> None:
     assert code.outer.changed == []
 
 
-def test_rule_20_class_attribute_that_commands_change_is_replayed_after_a_clean_stop(
+def test_rule_20_class_attribute_that_commands_change_survives_a_clean_stop(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     machine = Machine(tmp_path)
@@ -92,7 +83,7 @@ def test_rule_20_class_attribute_that_commands_change_is_replayed_after_a_clean_
 def test_rule_20_status_names_the_variables_that_a_snapshot_lacks(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    edits = in_class("cache = {}"), in_module("calls = []"), (CLOSE, "self.cache[account] = 1; calls.append(1)")
+    edits = in_class("cache = {}"), in_module("calls = []"), (CLOSE, "self.cache[1] = id; calls.append(id)")
     with Machine(tmp_path).run(*edits) as bank:
         bank.deposit("bob", 5)
         assert "commands change" not in bank.node.status().explanation
@@ -100,9 +91,10 @@ def test_rule_20_status_names_the_variables_that_a_snapshot_lacks(
         bank.node.take_snapshot()
         status = bank.node.status()
     assert (status.snapshot_index > 0, status.snapshot_error, status.not_ready_reason) == (True, "", "")
-    warning = "commands change the class attribute Bank.cache and the global variable calls,"
+    warning = "commands change the class attribute Bank.cache and the global variable calls, which no snapshot"
     assert warning in status.explanation
     assert f"may not restore its state exactly: {warning}" in caplog.text
+    assert "geraft snapshot" not in caplog.text
 
 
 SHARED = "self.balances['a'] = self.balances['b'] = []"
@@ -118,6 +110,7 @@ IN_A_ZONE = "self.at = self.context.now().astimezone(ZoneInfo('UTC'))"
         ((STRUCTURES,), SHARED, "referenced twice"),
         ((in_module("items = {}"),), "items[1] = object()", "global variable items"),
         ((in_module("from zoneinfo import ZoneInfo"),), IN_A_ZONE, "zone"),
+        ((in_class("items = {}"),), "self.items[1] = self.balances['a'] = []", "referenced twice"),
         ((), LATE_TYPE, "registered after"),
     ],
 )

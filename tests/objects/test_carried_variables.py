@@ -1,0 +1,156 @@
+"""Snapshots carry the class attributes and global variables that commands have changed."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+from restarts import LARGE, STRUCTURES, Machine, bank_class, in_class, in_module
+
+import geraft
+from geraft.errors import CommandFailed
+from geraft.objects.app import ObjectApp
+from geraft.objects.carried_variables import split_rows
+from geraft.objects.snapshots import load
+from geraft.replicated.app_extras import extras_of
+from geraft.testing.cluster import wait_until
+from geraft.testing.memory import MemoryCluster
+
+Edit = tuple[str, str]
+
+
+def closing(statement: str) -> Edit:
+    return "del self.balances[account]", statement
+
+
+def showing(expression: str) -> Edit:
+    return "return self.balances", f"return {expression}"
+
+
+ORDERS = closing("self.orders.append(account)"), showing("self.orders")
+CLASS_ORDERS = in_class("orders = []"), *ORDERS
+
+
+class Process:
+    """A newly defined class, whose app gets its commands in batches, as on a node."""
+
+    def __init__(self, *edits: Edit, snapshot: bytes | None = None) -> None:
+        self.kind = bank_class(*edits)
+        cluster = MemoryCluster(self.kind)
+        self.app: ObjectApp = cluster.app
+        self.app.restore(snapshot)
+        self.bank = self.kind.over(cluster)
+        self.checks = extras_of(self.app).user_class
+
+    def close(self, *accounts: str) -> Process:
+        self.checks.begin_batch()
+        for account in accounts:
+            self.bank.close(account)
+        self.checks.end_batch(1)
+        return self
+
+    def snapshot(self) -> bytes:
+        made = self.app.begin_snapshot()()
+        return made if isinstance(made, bytes) else b"".join(made)
+
+
+@pytest.mark.parametrize("base", [(), (STRUCTURES,)], ids=["plain", "structures"])
+@pytest.mark.parametrize(
+    ("definition", "statement", "expression", "expected"),
+    [
+        (in_class("orders = []"), "self.orders.append(account)", "self.orders", ["a", "b"]),
+        (in_class("last = 0"), "Bank.last += 1", "self.last", 2),
+        (in_class(""), "Bank.new = getattr(Bank, 'new', '') + account", "Bank.new", "ab"),
+        (in_class("is_new = True"), "if account == 'a': del Bank.is_new", "hasattr(Bank, 'is_new')", False),
+        (in_class("seats = [0] * 5000"), "self.seats[7] += 1", "self.seats[7], len(self.seats)", (2, 5000)),
+        (in_class("stock = set('abc')"), "self.stock.remove(account)", "self.stock", {"c"}),
+        (in_class("FIRST = now = []"), "Bank.now = [*Bank.now, account]", "Bank.FIRST, Bank.now", ([], ["a", "b"])),
+        (in_module("class Order: last = 0"), "Order.last += 1", "Order.last", 2),
+        (in_module("n = 0"), "global n; n += 1", "n", 2),
+        (in_module("alias = items = []"), "items.append(account)", "alias", ["a", "b"]),
+        (in_module("hits = collections.defaultdict(int)"), "hits[account] += 1", "dict(hits)", {"a": 1, "b": 1}),
+        (in_module("hits = collections.Counter(a=5)"), "hits[account] += 1", "dict(hits)", {"a": 6, "b": 1}),
+    ],
+)
+def test_rule_20_variable_passes_from_snapshot_to_snapshot(
+    base: tuple[Edit, ...], definition: Edit, statement: str, expression: str, expected: Any
+) -> None:
+    edits = *base, definition, closing(statement), showing(expression)
+    first = Process(*edits).close("a").snapshot()
+    without_a_command = Process(*edits, snapshot=first).close().snapshot()
+    assert Process(*edits, snapshot=without_a_command).close("b").bank.all() == expected
+
+
+def test_only_changed_values_that_can_be_encoded_are_carried() -> None:
+    edits = in_class("FEE = 1; fees = []; clients = []"), closing("self.fees.append(self.FEE); self.clients.append(id)")
+    assert list(split_rows(Process(*edits).close("a").snapshot())[1]) == [("", "fees")]
+
+
+def test_variables_are_no_part_of_the_object_or_its_hash() -> None:
+    one, other = Process(*CLASS_ORDERS).close("a"), Process(*CLASS_ORDERS).close("b")
+    assert one.checks.default_hash() == other.checks.default_hash() is not None
+    assert vars(load(one.kind, "Bank", one.snapshot())) == {"balances": {"bob": 0}}
+
+
+@pytest.mark.parametrize("base", [(), (STRUCTURES,)], ids=["plain", "structures"])
+def test_class_attribute_keeps_its_value_when_it_moves_into_the_object(base: tuple[Edit, ...]) -> None:
+    in_init = "super().__init__()", "super().__init__(); self.orders = []"
+    moved = Process(*base, in_init, *ORDERS, snapshot=Process(*base, *CLASS_ORDERS).close("a").snapshot())
+    with pytest.raises(CommandFailed):
+        moved.bank.deposit("nobody", 1)
+    assert moved.close("b").bank.all() == ["a", "b"]
+    assert split_rows(moved.snapshot())[1] == {}
+
+
+def test_value_waits_until_the_program_defines_its_variable(caplog: pytest.LogCaptureFixture) -> None:
+    edits = closing("items.append(account)"), showing("items")
+    first = Process(in_module("items = []"), *edits).close("a").snapshot()
+    late = Process(*edits, snapshot=Process(snapshot=first).snapshot())
+    assert "items, which the program has not defined" in caplog.text
+    late.kind.close.function.__globals__["items"] = []
+    assert late.bank.all() == ["a"]
+
+
+def test_second_node_of_a_process_carries_a_variable_that_its_replay_does_not_change(tmp_path: Path) -> None:
+    edits = in_class("orders = set()"), closing("self.orders.add(account)"), showing("self.orders")
+    machine, kind = Machine(tmp_path), bank_class(*edits)
+    with machine.open(kind) as bank:
+        bank.close("a")
+        machine.crash()
+    with machine.open(kind) as bank:
+        bank.node.take_snapshot()
+    with machine.run(*edits) as bank:
+        assert bank.all() == {"a"}
+
+
+@pytest.mark.parametrize(
+    ("edits", "level", "reason"),
+    [
+        (CLASS_ORDERS, 6, ""),
+        (CLASS_ORDERS, 5, "below feature level 6"),
+        ((in_module("items = []"), closing("items.append(account)"), showing("items")), 6, "again after geraft.open"),
+    ],
+)
+def test_rule_20_stop_makes_a_snapshot_unless_a_replay_is_safer(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, edits: tuple[Edit, ...], level: int, reason: str
+) -> None:
+    machine = Machine(tmp_path, config=geraft.Config(compaction_log_bytes=0, feature_level_max=level))
+    with machine.run(*edits) as bank:
+        bank.close("a")
+        wait_until("the level is reached", lambda: bank.node.status().feature_level == level, 60)
+    with machine.run(*edits) as bank:
+        assert (bank.all(), bank.node.status().snapshot_index > 0) == (["a"], not reason)
+    assert reason in caplog.text
+
+
+def test_rule_20_stop_does_not_store_what_an_undo_has_repeated(tmp_path: Path) -> None:
+    machine = Machine(tmp_path)
+    with machine.run(LARGE, *CLASS_ORDERS) as bank:
+        wait_until("the level is reached", lambda: bank.node.status().feature_level >= 6, 60)
+        bank.close("a")
+        bank.close("b")
+        with pytest.raises(CommandFailed):
+            bank.deposit("nobody", 1)
+        assert "has repeated commands" in bank.node.status().explanation
+    assert not list(machine.directory.glob("snapshots/snapshot-*"))
