@@ -220,7 +220,7 @@ class Config:
     With 0 it is a tenth of the disk, from 64 to 256 MiB, but at most a third of the disk.
     """
     stop_timeout_seconds: float = _tunable(10.0)
-    """Longest duration of stop(), including the transfer of leadership."""
+    """Longest duration of a stop, including the transfer of leadership. Pending calls of `later` come first."""
     read_threads: int = _fixed(4)
     """Number of native threads that run process_read.
 

@@ -38,6 +38,7 @@ MAY_IMPORT: dict[str, set[str]] = {
     "threads": {"common.forks", "common.logs", "common.platform", "errors", "files", "threads"},  # below everything
     "security": {"common.logs", "common.platform", "errors", "files", "names", "security", "simple", "threads.native"},
     "calls.requests": {"errors", "threads.waiters", *CORE_TYPES},
+    "calls.pending": {"threads"},
     "calls.membership": {"errors", "names", "core.membership"},
     "rights": {"errors", "names", "pb"},
     "tracing": {"calls.requests"},
@@ -281,6 +282,7 @@ MAY_IMPORT: dict[str, set[str]] = {
     "words": {"kv", "names", "objects", "pages.commands", "sql"},
     "objects": {
         "app",
+        "calls.pending",
         "calls.requests",
         "common.lazy",
         "common.logs",
@@ -636,6 +638,7 @@ def test_code_on_native_threads_uses_nothing_that_gevent_patches() -> None:
     never_there += ("geraft.threads.forked_greenlets",)  # creates those threads
     never_there += ("geraft.doctor", "geraft.backups.saver", "geraft.backups.connections")  # in a process of their own
     never_there += ("geraft.threads.native",)  # reads a flag at the end of the interpreter, and takes no lock
+    never_there += ("geraft.threads.process_exit",)  # waits for the program's threads, in its main thread
     users = {module for module, path in modules().items() if patched.search(path.read_text())}
     # These modules return futures of gRPC, on the only hub that gRPC has in such a process.
     assert {user for user in users if not user.startswith(never_there)} == {

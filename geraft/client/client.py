@@ -10,6 +10,7 @@ from types import TracebackType
 from typing import Self, cast
 from weakref import finalize
 
+from geraft.calls.pending import send_pending_calls
 from geraft.calls.requests import RemoteCaller, timeout_in_ms
 from geraft.client.backups import Backup, keep_connection, request_backup, request_leader_backup
 from geraft.client.binding import Binding, FirstCluster
@@ -195,10 +196,11 @@ class Client(ClusterMethods, RightsCalls):
     def close(self) -> None:
         """Close the connections. Waiting reads end with NodeStopped, and writes with OutcomeUnknown.
 
-        A session is closed first, which blocks for at most a second.
+        Pending calls of `later` are sent first. Then a session is closed, which blocks for at most a second.
         """
         if self._closed:
             return
+        send_pending_calls(self)
         if self._acts_for is not None:
             self._acts_for[0].close()
         elif (slot := self._slots.made()) is not None:  # None in a forked child that has not used the client

@@ -3,7 +3,12 @@
 from __future__ import annotations
 
 import os
+import sys
+from traceback import walk_stack
+from types import FrameType
 from typing import Any, NamedTuple
+
+import gevent
 
 
 class GunicornMaster(NamedTuple):
@@ -32,6 +37,28 @@ def remember_master(worker: Any) -> None:
         socket = _target_of(path)
         if socket and socket == _target_of(f"/proc/self/fd/{listener.fileno()}"):
             _master = GunicornMaster(path, socket)
+
+
+def look_for_master() -> None:
+    """Record the master if the caller runs in the main thread of a worker, as it does while the site is loaded."""
+    for frame in _calls_of_this_thread():
+        if frame.f_code.co_qualname == "Arbiter.spawn_worker" and (worker := frame.f_locals.get("worker")):
+            remember_master(worker)
+
+
+def is_gunicorn_worker() -> bool:
+    """Return whether this process belongs to gunicorn, unless it is the master, and is loading the site."""
+    if "gunicorn.arbiter" not in sys.modules:
+        return False
+    return not any(frame.f_code.co_qualname == "Arbiter.setup" for frame in _calls_of_this_thread())
+
+
+def _calls_of_this_thread() -> list[FrameType]:
+    """Return the calls of this thread's first greenlet."""
+    first: Any = gevent.getcurrent()
+    while first.parent is not None:
+        first = first.parent
+    return [frame for frame, _ in walk_stack(first.gr_frame or sys._getframe(1))]
 
 
 def known_master() -> GunicornMaster | None:

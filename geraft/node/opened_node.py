@@ -14,6 +14,7 @@ from functools import partial
 from typing import Any, Self, cast
 
 from geraft.backups.settings import ContinuousBackup
+from geraft.calls.pending import send_before_stop
 from geraft.client.client import Client
 from geraft.client.cluster_methods import Session
 from geraft.client.route import RouteSlot
@@ -48,6 +49,7 @@ from geraft.storage.set_aside import mark_as_outdated, set_aside_if_marked
 from geraft.storage.store_lock import FileLock, claim_with_lock, drop_claim, holder_of, take_claim
 from geraft.threads.backends import ThreadBackend, user_code_backend
 from geraft.threads.native import fork_generation, monotonic, native_lock, start_native_thread
+from geraft.threads.process_exit import prepare_exit
 from geraft.threads.waiters import check_timeout, sleep
 
 log = Logger(__name__)
@@ -116,6 +118,7 @@ class OpenedNode(NodeMethods):
     answers at all known addresses and has a node with the same id. For this check, the node writes the identity of its
     store to the file *.identity beside the log at each start.
 
+    A receiver that is connected with this object as `sender` gets the node's signals, wherever the node runs.
     Signals in an attached process have the OpenedNode as their sender, and one thread calls all receivers. The first
     signals repeat the node's last change of role, leader and members, if there was one since its start. An exception of
     the app arrives as a GeraftError with the same text.
@@ -196,11 +199,16 @@ class OpenedNode(NodeMethods):
         return self
 
     def stop(self, timeout_seconds: float | None = None) -> None:
-        """Stop using the node in this process. If the node runs here, it transfers leadership and stops, and another
-        process takes it over. With role="spawn", the last process waits for the last snapshot and backup segment.
+        """Send the pending calls of `later`, and stop using the node in this process.
+
+        If the node runs here, it transfers leadership and stops, and another process takes it over. With role="spawn",
+        the last process waits for the last backup segment, the transfer of leadership and the last snapshot.
 
         Blocks like RaftNode.stop. Calling it again is harmless. Later calls of other methods raise NodeStopped.
         """
+        if timeout_seconds is not None:
+            check_timeout(timeout_seconds)
+        timeout_seconds = send_before_stop(self, timeout_seconds)
         self._stopped = True
         self._close_other_servers()
         access = self._made_access()
@@ -212,8 +220,7 @@ class OpenedNode(NodeMethods):
 
     @property
     def raft_node(self) -> RaftNode | None:
-        """The RaftNode if it runs in this process, else None. Use it for the node's settings, and as the sender of
-        signals."""
+        """The RaftNode if it runs in this process, else None. Use it for the node's settings."""
         access = self._made_access()
         return access.running_node if access is not None else None
 
@@ -281,6 +288,7 @@ class OpenedNode(NodeMethods):
     def _open(self) -> _NodeAccess:
         """Run the node if no other process does, else attach to that process."""
         self._check_not_stopped()
+        prepare_exit()
         deadline = monotonic() + self.timeout_seconds
         storage = self._storage
         node = None
@@ -445,6 +453,7 @@ class _NodeAccess(RouteSlot):
                 self._node = self._opened._make_moved_node(self._opened._make_storage())
                 if self._node is None or self._stopped:
                     raise
+                self._node._runtime.parts.dispatcher.opened_node = self._opened
                 self._node.start(timeout_seconds)
             self.route, self.running_node = self._node._slot().route, self._node
         except BaseException as error:
@@ -472,6 +481,7 @@ class _NodeAccess(RouteSlot):
 
     def _start(self, node: RaftNode, timeout_seconds: float) -> None:
         set_aside_if_marked(self._opened._storage)
+        node._runtime.parts.dispatcher.opened_node = self._opened
         node._runtime.on_outdated = lambda error: self.threads.start(
             partial(self._rejoin, node, error), name="geraft rejoin"
         )

@@ -13,7 +13,6 @@ its record until it has stopped, or has saved what a stop would save, and a leav
 
 from __future__ import annotations
 
-import atexit
 import os
 import sys
 from collections.abc import Callable
@@ -27,7 +26,7 @@ from geraft.node.gunicorn_master import GunicornMaster
 from geraft.storage.disk import DiskStorage
 from geraft.storage.store_lock import holder_of, is_held
 from geraft.threads.native import monotonic
-from geraft.threads.uwsgi import run_at_exit
+from geraft.threads.process_exit import ExitStep, exit_steps
 from geraft.threads.waiters import sleep
 
 log = Logger(__name__)
@@ -36,7 +35,6 @@ LINGER_SECONDS = 5.0
 """How long the node process waits for a new user after the last process has left."""
 RELOAD_SECONDS = 30.0
 """The same time while gunicorn's master goes on. By default a new worker may take this long to load the site."""
-UWSGI_EXIT_SECONDS = 30.0
 
 
 class Users:
@@ -44,7 +42,7 @@ class Users:
 
     started_at: the Unix time before the node process imported the site's modules.
     master: the master of the worker that has started the node process, if it is known.
-    save: a function that saves what a stop of the node would save.
+    save: a function that does what a stop of the node would do, so that a kill is harmless.
     """
 
     def __init__(
@@ -145,4 +143,4 @@ def leave_node_processes() -> None:
 
 
 os.register_at_fork(after_in_child=leaving_at_exit.clear)
-atexit.register(run_at_exit, leave_node_processes, UWSGI_EXIT_SECONDS)
+exit_steps[ExitStep.LEAVE_NODE_PROCESSES] = leave_node_processes

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import atexit
 import os
 import weakref
 from collections.abc import Iterable, Mapping
@@ -11,6 +10,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
 
 from geraft.app import RaftApp
+from geraft.calls.pending import send_pending_calls
 from geraft.common.logs import Logger
 from geraft.config import Config
 from geraft.errors import ConfigError
@@ -25,7 +25,7 @@ from geraft.storage.base import RaftStorage
 from geraft.threads.native import monotonic, native_lock
 from geraft.threads.per_process import ProcessBound
 from geraft.threads.pool import ThreadPool
-from geraft.threads.uwsgi import run_at_exit
+from geraft.threads.process_exit import ExitStep, exit_steps
 from geraft.threads.waiters import Waiter, check_timeout, finish
 from geraft.transport.protocol.groups import check_group
 from geraft.transport.serving.server import HostedHandler
@@ -180,9 +180,11 @@ class RaftHost(ProcessBound):
     def stop(self, timeout_seconds: float | None = None) -> None:
         """Stop all nodes, each after transferring leadership, and close the port. Does nothing if the host has stopped.
 
-        Blocks at most timeout_seconds, by default Config.stop_timeout_seconds.
+        Blocks like RaftNode.stop.
         """
         if timeout_seconds is None:
+            for node in list(self._nodes.values()):
+                send_pending_calls(node)
             timeout_seconds = self.config.stop_timeout_seconds
         check_timeout(timeout_seconds)
         _running.discard(self)
@@ -305,12 +307,8 @@ _running: weakref.WeakSet[RaftHost] = weakref.WeakSet()
 
 
 def _stop_running() -> None:
-    """Stop all hosts when the interpreter exits, before the remaining nodes are stopped one by one."""
     for host in list(_running):
-        try:
-            host.stop(timeout_seconds=2.0)
-        except Exception:
-            pass  # the process ends anyway
+        host.stop()
 
 
-atexit.register(run_at_exit, _stop_running, 5.0)
+exit_steps[ExitStep.STOP_HOSTS] = _stop_running

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import atexit
 import os
 import weakref
 from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Self
 
 from geraft.app import RaftApp
+from geraft.calls.pending import send_before_stop
 from geraft.client.client import Client
 from geraft.client.cluster_methods import Session
 from geraft.client.route import Route, RouteSlot
@@ -43,7 +43,7 @@ from geraft.security.tls import Tls
 from geraft.storage.base import RaftStorage
 from geraft.threads.forked_greenlets import call_in_this_process
 from geraft.threads.native import monotonic
-from geraft.threads.uwsgi import run_at_exit
+from geraft.threads.process_exit import ExitStep, exit_steps, prepare_exit
 from geraft.threads.waiters import check_timeout
 from geraft.transport.clients.audit_log import describe_tuning
 from geraft.transport.serving.server import HostedHandler
@@ -225,15 +225,18 @@ class RaftNode(NodeMethods):
             self._replace_route()
             return self
         _running.add(self)
+        prepare_exit()
         return self
 
     def stop(self, timeout_seconds: float | None = None) -> None:
-        """Transfer leadership to another node, then stop. Does nothing if the node has stopped.
+        """Send the pending calls of `later`, transfer leadership, and stop. Does nothing if the node has stopped.
 
-        Blocks at most timeout_seconds, by default Config.stop_timeout_seconds.
+        Blocks at most timeout_seconds. By default the method waits for the pending calls as long as the cluster answers
+        them, and then for at most Config.stop_timeout_seconds. The exit of the process stops a node in the same way.
         """
         if timeout_seconds is not None:
             check_timeout(timeout_seconds)
+        timeout_seconds = send_before_stop(self, timeout_seconds)
         seconds = self.config.stop_timeout_seconds if timeout_seconds is None else timeout_seconds
         if self._before_stop is not None:
             began_at = monotonic()
@@ -370,27 +373,26 @@ class RaftNode(NodeMethods):
 _running: weakref.WeakSet[RaftNode] = weakref.WeakSet()
 
 
-def save_running_nodes() -> None:
-    """Let the nodes of this process save what their stop would save, within its time limit. They go on running."""
+def prepare_nodes_for_kill(*, transfers_leadership: bool) -> None:
+    """Let the nodes of this process do what their stop would do, within its time limit. They go on running."""
     for node in list(_running):
         deadline = monotonic() + node.config.stop_timeout_seconds
         if node._save_backup is not None:
             node._save_backup(node.config.stop_timeout_seconds / 2)
+        if transfers_leadership:
+            node._runtime.life.transfer_leadership((deadline - monotonic()) / 2)
         make_snapshot_before_kill(node._runtime.parts, deadline)
 
 
 def _stop_running() -> None:
-    """Release the stores and ports of nodes that were not stopped, when the interpreter exits."""
     for node in list(_running):
         try:
-            node.stop(
-                timeout_seconds=2.5 if node._runtime.parts.has_user_code else 1.0
-            )  # extra time for its last snapshot
+            node.stop()
         except Exception:
-            pass  # the process ends anyway
+            log.exception("%r did not stop cleanly", node)
 
 
-atexit.register(run_at_exit, _stop_running, 3.0)
+exit_steps[ExitStep.STOP_NODES] = _stop_running
 
 
 def _seeds(

@@ -28,9 +28,9 @@ from geraft.common.this_process import is_web_server
 from geraft.errors import ConfigError, GeraftError, NodeStopped
 from geraft.files import open_file, unpatched
 from geraft.node.candidates import read_candidates
-from geraft.node.gunicorn_master import GunicornMaster, known_master
+from geraft.node.gunicorn_master import GunicornMaster, is_gunicorn_worker, known_master, look_for_master
 from geraft.node.process_users import LINGER_SECONDS, Users, file_status
-from geraft.node.raft_node import save_running_nodes
+from geraft.node.raft_node import prepare_nodes_for_kill
 from geraft.storage.disk import DiskStorage
 from geraft.storage.store_lock import FileLock, inherit_lock, is_held
 from geraft.threads.native import monotonic
@@ -45,6 +45,7 @@ WATCH_SECONDS = 0.25
 LOAD_SECONDS = 30.0
 """Time that the node process has for its imports, in addition to the time limit of the node's start."""
 LOCK_DESCRIPTOR = 3
+RELOADING_SERVERS = ("uwsgi", "mod_wsgi", "hypercorn")
 SCRIPT = os.path.join(os.path.dirname(__file__), "node_process.py")
 
 Step = Callable[[], Any]
@@ -67,6 +68,7 @@ class Launcher:
     def __init__(self, storage: DiskStorage, start: Step, preparations: Callable[[], Iterable[Step]]) -> None:
         self._storage, self._start, self._preparations = storage, start, preparations
         self._directory = os.path.dirname(storage.path)
+        look_for_master()
         master = os.getppid() if is_web_server() else 0  # a restarted server may have other data files too
         paths = [os.path.realpath(path) for path in (sys.executable or "", *sys.path)]
         surroundings = master, paths, sorted(os.environ.items())
@@ -78,12 +80,13 @@ class Launcher:
         Releases this process's share of the lock. Raises the error of the node's start, or NodeStopped.
         """
         log_path = os.path.join(self._directory, LOG_NAME)
+        main = partial(serve, self._storage.lock_path, self.digest, known_master(), _may_be_reloaded())
         ours, theirs = socket.socketpair()
         with ours:
             try:
                 with theirs:
                     # A debug page that shows local variables does not show the secret in a BytesIO.
-                    header = sys.path, partial(serve, self._storage.lock_path, self.digest, known_master())
+                    header = sys.path, main
                     message = io.BytesIO(pickled([*header, *self._preparations(), self._start, None]))
                     with _open_log(self._directory) as output:
                         start_process(self._directory, [theirs.fileno(), *[output.fileno()] * 2, lock.fileno()])
@@ -97,6 +100,11 @@ class Launcher:
                 lock.release()
         if error is not None:
             raise error
+
+
+def _may_be_reloaded() -> bool:
+    """Return whether this process is a worker of a server that ends all workers before it starts their successors."""
+    return is_gunicorn_worker() or any(name in sys.modules for name in RELOADING_SERVERS)
 
 
 def start_process(title: str, descriptors: list[int]) -> None:
@@ -141,9 +149,12 @@ def _open_log(directory: str) -> BinaryIO:
 # The node process -----------------------------------------------------------------------------------------------------
 
 
-def serve(lock_path: str, digest: str, master: GunicornMaster | None = None) -> NoReturn:
+def serve(lock_path: str, digest: str, master: GunicornMaster | None = None, may_be_reloaded: bool = True) -> NoReturn:
     """Call the functions that arrive on standard input, report the outcome there, and run the node until it is to
-    end."""
+    end.
+
+    may_be_reloaded: whether the end of the last user may be a reload, which is no reason to transfer leadership.
+    """
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(process)d %(levelname)s %(name)s: %(message)s")
     started_at, lock_inode = time.time(), os.fstat(LOCK_DESCRIPTOR).st_ino
     inherit_lock(lock_path, LOCK_DESCRIPTOR)
@@ -160,7 +171,8 @@ def serve(lock_path: str, digest: str, master: GunicornMaster | None = None) -> 
     node, signals = getattr(opened, "node", opened), []
     try:
         signal.signal(signal.SIGTERM, lambda number, _: signals.append(number))
-        users = Users(node._storage, node._access().candidacy, started_at, master, save_running_nodes)
+        save = partial(prepare_nodes_for_kill, transfers_leadership=not may_be_reloaded)
+        users = Users(node._storage, node._access().candidacy, started_at, master, save)
         log.info("the node process has started")
         _report(None)
         while not (reason := "it got SIGTERM" if signals else users.why_unneeded()):

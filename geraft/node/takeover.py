@@ -7,7 +7,6 @@ the node, unless it releases the lock for a more suitable process (candidates.py
 
 from __future__ import annotations
 
-import atexit
 import os
 from enum import Enum, auto
 from functools import partial
@@ -20,6 +19,7 @@ from geraft.common.time_limits import time_limits
 from geraft.storage.store_lock import FileLock, wait_for_lock
 from geraft.threads.backends import ThreadBackend
 from geraft.threads.native import fork_lock, native_lock, start_native_thread
+from geraft.threads.process_exit import ExitStep, exit_steps
 from geraft.threads.waiters import sleep
 
 log = Logger(__name__)
@@ -173,4 +173,4 @@ def _offer(lock: FileLock, successor: Successor) -> OfferResult:
 
 
 os.register_at_fork(after_in_child=_successors.clear)
-atexit.register(_successors.clear)  # an exiting process takes nothing over
+exit_steps[ExitStep.CANCEL_TAKEOVERS] = _successors.clear

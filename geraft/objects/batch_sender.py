@@ -5,12 +5,17 @@ from __future__ import annotations
 import os
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, NamedTuple
 
-from geraft.errors import CommandFailed, GeraftError, ProposalDropped
+from geraft.calls.pending import register_sender
+from geraft.common.logs import Logger
+from geraft.errors import CommandFailed, GeraftError, Rejected
 from geraft.objects.calls import BATCH_CALLS_MAX, pack_batch, read_answer
 from geraft.objects.command_future import CommandFuture
 from geraft.threads.native import monotonic, native_lock, start_native_thread
+
+log = Logger(__name__)
 
 BATCH_BYTES = 256 * 1024
 """Maximum size of the calls that are sent as one log entry."""
@@ -28,87 +33,107 @@ class _QueuedCall(NamedTuple):
 
     call: bytes
     confirm: Callable[[], bytes]
-    until: float
     later: CommandFuture[Any]
 
 
 class BatchSender:
     """Sends the pending calls in a thread, which runs only while calls are pending.
 
-    The calls that are pending at the same time share one log entry.
+    The calls that are pending at the same time share one log entry. No caller holds a lock that the thread waits for,
+    because a signal handler may interrupt the caller, and stop the node.
+
+    cluster: the node or client whose stop waits for the calls.
+    timeout_seconds: the time limit of each batch, which begins when the batch is sent.
     """
 
-    def __init__(self, apply: Callable[..., bytes], timeout_seconds: float) -> None:
+    def __init__(self, cluster: object, apply: Callable[..., bytes], timeout_seconds: float) -> None:
+        self.cluster = cluster
         self._apply = apply
         self._timeout_seconds = timeout_seconds
         self._calls: deque[_QueuedCall] = deque()
-        self._bytes = 0
-        self._lock = native_lock()
-        self._at_work = False
-        self._work: CommandFuture[None] = CommandFuture()
-        """A future that completes when no call is pending. It is replaced each time the sending thread starts."""
+        """The pending calls. A call stays here until its batch has ended."""
+        self._queued_bytes = 0
+        self._ended_bytes = 0
+        self._sending = native_lock()  # held while the thread runs
+        self._answered_at = 0.0
+        self._abandoned: CommandFuture[Any] | None = None
+        """The last call for which finish() has ceased to wait."""
         self.pid = os.getpid()
-        """The id of the process that created the sender. A forked child can't use it: the thread is missing there, and
-        the lock may be held.
-        """
+        """The id of the process that created the sender. A forked child can't use it, as it lacks the thread."""
+        register_sender(self)
 
-    def send(self, call: bytes, confirm: Callable[[], bytes]) -> CommandFuture[Any]:
-        later: CommandFuture[Any] = CommandFuture()
-        waiting = _QueuedCall(call, confirm, monotonic() + self._timeout_seconds, later)
-        with self._lock:
-            self._calls.append(waiting)
-            self._bytes += len(call)
-            too_much = self._calls[0] if self._bytes > WAITING_BYTES_MAX else None
-            begins, self._at_work = not self._at_work, True
-            if begins:
-                self._work = CommandFuture()
-        if begins:
-            try:
-                start_native_thread(self._run, name="geraft later")
-            except GeraftError as error:
-                self._drop(error)
-        if too_much is not None:
-            too_much.later.wait(self._timeout_seconds)
+    def send(self, name: str, call: bytes, confirm: Callable[[], bytes]) -> CommandFuture[Any]:
+        """Queue a call, and return its future. name: the name of its command."""
+        later: CommandFuture[Any] = CommandFuture(name)
+        size_bytes = len(call)
+        self._queued_bytes += size_bytes
+        self._calls.append(_QueuedCall(call, confirm, later))
+        self._start_thread()
+        if self._queued_bytes - self._ended_bytes > WAITING_BYTES_MAX:
+            with suppress(IndexError):
+                self._calls[0].later.wait(self._timeout_seconds)
         return later
 
-    def finish(self) -> None:
-        """Block until all calls have been answered, for at most the time limit of a call."""
-        with self._lock:
-            work = self._work if self._at_work else None
-        if work is not None:
-            work.wait(self._timeout_seconds)
+    def finish(self, began_at: float, deadline: float) -> None:
+        """Wait for the present calls; see BackgroundSender. Logs an error if some of them remain."""
+        try:
+            last = self._calls[-1].later
+        except IndexError:
+            return
+        self._start_thread()
+        while not last.done and last is not self._abandoned:
+            # A batch may need its time limit twice: to ask for the cluster's commands, and to be written.
+            until = min(max(began_at, self._answered_at) + 2 * self._timeout_seconds, deadline)
+            if monotonic() < until:
+                last.wait(until - monotonic())
+            else:
+                self._abandoned = last
+                log.error("%d calls of later() have no answer at the stop, and may be lost", len(self._calls))
+
+    def _start_thread(self) -> None:
+        while self._calls and self._sending.acquire(False):
+            try:
+                start_native_thread(self._run, name="geraft later")
+                return
+            except GeraftError as error:
+                self._end(list(self._calls), error)
+                self._sending.release()
 
     def _run(self) -> None:
-        while calls := self._take():
-            try:
-                self._send(calls)
-            except BaseException as error:
-                for waiting in calls:
-                    if not waiting.later.done:
-                        waiting.later.end(None, error)
+        while self._calls:
+            self._send_next_batch()
+        self._sending.release()
+        self._start_thread()  # for a call that was queued just before the release
 
-    def _take(self) -> list[_QueuedCall]:
-        """Remove and return the next batch of pending calls. An empty batch makes the sending thread exit."""
-        taken: list[_QueuedCall] = []
-        size_bytes = 0
-        with self._lock:
-            while self._calls and len(taken) < BATCH_CALLS_MAX:
-                size_bytes += len(self._calls[0].call)
-                if taken and size_bytes > BATCH_BYTES:
-                    break
-                taken.append(self._calls.popleft())
-            self._bytes -= sum(len(waiting.call) for waiting in taken)
-            if not taken:
-                self._at_work = False
-                self._work.end(None)
-        return taken
+    def _send_next_batch(self) -> None:
+        calls = [self._calls[0]]
+        size_bytes = len(calls[0].call)
+        for place in range(1, min(len(self._calls), BATCH_CALLS_MAX)):
+            size_bytes += len(self._calls[place].call)
+            if size_bytes > BATCH_BYTES:
+                break
+            calls.append(self._calls[place])
+        try:
+            self._send(calls)
+        except BaseException as error:
+            self._end(calls, error)
+        else:
+            self._end(calls, None)
+
+    def _end(self, calls: list[_QueuedCall], error: BaseException | None) -> None:
+        """Remove the first calls from the queue. Those without an answer fail with the error."""
+        for waiting in calls:
+            if not waiting.later.done:
+                waiting.later.end(None, error)
+            self._calls.popleft()
+            self._ended_bytes += len(waiting.call)
 
     def _send(self, calls: list[_QueuedCall]) -> None:
         while ready := [(call, waiting) for waiting in calls if (call := self._confirmed(waiting))]:
             calls = [waiting for _, waiting in ready]
-            packed = pack_batch([call for call, _ in ready])
+            answer = self._apply(pack_batch([call for call, _ in ready]), timeout_seconds=self._timeout_seconds)
+            self._answered_at = monotonic()
             try:
-                answer = self._apply(packed, timeout_seconds=max(calls[0].until - monotonic(), 0.0))
                 outcomes = read_answer(answer)
             except CommandFailed as error:  # none of the batch was applied: send the others again
                 failed = calls.pop(error.position)
@@ -122,22 +147,12 @@ class BatchSender:
             return
 
     def _confirmed(self, waiting: _QueuedCall) -> bytes:
-        """Return the bytes to send for a call. If its time limit has passed or the cluster can't run it, fail its
-        future and return b"".
+        """Return the bytes to send for a call. If the cluster can't run it, fail its future and return b"".
+
+        Raises if the cluster does not answer, so that not each call of the batch waits for it in turn.
         """
         try:
-            call = waiting.confirm()
-            if waiting.until <= monotonic():
-                raise ProposalDropped("the time limit of the call passed before it could be sent")
-        except GeraftError as error:
+            return waiting.confirm()
+        except Rejected as error:
             waiting.later.end(None, error)
             return b""
-        return call
-
-    def _drop(self, error: GeraftError) -> None:
-        with self._lock:
-            calls, self._calls = list(self._calls), deque()
-            self._at_work, self._bytes = False, 0
-            self._work.end(None)
-        for waiting in calls:
-            waiting.later.end(None, error)

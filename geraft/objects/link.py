@@ -8,8 +8,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, Self, TypeVar, cast
-from weakref import WeakSet
 
+from geraft.calls.pending import send_pending_calls
 from geraft.calls.requests import Consistency
 from geraft.common.time_limits import time_limits
 from geraft.errors import AnswerLost, ArgumentRefused, ConfigError, FeatureLevelTooLow, GeraftError, ReadFailed, Refused
@@ -81,7 +81,6 @@ class _SharedLink:
         supports the command."""
         self.kept: dict[str, Any] = {}
         self.versions: dict[type, VersionSelector] = {}
-        self.senders: WeakSet[BatchSender] = WeakSet()
         self._session: Any = None
 
     def session(self) -> Any:
@@ -100,11 +99,7 @@ class _SharedLink:
             return self._session
 
     def close(self) -> None:
-        with fork_lock():
-            senders = list(self.senders)
-        for sender in senders:
-            if sender.pid == os.getpid():
-                sender.finish()  # pending calls would be lost without an error
+        send_pending_calls(self.cluster)  # they may need the session
         if self._session is not None:
             self._session.close()
         if self.owned:
@@ -241,18 +236,17 @@ class ClusterLink:
     def close(self) -> None:
         self._shared.close()
 
-    def send(self, call: bytes, confirm: Callable[[], bytes]) -> CommandFuture[Any]:
+    def send(self, name: str, call: bytes, confirm: Callable[[], bytes]) -> CommandFuture[Any]:
         """Send the encoded call in the background, and return a future for its result.
 
+        name: the name of the command.
         confirm: a function that returns the encoded call in a version that the cluster can run.
         """
         with fork_lock():
             sender = self._sender
             if sender is None or sender.pid != os.getpid():
-                seconds = time_limits.call_seconds if self._timeout_seconds is None else self._timeout_seconds
-                sender = self._sender = BatchSender(self._apply, seconds)
-                self._shared.senders.add(sender)
-        return sender.send(call, confirm)
+                sender = self._sender = BatchSender(self._shared.cluster, self._apply, self.call_seconds)
+        return sender.send(name, call, confirm)
 
     def seal(self, method: Method[..., Any]) -> bytes:
         """Return the method's identifier in the log (see seal_method). It is cached for all objects that share this
@@ -497,7 +491,7 @@ class RemoteCommand(CommandCall[P, R]):
 
     def later(self, *args: P.args, **kwargs: P.kwargs) -> CommandFuture[R]:
         call = self._pack(args, kwargs)
-        return self._link.send(call, partial(self._as_known, call, args, kwargs))
+        return self._link.send(self.__name__, call, partial(self._as_known, call, args, kwargs))
 
 
 class RemoteQuery(QueryCall[P, R]):

@@ -64,7 +64,10 @@ class CommandCall(Generic[P, R_co]):
         there.
 
         Pending calls are sent in batches, in the order in which they were made. This method blocks only if very many
-        calls are pending. Leaving a `with` block on the object waits for all pending calls.
+        calls are pending. The time limit of a call begins when it is sent.
+
+        The end of a `with` block, the node's stop(), the client's close() and the exit of the process wait for all
+        pending calls, as long as the cluster answers. An error that no get() has raised is logged.
         """
 
 
@@ -321,7 +324,7 @@ class DirectCommand(CommandCall[P, R]):
     def later(self, *args: P.args, **kwargs: P.kwargs) -> CommandFuture[R]:
         from geraft.objects.command_future import CommandFuture
 
-        later: CommandFuture[R] = CommandFuture()
+        later: CommandFuture[R] = CommandFuture(self._method.attribute)
         try:
             later.end(self(*args, **kwargs))
         except Exception as error:

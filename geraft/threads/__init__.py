@@ -22,6 +22,7 @@ stalls.py           detects hubs and processes that make no progress
 stacks.py           reads the stack of another thread
 signal_handlers.py  recognises interrupts, the exceptions of signal handlers, and has the rules for them
 per_process.py      an object that each process creates for itself
+process_exit.py     the orderly stop at the end of a process
 gunicorn.py         keeps the hub of gunicorn's master running
 uwsgi.py            checks and workarounds for uWSGI
 """

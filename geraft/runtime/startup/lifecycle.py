@@ -368,7 +368,7 @@ class Lifecycle:
                 if self.parts.has_user_code:
                     self._return_read_lease(timeout_seconds / 8)  # a follower ignores new commands from here on
                     self._settle_log(timeout_seconds / 8)
-                self._hand_over((deadline - monotonic()) / 2)
+                self.transfer_leadership((deadline - monotonic()) / 2)
                 if self.parts.has_user_code and self.parts.raft.process.needs_exclusive_lease:
                     self._settle_log(timeout_seconds / 8)  # the writes during the wait for the end of the lease
                 self._return_read_lease(timeout_seconds / 8)
@@ -433,7 +433,8 @@ class Lifecycle:
             with suppress(GeraftError, TimeoutError):  # the hub hangs or has ended, which the next steps report
                 hub.call(give_up, timeout_seconds=2 * timeout_seconds)
 
-    def _hand_over(self, timeout_seconds: float) -> None:
+    def transfer_leadership(self, timeout_seconds: float) -> None:
+        """Let another voter lead, if this node leads and is connected to one. Ignores a failure."""
         raft = self.parts.raft
         if raft.role is not Role.LEADER or not raft.peers.connected & raft.configuration.voter_ids:
             return
