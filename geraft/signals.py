@@ -12,9 +12,13 @@ signature in **_. Exceptions of receivers are logged. A receiver that blocks get
 the node nor other receivers. blinker holds receivers weakly, so keep a reference to each. If no receiver can run at
 all, up to 10,000 signals are kept. docs/signals.md has details.
 
-`connect(report, sender=node)` receives the signals of one node only. In an attached process the sender is the
-OpenedNode, and a receiver that blocks delays the others. If a majority answers the leader again after leader_lost,
-leader_confirmed follows.
+`connect(report, sender=node)` receives the signals of one node only. With `sender=store.node`, the receiver gets that
+OpenedNode as the sender, wherever the node runs. In an attached process the sender is always the OpenedNode, and a
+receiver that blocks delays the others. If a majority answers the leader again after leader_lost, leader_confirmed
+follows.
+
+A receiver that connects late gets the last role_changed, leader_changed and configuration_changed, and leader_confirmed
+while it holds. A receiver must be a plain function: connect() refuses an `async def` with a RuntimeWarning.
 """
 
 from __future__ import annotations
@@ -22,7 +26,8 @@ from __future__ import annotations
 import inspect
 import time
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Generator
+from itertools import count
 from typing import Any, TypeVar
 from weakref import ref
 
@@ -64,23 +69,37 @@ AT_ONCE_SECONDS = 0.01
 
 
 class _Signal(NamedSignal):
-    """A signal that warns if nothing else holds a reference to a receiver, as with a lambda.
+    """A signal that keeps its receivers in the order of their connection, and warns about those that would never run.
 
-    blinker holds receivers weakly, and would drop such a receiver silently.
+    These are coroutine functions, and receivers without another reference, such as a lambda. blinker holds receivers
+    weakly, and would drop such a receiver silently.
     """
 
     def __init__(self, name: str, doc: str) -> None:
         super().__init__(name, doc)
         self._watched: dict[int, ref[Any]] = {}
+        self._numbers: dict[object, int] = {}  # of the connections, by the keys of `receivers`
+        self._count = count(1)
 
     def connect(self, receiver: Receiver, sender: Any = ANY, weak: bool = True) -> Receiver:
+        if inspect.iscoroutinefunction(receiver) or inspect.iscoroutinefunction(type(receiver).__call__):
+            warnings.warn(
+                f"{receiver!r} is not connected to {self.name}, because nothing would await it: connect a plain"
+                " function, which may pass a coroutine to asyncio.run_coroutine_threadsafe",
+                RuntimeWarning,
+                stacklevel=2,
+            )
+            return receiver
+        if _key_of(receiver) not in self.receivers:
+            self._numbers[_key_of(receiver)] = next(self._count)
         if weak:
             held = receiver.__self__ if inspect.ismethod(receiver) else receiver
-            key, clock = id(held), time.monotonic
+            key, receiver_key, clock = id(held), _key_of(receiver), time.monotonic
             soon = clock() + AT_ONCE_SECONDS
 
             # Uses no globals that may be gone: it can run while the interpreter shuts down.
             def collected(_: object) -> None:
+                self._numbers.pop(receiver_key, None)
                 if self._watched.pop(key, None) is not None and clock() < soon:
                     warnings.warn(
                         f"the receiver of {self.name} has no other reference, so it was garbage-collected and gets no"
@@ -95,6 +114,20 @@ class _Signal(NamedSignal):
     def disconnect(self, receiver: Callable[..., Any], sender: Any = ANY) -> None:
         self._watched.pop(id(receiver.__self__ if inspect.ismethod(receiver) else receiver), None)
         super().disconnect(receiver, sender)
+        if sender is ANY:
+            self._numbers.pop(_key_of(receiver), None)
+
+    def receivers_for(self, sender: Any) -> Generator[Callable[..., Any], None, None]:
+        yield from sorted(super().receivers_for(sender), key=self._connection_number)
+
+    def _connection_number(self, receiver: Callable[..., Any]) -> int:
+        """Return a number that no other connection to this signal has or had."""
+        return self._numbers.get(_key_of(receiver), 0)
+
+
+def _key_of(receiver: Callable[..., Any]) -> object:
+    """Return the key of a receiver in Signal.receivers. Each access to a bound method creates a new object."""
+    return (id(receiver.__func__), id(receiver.__self__)) if inspect.ismethod(receiver) else id(receiver)
 
 
 _namespace = Namespace()

@@ -16,7 +16,8 @@ from geraft.common.logs import Logger
 from geraft.errors import GeraftError, NodeStopped, NothingHappened
 from geraft.node.receiver_check import ReceiverCheck
 from geraft.pb import geraft_pb2 as pb
-from geraft.runtime.reports.signal_dispatcher import SHARED_SIGNALS, STATE_SIGNALS
+from geraft.runtime.reports.signal_dispatcher import SHARED_SIGNALS
+from geraft.runtime.reports.standing_signals import STATE_SIGNALS, StandingSignal
 from geraft.threads.backends import ThreadBackend
 from geraft.threads.native import fork_generation, native_lock
 from geraft.threads.queues import CooperativeLock
@@ -63,8 +64,8 @@ class SignalListener:
         self._lock = native_lock()
         self._is_listening = False
         self._calling = CooperativeLock()
-        self._last_signals: dict[Signal, dict[str, Any]] = {}
-        """Arguments of the last signal of each kind in STATE_SIGNALS."""
+        self._last_signals: dict[Signal, StandingSignal] = {}
+        """The last signal of each kind in STATE_SIGNALS."""
         self._last_error = ""
         for signal in SHARED_SIGNALS.values():
             signal.receiver_connected.connect(self._receiver_connected)
@@ -72,25 +73,20 @@ class SignalListener:
             self._receiver_check = ReceiverCheck(node._storage, ask, attached, threads)
         self._start_if_wanted()
 
-    def _receiver_connected(self, signal: Signal, receiver: Callable[..., object], **_: object) -> None:
+    def _receiver_connected(self, signal: Signal, **_: object) -> None:
         """Handle a new receiver. Called on any thread; does not block."""
-        standing = self._last_signals.get(signal)
         self._start_if_wanted()
-        if standing is not None and self._fork_generation == fork_generation() and self._attached():
+        if signal in self._last_signals and self._fork_generation == fork_generation() and self._attached():
             with suppress(NodeStopped):  # the interpreter is ending
-                self._threads.start(
-                    partial(self._send_last_signal, signal, receiver, standing), name="geraft late receiver"
-                )
+                self._threads.start(partial(self._send_last_signal, signal), name="geraft late receiver")
 
-    def _send_last_signal(self, signal: Signal, receiver: Callable[..., object], standing: dict[str, Any]) -> None:
-        """Replay the last signal of this kind to a new receiver, unless a newer signal has already reached that
-        receiver.
-
-        standing: the arguments of the signal to replay.
-        """
+    def _send_last_signal(self, signal: Signal) -> None:
+        """Send the last signal of this kind to the receivers that have not got it."""
         with self._calling:
-            if self._last_signals.get(signal) is standing and receiver in signal.receivers_for(self._node):
-                self._call(signal, receiver, standing)
+            standing = self._last_signals.get(signal)
+            if standing is not None:
+                for receiver in filter(standing.take_turn, signal.receivers_for(self._node)):
+                    self._call(signal, receiver, standing.fields)
 
     def _start_if_wanted(self) -> None:
         """Start listening if there is any receiver. Called on any thread; does not block."""
@@ -149,9 +145,11 @@ class SignalListener:
             fields = json.loads(one.fields)
             if signal in WITH_EXCEPTIONS:
                 fields["error"] = GeraftError(fields["error"])
+            if signal in STATE_SIGNALS:
+                self._last_signals[signal] = StandingSignal(signal, fields)
+                self._send_last_signal(signal)
+                continue
             with self._calling:
-                if signal in STATE_SIGNALS:
-                    self._last_signals[signal] = fields
                 for receiver in list(signal.receivers_for(self._node)):
                     self._call(signal, receiver, fields)
 

@@ -253,6 +253,8 @@ class ConditionMonitor:
             for chore in self.disk_chores:
                 chore()
         self._check_process()
+        leader = self._raft.leadership
+        self._dispatcher.serve_late_receivers(is_lease_guaranteed=leader is not None and leader.exclusive_lease_in_use)
         self._dispatcher.replace_blocked_thread()
 
     def _check_process(self) -> None:

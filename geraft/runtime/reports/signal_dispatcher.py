@@ -24,9 +24,10 @@ from geraft.common.time_limits import time_limits
 from geraft.errors import NodeStopped
 from geraft.pb import geraft_pb2 as pb
 from geraft.runtime.reports.receiver_names import receiver_names
+from geraft.runtime.reports.standing_signals import STANDING_SIGNALS, STATE_SIGNALS, StandingSignal
 from geraft.runtime.reports.status import ReceiverStatus
 from geraft.threads.backends import NATIVE_THREADS, ThreadBackend
-from geraft.threads.native import monotonic, native_lock
+from geraft.threads.native import fork_generation, monotonic, native_lock
 from geraft.threads.pool import ThreadPool
 from geraft.threads.signal_handlers import forward_exit
 from geraft.threads.waiters import Waiter, finish
@@ -55,6 +56,7 @@ CHECK_QUEUES = object()
 class _QueuedSignal(NamedTuple):
     signal: Signal
     fields: dict[str, Any]
+    standing: StandingSignal | None = None
 
     def coalesce(self, later: _QueuedSignal) -> bool:
         """Merge a later signal into this one if both are of the same coalesced kind; True if it was merged."""
@@ -65,6 +67,13 @@ class _QueuedSignal(NamedTuple):
         if first_index is not None:
             self.fields["first_index"] = first_index
         return True
+
+
+class _Receiver(NamedTuple):
+    """A connected function, and the object that it gets as the sender."""
+
+    function: Callable[..., object]
+    sender: object
 
 
 class _SlowReceiver:
@@ -81,7 +90,7 @@ class _SignalQueue:
 
     def __init__(self) -> None:
         self.waiting: deque[_QueuedSignal] = deque()
-        self.deliveries: deque[tuple[Callable[..., object], _QueuedSignal]] = deque()
+        self.deliveries: deque[tuple[_Receiver, _QueuedSignal]] = deque()
 
 
 class _ReceiverErrors:
@@ -135,7 +144,14 @@ class SignalDispatcher:
         self, sender: object, on_crash: Callable[[BaseException], None], pool: ThreadPool | None = None, label: str = ""
     ) -> None:
         self.buffer = SignalBuffer()
+        self.opened_node: object = None
+        """The OpenedNode that runs this node. Receivers that are connected for it get it as the sender."""
+        self.wake_node: Callable[[], object] = lambda: None
+        """A function that makes a quiescent node tick. Any thread calls it."""
         self._sender = sender
+        self._standing: dict[Signal, StandingSignal] = {}  # for the node loop only
+        self._with_late_receivers: set[Signal] = set()
+        self._generation = fork_generation()
         self._on_crash = on_crash
         self._pool = pool
         self._label = label
@@ -156,9 +172,35 @@ class SignalDispatcher:
         """Queue the signal. Any thread; never blocks. Costs next to nothing without receivers."""
         if self.buffer.wanted or signal in STATE_SIGNALS:
             self.buffer.note(signal, fields)
-        if not signal.receivers:
-            return
-        waiting = (self._urgent if signal in URGENT else self._waiting).waiting
+        standing = None
+        if signal in STANDING_SIGNALS:
+            standing = self._standing[signal] = StandingSignal(signal, fields)
+        elif signal is signals.leader_lost:
+            self._standing.pop(signals.leader_confirmed, None)
+        if signal.receivers:
+            self._queue(_QueuedSignal(signal, fields, standing))
+
+    def serve_late_receivers(self, *, is_lease_guaranteed: bool) -> None:
+        """Queue the standing signals for receivers that have connected since. The node loop calls this at each tick.
+
+        is_lease_guaranteed: whether a transfer of leadership would wait for the end of the exclusive lease. It does
+        not while no receiver relies on that lease, so leader_confirmed waits until the core has learned of this one.
+        """
+        for signal in self._with_late_receivers.copy():
+            standing = self._standing.get(signal)
+            if signal is signals.leader_confirmed and standing is not None and not is_lease_guaranteed:
+                continue
+            self._with_late_receivers.discard(signal)
+            if standing is not None:
+                self._queue(_QueuedSignal(signal, standing.fields, standing))
+
+    def _on_receiver_connected(self, signal: Signal, **_: object) -> None:
+        if self._generation == fork_generation() and not self._ending and self.has_receivers(signal):
+            self._with_late_receivers.add(signal)
+            self.wake_node()
+
+    def _queue(self, sending: _QueuedSignal) -> None:
+        waiting = (self._urgent if sending.signal in URGENT else self._waiting).waiting
         if len(waiting) >= QUEUE_MAX:
             if not self._dropping:
                 log.warning("%s: receivers of signals are too slow: some signals are dropped", self._label)
@@ -169,14 +211,22 @@ class SignalDispatcher:
                 pass  # a dispatcher thread has emptied the queue
         else:
             self._dropping = False
-        waiting.append(_QueuedSignal(signal, fields))
+        waiting.append(sending)
         if not self._awake:
             self._awake = True
             self._thread.queue.put(CHECK_QUEUES)
 
     def has_receivers(self, *of: Signal) -> bool:
         """Whether one of these signals of this node has a receiver."""
-        return any(signal.receivers and signal.has_receivers_for(self._sender) for signal in of)
+        senders = self._sender, self.opened_node or self._sender
+        return any(signal.receivers and any(map(signal.has_receivers_for, senders)) for signal in of)
+
+    def _receivers_of(self, signal: Signal) -> list[_Receiver]:
+        # These come first, so that a receiver for all senders that connects in between is not taken for one of them.
+        of_opened = [] if self.opened_node is None else list(signal.receivers_for(self.opened_node))
+        of_node = list(signal.receivers_for(self._sender))
+        receivers = [_Receiver(function, self._sender) for function in of_node]
+        return receivers + [_Receiver(function, self.opened_node) for function in of_opened if function not in of_node]
 
     @property
     def waiting_count(self) -> int:
@@ -249,6 +299,9 @@ class SignalDispatcher:
     def start(self, threads: ThreadBackend = NATIVE_THREADS) -> None:
         """Start sending signals. threads: the kind of threads to use."""
         self._threads = threads
+        self._generation = fork_generation()
+        for signal in STANDING_SIGNALS:
+            signal.receiver_connected.connect(self._on_receiver_connected)
         self._thread.start(threads)
         self._thread.queue.put(CHECK_QUEUES)
 
@@ -290,8 +343,8 @@ class SignalDispatcher:
         if not self._has_delivery(queue):
             return False
         receiver, sending = queue.deliveries.popleft()
-        if not (self._slow and self._queue_if_slow(receiver, sending)):
-            thread.running = receiver, monotonic()
+        if not (self._slow and self._queue_if_slow(receiver.function, sending)):
+            thread.running = receiver.function, monotonic()
             self._call(receiver, sending)
             with self._lock:  # replace_blocked_thread either has marked this receiver as slow, or will not
                 thread.running = None
@@ -307,9 +360,9 @@ class SignalDispatcher:
                     waiting.popleft()
             except IndexError:
                 continue  # `send` has dropped it from the full queue
-            queue.deliveries.extend(
-                (receiver, sending) for receiver in list(sending.signal.receivers_for(self._sender))
-            )
+            for receiver in self._receivers_of(sending.signal):
+                if sending.standing is None or sending.standing.take_turn(receiver.function):
+                    queue.deliveries.append((receiver, sending))
         return bool(queue.deliveries)
 
     def _queue_if_slow(self, receiver: Callable[..., object], sending: _QueuedSignal) -> bool:
@@ -343,12 +396,13 @@ class SignalDispatcher:
                     return
                 sending = slow.waiting.popleft()
                 slow.since = monotonic()
-            if slow.receiver in list(sending.signal.receivers_for(self._sender)):  # it may have been disconnected
-                self._call(slow.receiver, sending)
+            for receiver in self._receivers_of(sending.signal):  # it may have been disconnected
+                if receiver.function == slow.receiver:
+                    self._call(receiver, sending)
 
-    def _call(self, receiver: Callable[..., object], sending: _QueuedSignal) -> None:
+    def _call(self, receiver: _Receiver, sending: _QueuedSignal) -> None:
         try:
-            receiver(self._sender, **sending.fields)
+            receiver.function(receiver.sender, **sending.fields)
         except BaseException as error:  # sys.exit() in a receiver must end neither the thread nor the node
             if forward_exit(error):
                 return
@@ -358,7 +412,7 @@ class SignalDispatcher:
                 return
             log.exception("a receiver of the signal %s raised", signal)
             with self._lock:
-                self._errors_of(receiver).failed += 1
+                self._errors_of(receiver.function).failed += 1
 
     def _errors_of(self, receiver: Callable[..., object]) -> _ReceiverErrors:
         """Return the error counts of this receiver. Call this with the lock held."""
@@ -403,8 +457,6 @@ SHARED_SIGNALS: dict[str, Signal] = {
     for name, signal in vars(signals).items()
     if isinstance(signal, NamedSignal) and signal not in PROCESS_SIGNALS
 }
-STATE_SIGNALS = frozenset({signals.role_changed, signals.leader_changed, signals.configuration_changed})
-"""Signals whose last occurrence describes the present state. A process that begins to read signals gets these first."""
 KEPT_MAX = 1_000
 WANTED_SECONDS = 30.0
 """How long after the last read() the buffer keeps recording signals for the reader's next call. STATE_SIGNALS are

@@ -36,7 +36,7 @@ from geraft.runtime.loop.admin_requests import AdminRequestHandler
 from geraft.runtime.loop.call_handler import CallHandler
 from geraft.runtime.loop.callers import WaitingCallers
 from geraft.runtime.loop.effect_handlers import CommitHandler, PeerHandler
-from geraft.runtime.loop.loop_events import LoopEvents
+from geraft.runtime.loop.loop_events import WAKE_UP, LoopEvents
 from geraft.runtime.loop.node_loop import NodeLoop
 from geraft.runtime.loop.quiescence import Quiescence, QuiescenceTransport
 from geraft.runtime.loop.raft_driver import PeerTransport, RaftDriver, log_from
@@ -356,6 +356,7 @@ class NodeComponents:
     ) -> None:
         """Let the node quiesce while it is idle, for processes with many groups. Arguments as in Quiescence."""
         self.ticks.may_quiesce = True
+        self.dispatcher.wake_node = partial(self.inbox.put, WAKE_UP)
         self.quiescence = self.loop.quiescence = Quiescence(
             self.driver,
             self.inbox,

@@ -12,9 +12,12 @@ receiver has opened there are closed after it, as after a request.
 
 from __future__ import annotations
 
+import logging
 from typing import Any
+from weakref import ref
 
-from blinker import NamedSignal
+from asgiref.sync import async_to_sync, iscoroutinefunction
+from blinker import ANY, NamedSignal
 from django.db import close_old_connections
 from django.dispatch import Signal
 
@@ -50,33 +53,66 @@ __all__ = [
     "write_traced",
 ]
 
+log = logging.getLogger("django.dispatch")  # the logger of Signal.send_robust
 
-class BridgedSignal(Signal, Relay):  # type: ignore[misc]
-    """A Django signal that forwards a signal of geraft. To avoid needless work, it connects to geraft's signal only
-    while it has a receiver.
+
+class BridgedSignal(Signal):  # type: ignore[misc]
+    """A Django signal that forwards a signal of geraft.
+
+    Each receiver has a connection of its own to geraft's signal. So geraft's rules for senders and for late receivers
+    apply to it, and a signal without receivers costs nothing.
     """
 
     def __init__(self, source: NamedSignal) -> None:
         super().__init__()
         self._source = source
+        self._connections: list[_Connection] = []
 
-    def connect(self, *args: Any, **kwargs: Any) -> None:
-        super().connect(*args, **kwargs)
-        self._source.connect(self._pass_on)
+    def connect(self, receiver: Any, sender: Any = None, weak: bool = True, dispatch_uid: Any = None) -> None:
+        super().connect(receiver, sender, weak, dispatch_uid)
+        self._close_unused_connections()
+        with self.lock:
+            for entry in self.receivers:
+                _, sender_id = entry[0]
+                if sender_id == id(sender) and not any(one.entry is entry for one in self._connections):
+                    connection = _Connection(self, entry)
+                    self._connections.append(connection)
+                    self._source.connect(connection.pass_on, ANY if sender is None else sender)
 
     def disconnect(self, *args: Any, **kwargs: Any) -> bool:
         was_connected = bool(super().disconnect(*args, **kwargs))
-        if not self.has_listeners():
-            self._source.disconnect(self._pass_on)
+        self._close_unused_connections()
         return was_connected
 
-    def final_receivers(self) -> list[object]:
-        return [receiver for _, receiver, *_ in self.receivers.copy()]
+    def _close_unused_connections(self) -> None:
+        with self.lock:
+            for connection in self._connections.copy():
+                if not any(connection.entry is entry for entry in self.receivers):
+                    self._source.disconnect(connection.pass_on)
+                    self._connections.remove(connection)
 
-    def _pass_on(self, sender: Any, **details: Any) -> None:
+
+class _Connection(Relay):
+    """Passes a signal of geraft on to one receiver. entry: the receiver's item in Django's list of receivers."""
+
+    def __init__(self, signal: BridgedSignal, entry: tuple[Any, ...]) -> None:
+        self._signal = signal
+        self.entry = entry
+
+    def final_receivers(self) -> list[object]:
+        return [self.entry[1]]
+
+    def pass_on(self, sender: Any, **details: Any) -> None:
+        held = self.entry[1]
+        receiver = held() if isinstance(held, ref) else held
+        if receiver is None:
+            return
+        call = async_to_sync(receiver) if iscoroutinefunction(receiver) else receiver
         close_old_connections()
         try:
-            self.send_robust(sender, **details)  # logs exceptions of receivers
+            call(signal=self._signal, sender=sender, **details)
+        except Exception:
+            log.exception("the receiver %r of a signal of geraft raised", receiver)
         finally:
             close_old_connections()
 

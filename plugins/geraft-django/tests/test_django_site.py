@@ -183,11 +183,13 @@ def test_every_signal_of_geraft_reaches_receivers_of_django() -> None:
 
     for name in signals.__all__:
         ours, theirs = getattr(signals, name), getattr(geraft.signals, name)
-        assert ours._pass_on not in list(theirs.receivers_for(ours)), "it costs nothing while nobody listens"
+        others = list(theirs.receivers_for(ours))
         ours.connect(receive)
-        assert ours._pass_on in list(theirs.receivers_for(ours))
-        ours._pass_on(ours, index=5)
+        ours.connect(receive)
+        (bridge,) = [one for one in theirs.receivers_for(ours) if one not in others]
+        bridge(ours, index=5)
         ours.disconnect(receive)
+        assert bridge not in list(theirs.receivers_for(ours)), "it costs nothing without a receiver"
     assert received == [(getattr(signals, name), 5) for name in signals.__all__]
 
 
