@@ -32,8 +32,13 @@ DEPOSITS = [("deposit", "ann", cents) for cents in (5, *NO_DEPOSITS)]
 CALLS: dict[str, list[tuple[Any, ...]]] = {
     "README.md:Bank": [("deposit", cents) for cents in (5, *NO_DEPOSITS)],
     "docs/feeds.md:Notes": [("write", "a", "text"), ("write", "a", None), ("write", [], "text"), ("remove", [])],
+    "docs/objects.md:Bank": DEPOSITS,
+    "docs/objects.md:Seats": [("hold", "a", 5), ("hold", "a", 5), ("hold", "b", "five"), ("hold", "b", float("nan"))],
     "docs/state-machine.md:Accounts": [*DEPOSITS, ("deposit", "ann\nbob", 5), ("deposit", 1, 5)],
+    "docs/structures.md:Shop": [("book", "ann", 5), ("book", "ann", "five"), ("book", "ann", 1.5)],
     "docs/tutorial-script.md:Bank": DEPOSITS,
+    "docs/web.md:Bank": [("deposit", cents) for cents in (5, *NO_DEPOSITS)],
+    "docs/web.md:Notes": [("write", "a", b"text"), ("write", "a", None), ("write", [], b"text")],
     "examples/three_nodes/bank.py:Bank": DEPOSITS,
 }
 """The replicated objects, each with a valid call and then invalid ones."""
@@ -48,7 +53,7 @@ def load_class(example: str) -> Any:
     """Return the class of an example, without running the program around it."""
     path, name = example.split(":")
     (program,) = [one for one in programs_in(ROOT / path) if f"class {name}(" in one]
-    tree = ast.parse(f"import geraft\n{program}")
+    tree = ast.parse(f"import geraft\nfrom geraft.structures import Structures\n{program}")
     tree.body = [
         one
         for one in tree.body
@@ -69,9 +74,9 @@ def test_every_app_is_listed() -> None:
         for path in ROOT.glob(pattern)
         for program in programs_in(path)
         for name, body in re.findall(r"^class (\w+).*\n((?: .*\n|\n)+)", program, re.MULTILINE)
-        if "def process_write" in body
+        if "def process_write" in body or "@geraft.command" in body
     }
-    assert found == COMMAND_PREFIXES.keys()
+    assert found == COMMAND_PREFIXES.keys() | CALLS.keys()
 
 
 @pytest.mark.parametrize("example", COMMAND_PREFIXES)
