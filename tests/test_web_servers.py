@@ -46,7 +46,6 @@ def opener(monkeypatch: pytest.MonkeyPatch) -> Opener:
         __import__(module)  # a later import would keep the replaced `sleep`
     monkeypatch.setattr(waiters, "sleep", opener.pause)
     monkeypatch.setattr(web_servers, "_unfinished_loads", [])
-    monkeypatch.setattr(web_servers, "_leave_without_exit_handlers", lambda: None)
     return opener
 
 

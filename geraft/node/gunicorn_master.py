@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import os
 import sys
+from collections.abc import Iterator
 from traceback import walk_stack
 from types import FrameType
 from typing import Any, NamedTuple
-
-import gevent
 
 
 class GunicornMaster(NamedTuple):
@@ -29,7 +28,7 @@ class GunicornMaster(NamedTuple):
 _master: GunicornMaster | None = None
 
 
-def remember_master(worker: Any) -> None:
+def _remember_master(worker: Any) -> None:
     """Record the master of this process, which is the given worker of gunicorn."""
     global _master
     for listener in worker.sockets:
@@ -39,11 +38,13 @@ def remember_master(worker: Any) -> None:
             _master = GunicornMaster(path, socket)
 
 
-def look_for_master() -> None:
-    """Record the master if the caller runs in the main thread of a worker, as it does while the site is loaded."""
+def find_worker() -> Any:
+    """Return gunicorn's object for this worker, and record its master. Returns None outside a worker's main thread."""
     for frame in _calls_of_this_thread():
         if frame.f_code.co_qualname == "Arbiter.spawn_worker" and (worker := frame.f_locals.get("worker")):
-            remember_master(worker)
+            _remember_master(worker)
+            return worker
+    return None
 
 
 def is_gunicorn_worker() -> bool:
@@ -53,12 +54,15 @@ def is_gunicorn_worker() -> bool:
     return not any(frame.f_code.co_qualname == "Arbiter.setup" for frame in _calls_of_this_thread())
 
 
-def _calls_of_this_thread() -> list[FrameType]:
-    """Return the calls of this thread's first greenlet."""
-    first: Any = gevent.getcurrent()
+def _calls_of_this_thread() -> Iterator[FrameType]:
+    """Yield the calls of this thread's first greenlet."""
+    from greenlet import getcurrent
+
+    first: Any = getcurrent()
     while first.parent is not None:
         first = first.parent
-    return [frame for frame, _ in walk_stack(first.gr_frame or sys._getframe(1))]
+    for frame, _ in walk_stack(first.gr_frame or sys._getframe(1)):
+        yield frame
 
 
 def known_master() -> GunicornMaster | None:

@@ -28,7 +28,7 @@ from geraft.common.this_process import is_web_server
 from geraft.errors import ConfigError, GeraftError, NodeStopped
 from geraft.files import open_file, unpatched
 from geraft.node.candidates import read_candidates
-from geraft.node.gunicorn_master import GunicornMaster, is_gunicorn_worker, known_master, look_for_master
+from geraft.node.gunicorn_master import GunicornMaster, find_worker, is_gunicorn_worker, known_master
 from geraft.node.process_users import LINGER_SECONDS, Users, file_status
 from geraft.node.raft_node import prepare_nodes_for_kill
 from geraft.storage.disk import DiskStorage
@@ -68,7 +68,7 @@ class Launcher:
     def __init__(self, storage: DiskStorage, start: Step, preparations: Callable[[], Iterable[Step]]) -> None:
         self._storage, self._start, self._preparations = storage, start, preparations
         self._directory = os.path.dirname(storage.path)
-        look_for_master()
+        find_worker()  # for a site without a plugin
         master = os.getppid() if is_web_server() else 0  # a restarted server may have other data files too
         paths = [os.path.realpath(path) for path in (sys.executable or "", *sys.path)]
         surroundings = master, paths, sorted(os.environ.items())

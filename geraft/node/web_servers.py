@@ -11,14 +11,14 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable
-from functools import cache, partial
+from functools import partial
 from itertools import count
 from traceback import walk_stack
 from types import FrameType
 from typing import Any
 
 from geraft.common.logs import Logger
-from geraft.node.gunicorn_master import remember_master
+from geraft.node.gunicorn_master import find_worker
 
 log = Logger(__name__)
 
@@ -62,12 +62,10 @@ def finish_loading() -> None:
 
 def _start_with_gunicorn_worker(start: Callable[[], None]) -> bool:
     """Let the worker call `start` just before it serves. Return False if this process is no worker."""
-    for frame in _callers():
-        if frame.f_code.co_qualname == "Arbiter.spawn_worker" and (worker := frame.f_locals.get("worker")):
-            remember_master(worker)
-            worker.run = _in_turn(start, worker.run)
-            return True
-    return False
+    worker = find_worker()
+    if worker is not None:
+        worker.run = _in_turn(start, worker.run)
+    return worker is not None
 
 
 def _start(open_node: Callable[[], object], is_loading: Callable[[], bool] = lambda: False) -> None:
@@ -89,32 +87,7 @@ def _start(open_node: Callable[[], object], is_loading: Callable[[], bool] = lam
                     log.error("the node of this site did not start, and is tried again: %s", reported)
             sleep(exponential_pause(RETRY_SECONDS, failures, RETRY_SECONDS_MAX))
 
-    _leave_without_exit_handlers()
     daemon_thread(run, name="geraft start").start()
-
-
-@cache
-def _leave_without_exit_handlers() -> None:
-    """Leave the node's process also in servers whose workers end without Python's exit handlers."""
-    from geraft.node.process_users import leave_node_processes
-
-    if "uvicorn.server" in sys.modules:
-        _call_at_shutdown_of_uvicorn(leave_node_processes)
-    if "multiprocessing.util" in sys.modules and sys.modules["multiprocessing"].parent_process():  # as in granian
-        sys.modules["multiprocessing.util"].Finalize(None, leave_node_processes, exitpriority=-1)
-
-
-def _call_at_shutdown_of_uvicorn(leave: Callable[[], None]) -> None:
-    """After its shutdown, uvicorn ends the process by the signal that it has received."""
-    server = sys.modules["uvicorn.server"].Server
-    shut_down = server.shutdown
-
-    async def shut_down_and_leave(self: Any, *arguments: Any, **options: Any) -> None:
-        await shut_down(self, *arguments, **options)
-        if getattr(self, "_captured_signals", None):
-            leave()
-
-    server.shutdown = shut_down_and_leave
 
 
 def _loading_call(frames: list[FrameType]) -> FrameType:
