@@ -99,7 +99,10 @@ FEATURE_LEVELS = (
     FeatureLevel(
         6,
         "0.6.0",
-        ("the items of caches also age by the date and time, and therefore during an outage",),
+        (
+            "the items of caches also age by the date and time, and therefore during an outage",
+            "a stopping or idle node makes a snapshot of an object whose commands change its class attributes",
+        ),
         6,
         6,
     ),

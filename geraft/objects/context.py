@@ -50,7 +50,10 @@ class Context:
 
     @property
     def elapsed_seconds(self) -> float:
-        """The time for which the cluster has had a leader. Use it for durations, such as the end of a lease."""
+        """The time for which the cluster has had a leader. Use it for durations, such as the end of a lease.
+
+        With a single voter, it also counts the time in which the node did not run.
+        """
         return self.time.elapsed_seconds
 
     @property
