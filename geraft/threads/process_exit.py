@@ -67,7 +67,10 @@ def prepare_exit() -> None:
 
 @cache
 def _prepare_forked_child(generation: int) -> None:
-    """generation: the fork counter, by which the function runs once in each process."""
+    """Register the stop if this process is a forked child of multiprocessing.
+
+    generation: the fork counter, by which the function runs once in each process.
+    """
     multiprocessing: Any = sys.modules.get("multiprocessing")
     is_child = "multiprocessing.util" in sys.modules and multiprocessing.parent_process() is not None
     if is_child and multiprocessing.get_start_method(allow_none=True) != "spawn":
