@@ -23,9 +23,10 @@ class UserClassApp(Protocol):
         """Function that returns a hash of the whole state, prefixed with the hash's version. It is None if the user's
         class defines its own state_hash."""
 
-    def describe_variables(self) -> str:
-        """Return a warning if class attributes or global variables prevent the snapshot at a stop; otherwise "". Any
-        thread may call it."""
+    @property
+    def describe_variables(self) -> Callable[[], str]:
+        """Function that returns a warning about the class attributes and global variables that commands have changed,
+        or "". Any thread may call it."""
 
     @property
     def command_index(self) -> int:

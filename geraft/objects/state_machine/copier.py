@@ -144,7 +144,7 @@ class StateCopier:
             copy = self._whole_copy()
             if not isinstance(copy, ExactCopy):
                 # Without this check, the state after an undo would depend on the timing of this node.
-                check_unshared(vars(self._live.state), None)
+                check_unshared(self._live.state, None)
         except Exception as error:  # scheduled copies and snapshots report it
             if raised_by_signal_handler(error):
                 raise

@@ -53,8 +53,6 @@ class UndoLog:
         """The steps since the last copy began."""
         self.since_bytes = 0
         """The total size of the steps since the last complete copy, not counting copies ahead of the schedule."""
-        self.has_repeated_commands = False
-        """Whether an undo has called a method again. That repeats its changes outside the object."""
         self._live.is_half_changed = False
 
     @property
@@ -166,6 +164,5 @@ class UndoLog:
                 raise
             outcome = pack_failure(FAILED, shorten(repr(error)))
         if index != TIME_ONLY:
-            self.has_repeated_commands = True
             step = index if isinstance(done, bytes) else -index
             self._check.check_repeated(step, done, first, outcome, self._live.state)

@@ -51,6 +51,7 @@ class UserClassChecks:
         self.object_name = live.name
         self.has_user_code = bool(user_code)
         self.default_hash = None if has_own_hash else self._hash_attributes
+        self.describe_variables = user_code.describe_variables
         self.expect = check.expect
         self.take_missing_method = take_missing_method
 
@@ -61,10 +62,6 @@ class UserClassChecks:
     @property
     def state_bytes(self) -> int:
         return self._copier.state_bytes
-
-    def describe_variables(self) -> str:
-        has_repeated = self._undo.has_repeated_commands
-        return self._user_code.describe_variables(self._live.state, has_repeated_commands=has_repeated)
 
     # The record of outcomes and digests
 
@@ -80,10 +77,8 @@ class UserClassChecks:
 
     def end_batch(self, index: int) -> tuple[bytes, bool]:
         outcomes = self._check.outcomes or {}
-        self._user_code.outer.end_batch()
-        if self._user_code.has_unreported_variables:
-            with self._live.lock:
-                self._user_code.report_variables(self._live.state)
+        if self._user_code.outer.end_batch():
+            self._user_code.report_variables()
         if outcomes and self._copier.is_state_small and self._budget.has_time():
             with self._live.lock, self._budget:
                 if self._copier.copy_small_state():
@@ -129,9 +124,5 @@ class UserClassChecks:
             )
         with self._live.lock:
             self._undo.roll_back_if_half_changed()
-            self._user_code.check_restorable(
-                self._live.state,
-                CHECKED_PARTS_MAX if snapshot_index else None,
-                has_repeated_commands=self._undo.has_repeated_commands,
-            )
+            self._user_code.check_restorable(self._live.state, CHECKED_PARTS_MAX if snapshot_index else None)
         return True

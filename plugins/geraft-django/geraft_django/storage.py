@@ -101,11 +101,14 @@ class StoredFile(files.File):  # type: ignore[misc]
     def __init__(self, storage: GeraftStorage, name: str, mode: str) -> None:
         self._storage, self.name, self.mode = storage, name, mode
         self.file: Any = None
+        self._is_in_block = False
 
     def open(self, mode: str | None = None, **options: Any) -> files.File:
         """Open the file again if it is closed, and otherwise go to its start. Raises FileNotFoundError."""
         if not self.closed:
             return super().open()
+        if "_copy" in self.__dict__:  # close() has left it to the end of the block
+            self._close(discard=False)
         self.mode = mode = mode or self.mode
         if set(mode) <= set("rbt"):
             reader = io.BufferedReader(Upload(self._storage.uploads, self.name), CHUNK_BYTES)
@@ -120,7 +123,17 @@ class StoredFile(files.File):  # type: ignore[misc]
         return self
 
     def close(self, *, discard: bool = False) -> None:
-        """Store a written file, or raise. With `discard`, drop the written content instead."""
+        """Store a written file, or raise. With `discard`, drop the written content instead.
+
+        Within the file's `with` block, a wrapper may call this on its way out of an exception. So during an exception,
+        the end of that block stores or discards the content.
+        """
+        if self._is_in_block and not discard and sys.exception() is not None:
+            self.file.close()
+        else:
+            self._close(discard=discard)
+
+    def _close(self, *, discard: bool) -> None:
         if (copy := self.__dict__.pop("_copy", None)) is None:  # the file was only read, or is closed already
             self.file.close()
             return
@@ -130,7 +143,12 @@ class StoredFile(files.File):  # type: ignore[misc]
             if not discard:
                 self._storage.write(self.name, files.File(copy), overwrite="x" not in self.mode)
 
+    def __enter__(self) -> files.File:
+        self._is_in_block = True
+        return self
+
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        self._is_in_block = False
         self.close(discard=kind is not None)
 
     def _keep_old_content(self, error: BaseException) -> None:
@@ -140,14 +158,23 @@ class StoredFile(files.File):  # type: ignore[misc]
             logger.warning("the file %r keeps its old content: %s ended its block", self.name, type(error).__name__)
 
 
+def _enter_field_file(self: FieldFile) -> Any:
+    if isinstance(file := getattr(self, "_file", None), StoredFile):
+        file._is_in_block = True
+    return _enter_of_django(self)
+
+
 def _exit_field_file(self: FieldFile, kind: object, error: BaseException | None, traceback: object) -> Any:
     """End the `with` block of a model's file. Django's method calls `close` without passing the exception on."""
     file = getattr(self, "_file", None)
-    if isinstance(file, StoredFile) and error is not None and not _is_normal_end(error):
-        file._keep_old_content(error)
+    if isinstance(file, StoredFile):
+        file._is_in_block = False
+        if error is not None and not _is_normal_end(error):
+            file._keep_old_content(error)
     return _exit_of_django(self, kind, error, traceback)
 
 
+_enter_of_django, FieldFile.__enter__ = FieldFile.__enter__, _enter_field_file
 _exit_of_django, FieldFile.__exit__ = FieldFile.__exit__, _exit_field_file
 
 

@@ -183,6 +183,22 @@ def test_file_that_is_closed_during_an_exception_is_stored(storage: Any, wrapper
     assert content_of(storage, "a") == b"new"
 
 
+@pytest.mark.parametrize("is_of_model", [False, True])
+def test_end_of_the_block_decides_on_a_file_that_a_wrapper_has_closed(storage: Any, is_of_model: bool) -> None:
+    def opened() -> Any:
+        return file_of_a_model(storage).open("wb") if is_of_model else storage.open("a", "wb")
+
+    storage.save("a", ContentFile("old"))
+    with pytest.raises(KeyError), opened() as file, io.TextIOWrapper(file) as text:
+        text.write("half")
+        raise KeyError
+    assert content_of(storage, "a") == b"old"
+    with opened() as file, pytest.raises(KeyError), io.TextIOWrapper(file) as text:
+        text.write("new")
+        raise KeyError
+    assert content_of(storage, "a") == b"new"
+
+
 def test_exception_in_the_block_of_a_model_keeps_the_old_content(
     storage: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
