@@ -26,7 +26,7 @@ from __future__ import annotations
 import inspect
 import time
 import warnings
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Hashable
 from itertools import count
 from typing import Any, TypeVar
 from weakref import ref
@@ -90,7 +90,7 @@ class _Signal(NamedSignal):
                 stacklevel=2,
             )
             return receiver
-        if _key_of(receiver) not in self.receivers:
+        if not self._by_receiver.get(_key_of(receiver)):  # it is connected for no sender
             self._numbers[_key_of(receiver)] = next(self._count)
         if weak:
             held = receiver.__self__ if inspect.ismethod(receiver) else receiver
@@ -125,7 +125,7 @@ class _Signal(NamedSignal):
         return self._numbers.get(_key_of(receiver), 0)
 
 
-def _key_of(receiver: Callable[..., Any]) -> object:
+def _key_of(receiver: Callable[..., Any]) -> Hashable:
     """Return the key of a receiver in Signal.receivers. Each access to a bound method creates a new object."""
     return (id(receiver.__func__), id(receiver.__self__)) if inspect.ismethod(receiver) else id(receiver)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from functools import partial
@@ -83,6 +84,28 @@ def test_late_receiver_gets_a_standing_signal_once(
     second = listen(signal, sender=node)
     second.wait_until_called()
     assert first.senders == second.senders == [node]
+    signal.disconnect(first.receive, sender=node)
+    first.senders.clear()
+    signal.connect(first.receive, sender=node)
+    first.wait_until_called()
+
+
+@pytest.mark.real_limits(slow_receiver_seconds=0.01)
+def test_receiver_of_django_waits_for_a_slow_one_before_it(listen: Listen, monkeypatch: pytest.MonkeyPatch) -> None:
+    bridged = pytest.importorskip("geraft_django.signals", reason="make .venv/dev installs it")
+    monkeypatch.setattr(bridged, "close_old_connections", lambda: None)  # it needs a site
+    node, released = Recorder(), threading.Event()
+    dispatcher = SignalDispatcher(node, pytest.fail)
+    dispatcher.start()
+    bridged.disk_slow.connect(slow := lambda **_: released.wait(60), sender=node)
+    second, unrelated = listen(bridged.disk_slow, sender=node), listen(signals.disk_slow, sender=node)
+    dispatcher.send(signals.disk_slow, seconds=1.0, size_bytes=1)
+    wait_until("the other receivers go on", lambda: dispatcher.replace_blocked_thread() or unrelated.senders, 60)
+    before = list(second.senders)
+    released.set()
+    assert dispatcher.stop(60)
+    bridged.disk_slow.disconnect(slow, sender=node)
+    assert (before, second.senders) == ([], [node])
 
 
 @pytest.mark.parametrize(

@@ -13,6 +13,9 @@ from blinker import Signal
 class Relay(ABC):
     """An object with a method that receives a signal, and passes it on to receivers of its own."""
 
+    group: object = None
+    """Relays of one group are called one after the other, even if one of them is slow."""
+
     @abstractmethod
     def final_receivers(self) -> Iterable[object]:
         """Return these receivers, or weak references to them."""

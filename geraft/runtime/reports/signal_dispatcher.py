@@ -23,7 +23,7 @@ from geraft.common.logs import Logger
 from geraft.common.time_limits import time_limits
 from geraft.errors import NodeStopped
 from geraft.pb import geraft_pb2 as pb
-from geraft.runtime.reports.receiver_names import receiver_names
+from geraft.runtime.reports.receiver_names import Relay, receiver_names
 from geraft.runtime.reports.standing_signals import STANDING_SIGNALS, STATE_SIGNALS, StandingSignal
 from geraft.runtime.reports.status import ReceiverStatus
 from geraft.threads.backends import NATIVE_THREADS, ThreadBackend
@@ -77,12 +77,12 @@ class _Receiver(NamedTuple):
 
 
 class _SlowReceiver:
-    """A receiver that blocks its thread, and the signals queued for it meanwhile."""
+    """A receiver that blocks its thread, and the signals queued meanwhile for it, or for its group of relays."""
 
     def __init__(self, receiver: Callable[..., object]) -> None:
         self.receiver = receiver
         self.since = monotonic()
-        self.waiting: deque[_QueuedSignal] = deque()
+        self.waiting: deque[tuple[Callable[..., object], _QueuedSignal]] = deque()
 
 
 class _SignalQueue:
@@ -372,9 +372,10 @@ class SignalDispatcher:
             if slow is None:
                 return False
             waiting = slow.waiting
-            if waiting and waiting[-1].coalesce(sending):
+            last = next((queued for function, queued in reversed(waiting) if function == receiver), None)
+            if last is not None and last.coalesce(sending):
                 return True
-            waiting.append(_QueuedSignal(sending.signal, dict(sending.fields)))
+            waiting.append((receiver, _QueuedSignal(sending.signal, dict(sending.fields))))
             if len(waiting) <= RECEIVER_QUEUE_MAX:
                 return True
             waiting.popleft()
@@ -394,10 +395,10 @@ class SignalDispatcher:
                 if not slow.waiting:
                     del self._slow[_identity(slow.receiver)]
                     return
-                sending = slow.waiting.popleft()
+                function, sending = slow.waiting.popleft()
                 slow.since = monotonic()
             for receiver in self._receivers_of(sending.signal):  # it may have been disconnected
-                if receiver.function == slow.receiver:
+                if receiver.function == function:
                     self._call(receiver, sending)
 
     def _call(self, receiver: _Receiver, sending: _QueuedSignal) -> None:
@@ -424,7 +425,10 @@ class SignalDispatcher:
 
 def _identity(receiver: Any) -> tuple[int, int]:
     """Return a stable key for a receiver. id() is not enough: each access to a bound method creates a new object."""
-    return id(getattr(receiver, "__func__", receiver)), id(getattr(receiver, "__self__", None))
+    owner = getattr(receiver, "__self__", None)
+    if isinstance(owner, Relay) and owner.group is not None:
+        owner = owner.group
+    return id(getattr(receiver, "__func__", receiver)), id(owner)
 
 
 def _name(receiver: Any) -> str:

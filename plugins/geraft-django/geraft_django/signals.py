@@ -96,7 +96,7 @@ class _Connection(Relay):
     """Passes a signal of geraft on to one receiver. entry: the receiver's item in Django's list of receivers."""
 
     def __init__(self, signal: BridgedSignal, entry: tuple[Any, ...]) -> None:
-        self._signal = signal
+        self._signal = self.group = signal
         self.entry = entry
 
     def final_receivers(self) -> list[object]:
