@@ -46,6 +46,9 @@ LOAD_SECONDS = 30.0
 """Time that the node process has for its imports, in addition to the time limit of the node's start."""
 LOCK_DESCRIPTOR = 3
 RELOADING_SERVERS = ("uwsgi", "mod_wsgi", "hypercorn")
+"""The modules of servers that end all workers before they start new ones."""
+RECYCLING_OPTIONS = ("--limit-max-requests", "--reload", "UVICORN_LIMIT_MAX_REQUESTS")
+"""The options with which uvicorn does so too. Without them it replaces one worker at a time."""
 SCRIPT = os.path.join(os.path.dirname(__file__), "node_process.py")
 
 Step = Callable[[], Any]
@@ -103,7 +106,9 @@ class Launcher:
 
 
 def _may_be_reloaded() -> bool:
-    """Return whether this process is a worker of a server that ends all workers before it starts their successors."""
+    """Return whether this process is a worker of a server that may end all workers before it starts new ones."""
+    if "uvicorn.server" in sys.modules and any(word.startswith(RECYCLING_OPTIONS) for word in (*sys.argv, *os.environ)):
+        return True
     return is_gunicorn_worker() or any(name in sys.modules for name in RELOADING_SERVERS)
 
 

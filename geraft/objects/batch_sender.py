@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from geraft.calls.pending import register_sender
 from geraft.common.logs import Logger
-from geraft.errors import CommandFailed, GeraftError, Rejected
+from geraft.errors import CommandFailed, GeraftError, OutcomeUnknown, Rejected
 from geraft.objects.calls import BATCH_CALLS_MAX, pack_batch, read_answer
 from geraft.objects.command_future import CommandFuture
 from geraft.threads.native import monotonic, native_lock, start_native_thread
@@ -19,6 +19,9 @@ log = Logger(__name__)
 
 BATCH_BYTES = 256 * 1024
 """Maximum size of the calls that are sent as one log entry."""
+FIRST_BATCH_CALLS = 16
+BATCH_TIME_SHARE = 0.25
+"""The share of its time limit that a batch should take. Slow commands therefore travel in smaller batches."""
 WAITING_BYTES_MAX = 16 * 1024 * 1024
 """Maximum total size of the pending calls. Above this size, a caller blocks until some of the calls have been
 answered."""
@@ -43,12 +46,17 @@ class BatchSender:
     because a signal handler may interrupt the caller, and stop the node.
 
     cluster: the node or client whose stop waits for the calls.
+    writer: that node or client, or its session.
     timeout_seconds: the time limit of each batch, which begins when the batch is sent.
     """
 
-    def __init__(self, cluster: object, apply: Callable[..., bytes], timeout_seconds: float) -> None:
+    def __init__(self, cluster: object, writer: Any, timeout_seconds: float) -> None:
         self.cluster = cluster
-        self._apply = apply
+        self._writer = writer
+        self._calls_max = FIRST_BATCH_CALLS
+        self._awaited: CommandFuture[Any] | None = None
+        """The last call for which finish() has begun to wait."""
+        self._is_app_silent = False
         self._timeout_seconds = timeout_seconds
         self._calls: deque[_QueuedCall] = deque()
         """The pending calls. A call stays here until its batch has ended."""
@@ -77,7 +85,7 @@ class BatchSender:
     def finish(self, began_at: float, deadline: float) -> None:
         """Wait for the present calls; see BackgroundSender. Logs an error if some of them remain."""
         try:
-            last = self._calls[-1].later
+            last = self._awaited = self._calls[-1].later
         except IndexError:
             return
         self._start_thread()
@@ -102,13 +110,14 @@ class BatchSender:
     def _run(self) -> None:
         while self._calls:
             self._send_next_batch()
+        self._is_app_silent = False
         self._sending.release()
         self._start_thread()  # for a call that was queued just before the release
 
     def _send_next_batch(self) -> None:
         calls = [self._calls[0]]
         size_bytes = len(calls[0].call)
-        for place in range(1, min(len(self._calls), BATCH_CALLS_MAX)):
+        for place in range(1, min(len(self._calls), self._calls_max)):
             size_bytes += len(self._calls[place].call)
             if size_bytes > BATCH_BYTES:
                 break
@@ -117,6 +126,7 @@ class BatchSender:
             self._send(calls)
         except BaseException as error:
             self._end(calls, error)
+            self._calls_max = BATCH_CALLS_MAX  # in an outage, small batches would each wait for their time limit
         else:
             self._end(calls, None)
 
@@ -131,8 +141,7 @@ class BatchSender:
     def _send(self, calls: list[_QueuedCall]) -> None:
         while ready := [(call, waiting) for waiting in calls if (call := self._confirmed(waiting))]:
             calls = [waiting for _, waiting in ready]
-            answer = self._apply(pack_batch([call for call, _ in ready]), timeout_seconds=self._timeout_seconds)
-            self._answered_at = monotonic()
+            answer = self._write([call for call, _ in ready])
             try:
                 outcomes = read_answer(answer)
             except CommandFailed as error:  # none of the batch was applied: send the others again
@@ -145,6 +154,28 @@ class BatchSender:
                 else:
                     waiting.later.end(outcome)
             return
+
+    def _write(self, calls: list[bytes]) -> bytes:
+        """Write the calls as one entry, and return its answer.
+
+        If the app does not answer during a stop, the calls are only committed, and take effect when it continues. In a
+        patched process, a signal handler that stops the node keeps the app from running.
+        """
+        began_at = monotonic()
+        if self._is_app_silent and self._awaited is not None and not self._awaited.done:
+            self._writer.commit(pack_batch(calls), timeout_seconds=self._timeout_seconds)
+            self._answered_at = monotonic()
+            raise OutcomeUnknown("the call is committed, but the stop could not wait for its result")
+        try:
+            answer: bytes = self._writer.apply(pack_batch(calls), timeout_seconds=self._timeout_seconds)
+        except OutcomeUnknown:
+            self._is_app_silent = monotonic() - began_at > self._timeout_seconds / 2  # a failover ends a call sooner
+            raise
+        self._is_app_silent = False
+        self._answered_at = monotonic()
+        calls_per_second = len(calls) / max(self._answered_at - began_at, 1e-6)
+        self._calls_max = int(min(1 + calls_per_second * self._timeout_seconds * BATCH_TIME_SHARE, BATCH_CALLS_MAX))
+        return answer
 
     def _confirmed(self, waiting: _QueuedCall) -> bytes:
         """Return the bytes to send for a call. If the cluster can't run it, fail its future and return b"".

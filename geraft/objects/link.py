@@ -131,7 +131,8 @@ class ClusterLink:
         """The freshness that stale queries require: min_index, max_age_seconds, or both."""
         writer = shared.session() if exactly_once else shared.cluster
         limit = {} if timeout_seconds is None else {"timeout_seconds": timeout_seconds}
-        self._apply = apply = writer.apply
+        self._writer = writer
+        apply = writer.apply
         self.apply = apply if timeout_seconds is None else lambda command: apply(command, timeout_seconds)
         self.commit = partial(writer.commit, **limit) if limit else writer.commit
         self.read = partial(shared.cluster.read, consistency=consistency, **self._freshness, **limit)
@@ -245,7 +246,7 @@ class ClusterLink:
         with fork_lock():
             sender = self._sender
             if sender is None or sender.pid != os.getpid():
-                sender = self._sender = BatchSender(self._shared.cluster, self._apply, self.call_seconds)
+                sender = self._sender = BatchSender(self._shared.cluster, self._writer, self.call_seconds)
         return sender.send(name, call, confirm)
 
     def seal(self, method: Method[..., Any]) -> bytes:

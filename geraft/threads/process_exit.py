@@ -7,6 +7,7 @@ and a forked child of multiprocessing, such as a worker of granian, calls os._ex
 from __future__ import annotations
 
 import atexit
+import os
 import signal
 import sys
 import threading
@@ -79,8 +80,10 @@ def _prepare_forked_child(generation: int) -> None:
 
 def _stop_after_threads() -> None:
     """Wait for the program's threads, which multiprocessing would do next, and stop. They may still use a node."""
-    threading._shutdown()  # type: ignore[attr-defined]
-    stop_in_order()
+    try:
+        threading._shutdown()  # type: ignore[attr-defined]
+    finally:
+        stop_in_order()
 
 
 # uvicorn
@@ -93,7 +96,8 @@ class _SignalsOfUvicorn:
         return getattr(signal, name)
 
     def raise_signal(self, number: int) -> None:
-        if signal.getsignal(number) is signal.SIG_DFL:  # with a handler, the program goes on
+        # The program goes on if it has a handler, or if it is the first process of a container.
+        if signal.getsignal(number) is signal.SIG_DFL and os.getpid() != 1:
             signal.signal(number, lambda *_: None)  # both systemd and uvicorn's parent process signal a worker
             try:
                 stop_in_order()

@@ -9,6 +9,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from web_sites import running
@@ -17,6 +18,7 @@ from geraft.node.candidates import read_candidates
 from geraft.opening import storage_in
 from geraft.storage.store_lock import holder_of, is_held
 from geraft.testing.cluster import free_addresses, wait_until
+from geraft.threads import process_exit
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux]
 
@@ -161,9 +163,22 @@ def spawning(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     kill_node_process(tmp_path)
 
 
-def test_last_user_of_a_node_process_waits_for_the_transfer_of_leadership(spawning: Path) -> None:
-    run(spawning, "import shop")
-    assert (spawning / "transferred").exists()
+@pytest.mark.parametrize("is_recycled", [False, True])
+def test_last_user_of_a_node_process_waits_for_the_transfer_of_leadership(spawning: Path, is_recycled: bool) -> None:
+    options = ["--limit-max-requests=9"] if is_recycled else []
+    run(spawning, f"import sys, uvicorn; sys.argv += {options}; import shop")
+    assert (spawning / "transferred").exists() != is_recycled
+
+
+@pytest.mark.parametrize(("pid", "steps"), [(1, ["signal"]), (2, ["stop", "signal"])])
+def test_first_process_of_a_container_outlives_the_signal_of_uvicorn(pid: int, steps: list[str]) -> None:
+    taken = []
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(process_exit, "os", SimpleNamespace(getpid=lambda: pid))
+        patch.setattr(process_exit, "stop_in_order", lambda: taken.append("stop"))
+        patch.setattr(signal, "raise_signal", lambda number: taken.append("signal"))
+        process_exit._SignalsOfUvicorn().raise_signal(signal.SIGPWR)  # no other test gives it a handler
+    assert taken == steps
 
 
 def test_reload_of_gunicorn_keeps_the_leader_and_its_stop_does_not(spawning: Path) -> None:

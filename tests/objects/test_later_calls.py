@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import threading
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -11,11 +12,13 @@ import pytest
 from restarts import Machine, bank_class
 
 from geraft.calls.pending import send_pending_calls
-from geraft.errors import NoLeader, Refused
+from geraft.errors import NoLeader, OutcomeUnknown, Refused
+from geraft.objects import batch_sender
 from geraft.objects.batch_sender import BatchSender
 from geraft.objects.command_future import CommandFuture
 from geraft.testing.cluster import wait_until
 from geraft.testing.memory import MemoryCluster
+from geraft.threads.native import monotonic
 
 
 @pytest.mark.parametrize("way", ["opened node", "attached node", "raft node", "client"])
@@ -63,6 +66,44 @@ def test_time_limit_begins_when_the_call_is_sent_and_a_stop_gives_up_on_a_silent
     assert cluster.limits == [0.01, 0.01]
 
 
+def test_slow_commands_travel_in_batches_that_fit_their_time_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = HeldCluster()
+    bank = cluster.kind.over(cluster).with_options(timeout_seconds=60)
+    times = [0]
+
+    def clock() -> float:
+        times.append(bank.all()["bob"])  # each deposit takes a second
+        return times[-1]
+
+    monkeypatch.setattr(batch_sender, "monotonic", clock)
+    futures = [bank.deposit.later("bob", 1) for _ in range(200)]
+    cluster.released.set()
+    futures[-1].get()
+    assert 1 < max(later - earlier for earlier, later in pairwise(times)) < 60
+
+
+def test_stop_commits_the_calls_if_the_app_does_not_answer(monkeypatch: pytest.MonkeyPatch) -> None:
+    class Writer:
+        def apply(self, command: bytes, timeout_seconds: float) -> bytes:
+            wait_until("the stop waits", lambda: sender._awaited, 60)
+            written["applied"].append(command)
+            raise OutcomeUnknown("no answer")
+
+        def commit(self, command: bytes, timeout_seconds: float) -> None:
+            written["committed"].append(command)
+
+    written: dict[str, list[bytes]] = {"applied": [], "committed": []}
+    monkeypatch.setattr(batch_sender, "monotonic", lambda: monotonic() + 60 * len(written["applied"]))
+    sender = BatchSender(writer := Writer(), writer, 60)
+    futures = [sender.send("deposit", b"call", lambda: b"call") for _ in range(100)]
+    send_pending_calls(writer)
+    (first,), (rest,) = written.values()
+    assert (first + rest).count(b"call") == 100
+    for future in futures:
+        with pytest.raises(OutcomeUnknown):
+            future.get(0)
+
+
 def test_calls_of_a_batch_wait_for_a_missing_leader_together() -> None:
     are_queued = threading.Event()
     questions = []
@@ -71,7 +112,7 @@ def test_calls_of_a_batch_wait_for_a_missing_leader_together() -> None:
         questions.append(are_queued.wait(60))
         raise NoLeader("no leader")
 
-    sender = BatchSender(object(), pytest.fail, 60)
+    sender = BatchSender(object(), None, 60)
     futures = [sender.send("deposit", b"call", confirm) for _ in range(100)]
     are_queued.set()
     for future in futures:
