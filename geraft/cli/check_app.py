@@ -66,7 +66,10 @@ def check_app(factory: str, file: BinaryIO | None, is_base64: bool, timeout_seco
     if outcome.differences:
         raise Failed(f"{factory} is not deterministic")
     if not outcome.states:
-        raise Failed(f"{factory} made no snapshot, so its states were not compared: implement copy_snapshot()")
+        raise Failed(
+            f"{factory} made no snapshot, so its states were not compared: implement copy_snapshot(), or pass"
+            " --commands with a command at which the app makes one"
+        )
 
 
 def _calls(factory: str, file: BinaryIO | None) -> Calls | None:

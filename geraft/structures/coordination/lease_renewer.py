@@ -81,9 +81,9 @@ class Lease:
         """Whether renewals continue after the lease has expired on the local clock, until the cluster reports that
         it has ended.
 
-        The lease may still be valid then, because log time stands still while the cluster has no leader. Set this only
-        if the holder is certain to end the lease itself. Other kinds of holders may rely on the lease expiring after
-        they have got LeaseLost.
+        The lease may still be valid then, because log time stands still while several voters have no leader. Set this
+        only if the holder is certain to end the lease itself. Other kinds of holders may rely on the lease expiring
+        after they have got LeaseLost.
         """
         self.is_reported = False
         """Whether the signal lease_lost was sent since the lease was last valid."""

@@ -86,7 +86,7 @@ class Message(LeasedItem, Generic[T]):
         """Whether the message is released when this object is deleted, even if its value was already read.
 
         If True, this process keeps the message during a cluster outage of any length, just like a message in a `with`
-        block.
+        block. With a single voter, an outage that outlasts the lease ends it.
         """
         return self._ends_with_object
 
