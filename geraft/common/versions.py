@@ -99,10 +99,7 @@ FEATURE_LEVELS = (
     FeatureLevel(
         6,
         "0.6.0",
-        (
-            "the items of caches also age by the date and time, and therefore during an outage",
-            "a stopping or idle node makes a snapshot of an object whose commands change its class attributes",
-        ),
+        ("the items of caches also age by the date and time, and therefore during an outage",),
         6,
         6,
     ),
@@ -118,8 +115,6 @@ READ_LEASE_LEVEL = 5
 """The feature level from which a configuration may switch read leases on."""
 REFERENCES_LEVEL = 5
 """The feature level from which a snapshot may refer to the files of databases. Earlier releases can't read it."""
-VARIABLES_LEVEL = 6
-"""The feature level from which every member reads the class attributes in the snapshot of an object."""
 WIRE_VERSION = FEATURE_LEVELS[-1].wire_version
 LOG_VERSION = FEATURE_LEVELS[-1].log_version
 

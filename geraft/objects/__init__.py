@@ -24,6 +24,7 @@ state_machine/  the parts of ObjectApp: dispatch, undo, snapshots and hashes
 user_code       UserCode: the user's methods, and whether a snapshot would keep what they did
 outer_state     OuterState: finds class attributes and global variables that commands change
 carried_variables  CarriedVariables: puts these variables into snapshots, and sets them at an installation
+shared_values   the values that these variables share with the object
 replay_check    ReplayCheck: compares a replay with the outcomes of the first run
 state_digests   the digests of the state that are part of this comparison
 exact_copy      ExactCopy: the copy in memory from which a failed call is undone

@@ -2,12 +2,16 @@
 
 The variables are one record, directly after the snapshot's header: [DELETE, VARIABLES, rows]. Releases up to 0.5.0 read
 it as the deletion of an attribute that no object has, so they open such a snapshot without the variables. Each row is
-an owner, a name, and the value as pieces_of() encodes it. A variable that commands have deleted has no pieces.
+an owner, a name, and the value as pieces_of() encodes it. A variable that commands have deleted has no pieces. For a
+dict, the pieces also have the attribute DELETED_KEYS. The row LINKS has the shared values (shared_values.py).
 """
 
 from __future__ import annotations
 
 from collections import defaultdict, deque
+from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import fields
 from io import BytesIO
 from typing import Any
 
@@ -16,8 +20,9 @@ import msgpack
 from geraft.common.logs import Logger
 from geraft.errors import StorageCorrupt
 from geraft.objects.outer_state import OuterState, Variable
-from geraft.objects.snapshots import DELETE, VARIABLES, apply_piece, pieces_of
-from geraft.objects.values import Malformed, Unserializable, pack, unpack_stream
+from geraft.objects.shared_values import find_links, private_copy, share_again
+from geraft.objects.snapshots import DELETE, VARIABLES, apply_piece, is_mutable, pieces_of
+from geraft.objects.values import ClassMismatch, Malformed, Unserializable, pack, unpack_stream
 
 log = Logger(__name__)
 
@@ -25,7 +30,9 @@ OF_OBJECT = ""
 """The owner in the row of a class attribute that the object has as `self.name`. The row names no class, so that the
 attribute keeps its value if its class is renamed, or if it moves to a base class or into __init__."""
 RECORD_HEAD = pack([DELETE, VARIABLES, None])[:-1]
-REFILLED_TYPES = (dict, list, set, deque, bytearray)
+LINKS = "", "shared values"
+DELETED_KEYS = "deleted keys"
+"""The first keys of a dict that it lacks now. Another missing key is new in the code, and keeps its value."""
 
 Rows = dict[tuple[str, str], bytes]
 """Encoded values by owner and name."""
@@ -36,7 +43,7 @@ class CarriedVariables:
     object's lock.
 
     unplaced: the rows of the installed snapshot whose variables the program has not defined. Later snapshots keep them.
-    left_out: the variables that the last call of encode() could not encode.
+    left_out: the variables that the last call of encode_values() has left out.
     """
 
     def __init__(self, outer: OuterState) -> None:
@@ -46,30 +53,46 @@ class CarriedVariables:
 
     def encode(self, state: Any) -> Rows:
         """Return the rows for a snapshot of the object `state`."""
-        rows = dict(self.unplaced)
-        left_out = []
-        for variable in self._outer.changed:
-            owner = OF_OBJECT if self.is_of_object(variable, state) else variable.owner
-            try:
-                rows[owner, variable.name] = self._encode_value(variable)
-            except Unserializable:
-                left_out.append(variable)
-        self.left_out = left_out
-        return rows
+        encoded = {self._key_of(variable, state): value for variable, value in self.encode_values().items()}
+        links = []
+        for link in find_links(vars(state), self._values_of(encoded)):
+            with suppress(Unserializable):  # a class with its own snapshot() may have any keys
+                links.append(pack(link))
+        return self.unplaced | encoded | ({LINKS: b"".join(links)} if links else {})
 
-    def is_of_object(self, variable: Variable, state: Any) -> bool:
-        """Return whether the variable is the class attribute that the object has under this name."""
-        return variable.name not in vars(state) and variable == self._outer.class_attribute(variable.name)
+    def encode_values(self) -> dict[Variable, bytes]:
+        """Encode the changed variables, and note those that are left out."""
+        changed = list(self._outer.changed)
+        encoded = {}
+        for variable in changed:
+            with suppress(Unserializable, RecursionError):
+                encoded[variable] = self._encode_value(variable)
+        # A flag may record that a missing value is set up. With it, a new process would skip that set-up for ever.
+        flags = [one for one in encoded if type(self._value_of(one)) is bool]
+        if flags and (len(encoded) < len(changed) or self._outer.has_set_up_a_library()):
+            encoded = {one: value for one, value in encoded.items() if one not in flags}
+        self.left_out = [one for one in changed if one not in encoded]
+        return encoded
 
     def _encode_value(self, variable: Variable) -> bytes:
-        namespace = self._outer.namespace_of(variable)
-        if variable.name not in namespace:
+        if variable.name not in self._outer.namespace_of(variable):
             return b""
-        value = namespace[variable.name]
-        # Other threads may change a dict while it is encoded in pieces. A defaultdict keeps its type by being refilled.
-        if type(value) is dict or (type(value) is defaultdict and not self._outer.is_assigned(variable)):
-            value = dict(value)
-        return b"".join(pieces_of({variable.name: value}))
+        value, first = self._value_of(variable), self._outer.first_dict(variable)
+        value = private_copy(dict(value) if type(value) is defaultdict and first.default_factory else value)
+        parts = {variable.name: value}
+        if isinstance(value, dict):
+            parts[DELETED_KEYS] = [key for key in first.keys if key not in value]
+        return b"".join(pieces_of(parts))
+
+    def _key_of(self, variable: Variable, state: Any) -> tuple[str, str]:
+        is_of_object = variable.name not in vars(state) and variable == self._outer.class_attribute(variable.name)
+        return OF_OBJECT if is_of_object else variable.owner, variable.name
+
+    def _value_of(self, variable: Variable) -> Any:
+        return self._outer.namespace_of(variable).get(variable.name)
+
+    def _values_of(self, keys: Iterable[tuple[str, str]]) -> dict[Any, Any]:
+        return {key: self._value_of(self._variable_of(*key)) for key in keys}
 
     def install(self, rows: Rows, state: Any) -> bool:
         """Set the variables of a snapshot, from which `state` was loaded. Raises StorageCorrupt and ClassMismatch.
@@ -77,10 +100,18 @@ class CarriedVariables:
         Returns whether that has changed `state`, because a class attribute has become an attribute of the object.
         """
         self.unplaced = dict(rows)
+        links = list(unpack_stream(BytesIO(self.unplaced.pop(LINKS, b""))))
         moved = [name for owner, name in rows if owner == OF_OBJECT and name in vars(state)]
         for name in moved:
-            vars(state).update(_decode(self.unplaced.pop((OF_OBJECT, name))))
+            vars(state)[name] = _decode(self.unplaced.pop((OF_OBJECT, name))).get(name, vars(state)[name])
+        keys = set(self.unplaced)
         self.place()
+        placed = self._values_of(keys - self.unplaced.keys())
+        roots = vars(state) | placed
+        share_again(roots, links)
+        for key, value in placed.items():
+            if roots[key] is not value:
+                self._outer.assign(self._variable_of(*key), roots[key])
         for owner, name in self.unplaced:
             log.warning(
                 "the snapshot has a value for %s, which the program has not defined. Later snapshots keep the value,"
@@ -95,7 +126,11 @@ class CarriedVariables:
         for (owner, name), encoded in list(self.unplaced.items()):
             variable = self._variable_of(owner, name)
             if outer.can_hold_data(variable):
-                self._set(variable, _decode(encoded))
+                try:
+                    self._set(variable, _decode(encoded))
+                except ClassMismatch as error:
+                    error.add_note(f"The value is in {variable}. If that is a mere cache, give it another name.")
+                    raise
                 outer.mark_as_changed(variable)
                 del self.unplaced[owner, name]
 
@@ -108,22 +143,32 @@ class CarriedVariables:
             self._outer.delete(variable)
             return
         value = decoded[variable.name]
-        present = self._outer.namespace_of(variable).get(variable.name)
-        if type(present) is bytearray and type(value) is bytes:
-            value = bytearray(value)
-        is_refillable = isinstance(value, REFILLED_TYPES) and isinstance(present, type(value))
-        if is_refillable and not self._outer.is_assigned(variable):
+        present, first = self._value_of(variable), self._outer.first_dict(variable)
+        if isinstance(value, dict) and isinstance(present, dict):
+            deleted = set(decoded[DELETED_KEYS])
+            for key in first.keys:
+                if key in present and key not in deleted:
+                    value.setdefault(key, present[key])
+        if type(value) is dict and first.default_factory:
+            value = defaultdict(first.default_factory, value)
+        if type(value) is bytes and type(present) is bytearray:
+            present[:] = value
+        elif is_mutable(value) and isinstance(present, type(value)) and not self._outer.is_assigned(variable):
             _refill(present, value)
         else:
             self._outer.assign(variable, value)
 
 
 def _refill(container: Any, content: Any) -> None:
-    container.clear()
     if isinstance(content, dict | set):
+        container.clear()
         container.update(content)
-    else:
+    elif isinstance(content, list | deque):
+        container.clear()
         container.extend(content)
+    else:
+        for field in fields(content):
+            object.__setattr__(container, field.name, getattr(content, field.name))
 
 
 def _decode(encoded: bytes) -> dict[str, Any]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dis
 import sys
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import count
 from types import CodeType, FunctionType, ModuleType
@@ -43,8 +43,16 @@ class Variable(NamedTuple):
         return f"the global variable {module}.{self.name}" if module else f"the global variable {self.name}"
 
 
-_changed_by_class: WeakKeyDictionary[type, list[Variable]] = WeakKeyDictionary()
-"""The changed variables outlive a node. The process's next node may replay the same commands, and see no change."""
+class FirstDict(NamedTuple):
+    """A dict in a variable, as it was before any command or snapshot has changed it."""
+
+    keys: tuple[Any, ...] = ()
+    default_factory: Any = None
+
+
+_by_class: WeakKeyDictionary[type, tuple[list[Variable], dict[Variable, FirstDict]]] = WeakKeyDictionary()
+"""The changed variables and their first dicts outlive a node, as the variables do. The next node of the process may
+replay the same commands, and see no change."""
 
 
 class _Seen(NamedTuple):
@@ -77,7 +85,7 @@ class OuterState:
         self._seen_owners: set[str] = set()
         self._seen: dict[Variable, _Seen] = {}
         self._is_in_batch = False
-        self.changed = _changed_by_class.setdefault(kind, [])
+        self.changed, self._first_dicts = _by_class.setdefault(kind, ([], {}))
 
     # Changes
 
@@ -132,6 +140,19 @@ class OuterState:
     def namespace_of(self, variable: Variable) -> Mapping[str, Any]:
         self._find_new_variables()
         return _namespace_of(self._owners.get(variable.owner, {}))
+
+    def first_dict(self, variable: Variable) -> FirstDict:
+        """Describe the variable's value at the first call for it. The result is empty for a value that is no dict."""
+        if variable not in self._first_dicts:
+            value: Any = self.namespace_of(variable).get(variable.name)
+            keys = tuple(value) if issubclass(type(value), dict) else ()
+            self._first_dicts[variable] = FirstDict(keys, value.default_factory if type(value) is defaultdict else None)
+        return self._first_dicts[variable]
+
+    def has_set_up_a_library(self) -> bool:
+        """Return whether a variable that commands assign holds an object without data, such as a compiled pattern."""
+        values = [namespace.get(one.name) for one, namespace in self._variables.items() if self.is_assigned(one)]
+        return any(value is not None and self._content_of(value) == NO_DATA for value in values)
 
     def is_assigned(self, variable: Variable) -> bool:
         """Return whether the code of the commands assigns to the variable's name, or deletes it."""
@@ -203,6 +224,8 @@ class OuterState:
         self._dotted_owners = {self._owner_name(owner) for owner, names in places.values() if names is attributes}
         self._namespaces = [_namespace_of(owner) for owner, _ in places.values()]
         self._names_count = sum(map(len, self._namespaces))
+        for variable in list(self._variables):
+            self.first_dict(variable)
 
     def _owner_name(self, owner: Any) -> str:
         module, kind = (owner.get("__name__"), "") if type(owner) is dict else (owner.__module__, owner.__qualname__)

@@ -88,8 +88,8 @@ class ReplicatedObject:
 
     Snapshots before an edit: A node makes a snapshot when it stops. It also makes one when no command of the class has
     run for two seconds, or for a second per 100 KB of state, unless the state exceeds 4 MiB or compaction_log_bytes is
-    0. It skips these snapshots, and logs why, in these cases: a value is referenced twice or can't be stored; a replay
-    is the safer way to rebuild a class attribute or a global variable (docs/objects.md); a type was registered after
+    0. It skips these snapshots, and logs why, in these cases: a value is referenced twice or can't be stored; a command
+    has changed a class attribute or a global variable (docs/objects.md); a type was registered after
     geraft.open; a feed has not confirmed a refused or failed call. The snapshot at a stop has to be complete within
     stop_timeout_seconds. In a process patched by gevent, a signal handler can't wait for the snapshot: let the handler
     set a flag, and stop the node outside it.

@@ -267,8 +267,8 @@ def check_round_trip(state: Any) -> None:
             layer = [part for whole in layer if type(whole) not in PLAIN for part in parts_of(whole)]
 
 
-def check_unshared(attributes: Mapping[str, Any], parts_max: int | None) -> None:
-    """Raise Unserializable if a snapshot would not restore these attributes faithfully.
+def check_unshared(state: Any, parts_max: int | None) -> None:
+    """Raise Unserializable if a snapshot would not restore the state faithfully.
 
     That is the case if a mutable value is referenced twice, because it would be restored as two separate values, or if
     a value would be restored as another type.
@@ -277,7 +277,7 @@ def check_unshared(attributes: Mapping[str, Any], parts_max: int | None) -> None
     """
     seen: set[int] = set()
     left = parts_max or sys.maxsize
-    for attribute, value in attributes.items():
+    for attribute, value in vars(state).items():
         waiting = [value]
         while waiting and left > 0:
             part = waiting.pop()
@@ -286,7 +286,7 @@ def check_unshared(attributes: Mapping[str, Any], parts_max: int | None) -> None
                 raise Unserializable(
                     f"the attribute {attribute} holds a datetime that would lose its zone {part.tzinfo}"
                 )
-            if _is_mutable(part):
+            if is_mutable(part):
                 if id(part) in seen:
                     raise Unserializable(
                         f"the attribute {attribute} holds a {type(part).__name__} that is referenced twice, which would"
@@ -303,6 +303,6 @@ def _check_type_is_kept(attribute: str, part: Any) -> None:
         raise Unserializable(f"the attribute {attribute} holds a {type(part).__name__}, which would become bytes")
 
 
-def _is_mutable(value: Any) -> bool:
+def is_mutable(value: Any) -> bool:
     options = getattr(value, "__dataclass_params__", None)
     return isinstance(value, list | dict | set | deque) if options is None else not options.frozen

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from typing import Any
 
 from geraft.common.logs import Logger
-from geraft.common.versions import VARIABLES_LEVEL
 from geraft.objects.carried_variables import CarriedVariables, Rows
 from geraft.objects.outer_state import OuterState, Variable
 from geraft.objects.registry import by_name
@@ -50,35 +50,20 @@ class UserCode:
     def has_unreported_variables(self) -> bool:
         return len(self.outer.changed) > self._reported_count
 
-    def report_variables(self, state: Any) -> None:
+    def report_variables(self) -> None:
         """Log the variables outside the object that commands have changed. The caller holds the object's lock."""
         self._reported_count = len(self.outer.changed)
-        self.carried.encode(state)  # finds those that are left out
-        self._warn_once(
-            self.describe_variables(state)
-            or f"commands change {_names_of(self.outer.changed)}, which snapshots contain. However, nodes do not"
-            " compare such a variable, and do not undo a failed call in it: see docs/objects.md"
-        )
+        with suppress(RuntimeError):  # another thread has changed a container whose keys run Python code
+            self.carried.encode_values()  # finds those that are left out
+        self._warn_once(self.describe_variables())
 
-    def describe_variables(self, state: Any, *, has_repeated_commands: bool = False) -> str:
-        """Return a warning if variables outside the object prevent the snapshot at a stop; otherwise "". Any thread.
-
-        has_repeated_commands: whether an undo has run commands again, which may have changed the variables twice.
-        """
-        changed = self.outer.changed
-        if not changed or self.carried.left_out:
+    def describe_variables(self) -> str:
+        """Return a warning that names the variables outside the object that commands have changed; "" for none."""
+        if not self.outer.changed or self.carried.left_out:
             return self._describe_left_out()
-        if not all(self.carried.is_of_object(variable, state) for variable in changed):
-            reason = "the program may set a variable outside the replicated class again after geraft.open"
-        elif state.context.feature_level < VARIABLES_LEVEL:
-            reason = f"a cluster below feature level {VARIABLES_LEVEL} may run a release that ignores such variables"
-        elif has_repeated_commands:
-            reason = "the undo of a failed call has repeated commands"
-        else:
-            return ""
         return (
-            f"commands change {_names_of(changed)}, which snapshots contain. A stop makes no snapshot, because"
-            f" {reason}: see docs/objects.md before you edit a command"
+            f"commands change {_names_of(self.outer.changed)}, which snapshots contain. However, a stop makes no"
+            " snapshot, and a failed call is not undone there: see docs/objects.md before you edit a command"
         )
 
     def _describe_left_out(self) -> str:
@@ -86,7 +71,7 @@ class UserCode:
         if not left_out:
             return ""
         return (
-            f"commands change {_names_of(left_out)}, which no snapshot contains, as the value can't be encoded. If it"
+            f"commands change {_names_of(left_out)}, which no snapshot contains, as a value can't be encoded. If it"
             " is state, add a command that copies it into an attribute of the object, and call that before the next"
             " backup or snapshot. A stop makes no snapshot: see docs/objects.md before you edit a command"
         )
@@ -115,15 +100,14 @@ class UserCode:
     def _warn_of_snapshot(self, state: Any, reason: str) -> None:
         self._warn_once(f"a snapshot of the {type(state).__name__} may not restore its state exactly: {reason}")
 
-    def check_restorable(self, state: Any, parts_max: int | None, *, has_repeated_commands: bool = False) -> None:
+    def check_restorable(self, state: Any, parts_max: int | None) -> None:
         """Raise Unserializable if a snapshot may not reproduce this state, although a replay of the log would.
 
         parts_max: as for check_unshared.
-        has_repeated_commands: as for describe_variables.
         """
         self.outer.check_large_values()
-        self.carried.encode(state)  # finds those that are left out
-        if warning := self.describe_variables(state, has_repeated_commands=has_repeated_commands):
+        self.carried.encode_values()  # finds those that are left out
+        if warning := self.describe_variables():  # the commands may also change a variable that was not found
             raise Unserializable(warning)
         self._check_values(state, parts_max)
 
@@ -132,8 +116,8 @@ class UserCode:
             raise Unserializable(
                 f"the type {late[0]} was registered after the object was opened: register it before geraft.open()"
             )
-        variables = {one.name: self.outer.namespace_of(one).get(one.name) for one in self.outer.changed}
-        check_unshared(variables if self.has_snapshot else variables | vars(state), parts_max)
+        if not self.has_snapshot:
+            check_unshared(state, parts_max)
 
 
 def _names_of(variables: Iterable[Variable]) -> str:

@@ -2,19 +2,18 @@
 
 from __future__ import annotations
 
+from datetime import datetime, timedelta, tzinfo
 from pathlib import Path
 from typing import Any
 
 import pytest
-from restarts import LARGE, STRUCTURES, Machine, bank_class, in_class, in_module
+from restarts import STRUCTURES, Machine, bank_class, in_class, in_module
 
-import geraft
 from geraft.errors import CommandFailed
 from geraft.objects.app import ObjectApp
 from geraft.objects.carried_variables import split_rows
 from geraft.objects.snapshots import load
 from geraft.replicated.app_extras import extras_of
-from geraft.testing.cluster import wait_until
 from geraft.testing.memory import MemoryCluster
 
 Edit = tuple[str, str]
@@ -124,33 +123,58 @@ def test_second_node_of_a_process_carries_a_variable_that_its_replay_does_not_ch
         assert bank.all() == {"a"}
 
 
+def test_rule_20_stop_makes_no_snapshot_that_would_lack_a_variable_which_was_not_found(tmp_path: Path) -> None:
+    statement = "Bank.calls += 1; getattr(self, 'orders').append(account)"
+    machine, edits = Machine(tmp_path), (in_class("calls = 0; orders = []"), closing(statement), showing("self.orders"))
+    with machine.run(*edits) as bank:
+        bank.close("a")
+    with machine.run(*edits) as bank:
+        assert bank.all() == ["a"]
+
+
 @pytest.mark.parametrize(
-    ("edits", "level", "reason"),
+    ("statement", "one", "other"),
     [
-        (CLASS_ORDERS, 6, ""),
-        (CLASS_ORDERS, 5, "below feature level 6"),
-        ((in_module("items = []"), closing("items.append(account)"), showing("items")), 6, "again after geraft.open"),
+        ("self.index['a'] = self.balances['a'] = [5]", "self.index['a']", "self.balances['a']"),
+        ("Bank.last = self.balances['a'] = [5]", "self.last", "self.balances['a']"),
+        ("self.orders.append([5]); self.index[1, 2] = (0, self.orders[0])", "self.index[1, 2][1]", "self.orders[0]"),
+        ("self.orders.append([5]); self.newest = self.orders[0]", "self.newest", "self.orders[0]"),
     ],
 )
-def test_rule_20_stop_makes_a_snapshot_unless_a_replay_is_safer(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture, edits: tuple[Edit, ...], level: int, reason: str
-) -> None:
-    machine = Machine(tmp_path, config=geraft.Config(compaction_log_bytes=0, feature_level_max=level))
-    with machine.run(*edits) as bank:
-        bank.close("a")
-        wait_until("the level is reached", lambda: bank.node.status().feature_level == level, 60)
-    with machine.run(*edits) as bank:
-        assert (bank.all(), bank.node.status().snapshot_index > 0) == (["a"], not reason)
-    assert reason in caplog.text
+def test_rule_20_shared_value_stays_one_value(statement: str, one: str, other: str) -> None:
+    edits = in_class("index = {}; orders = []; last = None"), closing(statement), showing(f"{one} is {other}, {one}")
+    assert Process(*edits, snapshot=Process(*edits).close("a").snapshot()).bank.all() == (True, [5])
 
 
-def test_rule_20_stop_does_not_store_what_an_undo_has_repeated(tmp_path: Path) -> None:
-    machine = Machine(tmp_path)
-    with machine.run(LARGE, *CLASS_ORDERS) as bank:
-        wait_until("the level is reached", lambda: bank.node.status().feature_level >= 6, 60)
-        bank.close("a")
-        bank.close("b")
-        with pytest.raises(CommandFailed):
-            bank.deposit("nobody", 1)
-        assert "has repeated commands" in bank.node.status().explanation
-    assert not list(machine.directory.glob("snapshots/snapshot-*"))
+def test_container_that_changes_while_it_is_encoded_is_stored_whole() -> None:
+    edits = in_class("cache = {'seen': []}"), closing("self.cache['last'] = 1"), showing("len(self.cache['seen'])")
+    process = Process(*edits).close("a")
+    seen = process.kind.cache["seen"]
+
+    class EvictingZone(tzinfo):
+        def utcoffset(self, moment: object) -> timedelta:
+            seen.pop()  # as another thread may do whenever the encoder runs Python code
+            return timedelta()
+
+    seen += [datetime(2026, 1, 1, tzinfo=EvictingZone()), 1, 2]
+    assert Process(*edits, snapshot=process.snapshot()).bank.all() == 3
+
+
+@pytest.mark.parametrize("set_up", ["Bank.tools = id", "self.tools.append(id)"])
+def test_set_up_runs_again_if_its_result_is_left_out(set_up: str) -> None:
+    statement = f"self.orders.append(account)\n        if not self.is_ready: {set_up}; Bank.is_ready = True"
+    edits = (
+        in_class("is_ready = False; tools = []; orders = []"),
+        closing(statement),
+        showing("self.is_ready, self.orders"),
+    )
+    assert Process(*edits, snapshot=Process(*edits).close("a").snapshot()).bank.all() == (False, ["a"])
+
+
+def test_dict_keeps_a_key_that_is_new_in_the_code_but_not_a_deleted_one() -> None:
+    edits = closing("del self.stock[account]"), showing("self.stock")
+    snapshot = Process(in_class("stock = dict(a=1, b=1)"), *edits).close("a").snapshot()
+    for _ in range(2):
+        process = Process(in_class("stock = dict(a=2, b=2, c=2)"), *edits, snapshot=snapshot)
+        assert process.bank.all() == {"b": 1, "c": 2}
+        snapshot = process.snapshot()

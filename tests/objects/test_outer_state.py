@@ -110,7 +110,6 @@ IN_A_ZONE = "self.at = self.context.now().astimezone(ZoneInfo('UTC'))"
         ((STRUCTURES,), SHARED, "referenced twice"),
         ((in_module("items = {}"),), "items[1] = object()", "global variable items"),
         ((in_module("from zoneinfo import ZoneInfo"),), IN_A_ZONE, "zone"),
-        ((in_class("items = {}"),), "self.items[1] = self.balances['a'] = []", "referenced twice"),
         ((), LATE_TYPE, "registered after"),
     ],
 )

@@ -77,8 +77,10 @@ class UserClassChecks:
 
     def end_batch(self, index: int) -> tuple[bytes, bool]:
         outcomes = self._check.outcomes or {}
-        if self._user_code.outer.end_batch():
-            self._user_code.report_variables()
+        self._user_code.outer.end_batch()
+        if self._user_code.has_unreported_variables:
+            with self._live.lock:
+                self._user_code.report_variables()
         if outcomes and self._copier.is_state_small and self._budget.has_time():
             with self._live.lock, self._budget:
                 if self._copier.copy_small_state():

@@ -1,0 +1,43 @@
+"""Release 0.5.0 and this release open each other's snapshots of a class whose commands change a class attribute."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from released import Export, run
+
+import geraft
+from geraft.testing.cluster import free_addresses
+
+SHOP = """
+import sys, geraft
+from geraft.structures import Structures
+
+class Shop({base}):
+    calls = []
+
+    def __init__(self):
+        super().__init__()
+        self.orders = 0
+
+    @geraft.command
+    def order(self):
+        self.calls.append(1)
+        self.orders += 1
+        return self.orders
+
+config = geraft.Config(feature_level_max=5)
+with geraft.open(sys.argv[1], Shop, id="n1", members=dict(n1=sys.argv[2]), config=config) as shop:
+    print(shop.with_options(timeout_seconds=60).order(), len(Shop.calls))
+    shop.node.take_snapshot()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("base", ["geraft.ReplicatedObject", "Structures"])
+def test_node_at_level_5_returns_to_release_050(tmp_path: Path, export: Export, base: str) -> None:
+    earlier, present = export("5eb6709", "geraft"), Path(geraft.__file__).parent.parent
+    arguments = "-c", SHOP.format(base=base), tmp_path / "n1", *free_addresses(1)
+    outputs = [run(source, *arguments).strip() for source in (earlier, present, present, earlier)]
+    assert outputs == [b"1 1", b"2 1", b"3 2", b"4 1"]
