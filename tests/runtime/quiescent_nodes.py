@@ -219,6 +219,9 @@ class Node:
     def has_receivers(self, *signals: object) -> bool:
         return self.works
 
+    def serve_late_receivers(self, *, is_lease_guaranteed: bool) -> None:
+        pass
+
     def replace_blocked_thread(self) -> None:
         pass
 
