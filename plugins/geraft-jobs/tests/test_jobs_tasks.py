@@ -150,7 +150,7 @@ def test_a_task_that_fails_is_tried_again_and_its_error_kept(cluster: WatchedClu
 def test_task_that_kills_its_workers_fails(cluster: WatchedCluster, tasks: Tasks) -> None:
     run = tasks.task(print).later("deadly")
     for _ in range(3):
-        assert tasks.queue("default").take(block=False)
+        assert tasks.queue("default").take(block=False).value  # an unread message would be released
         cluster.pass_time(30)
     tasks.worker().run(until_empty=True)
     with pytest.raises(TaskFailed, match=r"3 workers ended before they were done with builtins\.print"):
