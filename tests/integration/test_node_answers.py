@@ -119,6 +119,11 @@ def test_leadership_transfer_reaches_its_target_and_sends_signals(nodes: Nodes) 
         Heard(signals.role_changed, new_leader) as heir_roles,
         Heard(signals.role_changed, old) as old_roles,
     ):
+        wait_until(
+            "the late receiver gets the present role",
+            lambda: old_roles.received and old_roles.received[-1]["new_role"] == "leader",
+        )
+        old_roles.received.clear()
         old.transfer_leadership(new_leader.id)
         assert nodes.leader() is new_leader
         wait_until(
