@@ -59,6 +59,20 @@ def test_item_ages_by_the_sum_of_outages_and_log_time() -> None:
     assert site.codes.get_many("ab") == {"b": 2}
 
 
+def test_rule_15_jump_of_the_date_removes_no_result_of_a_task() -> None:
+    site = Site()
+    results = site.store.cache("django task results default")
+    results.set("a", "failed", ttl_seconds=12)
+    site.app.restore(site.app.snapshot())
+    site.app.feature_level_raised(DATE_AGES_LEVEL)
+    site.skip(DAY_SECONDS)
+    after_a_pause = copy_context()
+    after_a_pause.run(last_entry_age.set, (site.app.context.time, DAY_SECONDS))
+    assert (after_a_pause.run(results.get, "a"), results.ttl_seconds("a")) == ("failed", 12)
+    site.pass_time(12)
+    assert results.get("a") is None
+
+
 def test_commands_do_not_find_an_item_that_expired_in_an_outage() -> None:
     site = Site()
     site.ahead_seconds = 12

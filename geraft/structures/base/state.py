@@ -87,8 +87,6 @@ class Structure:
     unhashed: ClassVar[frozenset[str]] = frozenset({"deadlines", "expiring", "removed"})
     """Names of the attributes that are left out of the hash. If they differ between nodes, hashed attributes differ
     later as a result."""
-    ages_by_date: ClassVar[bool] = False
-    """Whether the deadlines also count skipped time. Never set it for leases, because a wall clock can jump."""
 
     def __init__(self) -> None:
         self.deadlines: dict[bytes, float] = {}
@@ -97,6 +95,11 @@ class Structure:
         self._hash: IncrementalStateHash | None = None
         self._name = ""
         """The name of the structure, used in the topics that it notifies. Set by StructureState."""
+
+    @property
+    def ages_by_date(self) -> bool:
+        """Whether the deadlines also count skipped time. Leases never do, because a wall clock can jump."""
+        return False
 
     def is_empty(self) -> bool:
         raise NotImplementedError

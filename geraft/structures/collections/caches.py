@@ -22,6 +22,9 @@ V = TypeVar("V")
 PAGE_KEYS = 10_000
 """Maximum number of keys in an answer of cache_keys(). The limit is high because each answer needs a pass over the
 whole cache."""
+TASK_RESULTS_PREFIX = "django task results "
+"""The start of the names of the caches that hold the results of Django's tasks. These results can't be computed again,
+so no wall clock may end them. In the data of earlier releases, only the name distinguishes these caches."""
 MOVES_LEVEL = 3
 """The feature level from which cache_page() counts an overwritten item as removed.
 
@@ -35,7 +38,10 @@ class CacheState(DictState):
     """The state of one cache. Its items are ordered by the time of their last write."""
 
     kind = "cache"
-    ages_by_date = True
+
+    @property
+    def ages_by_date(self) -> bool:
+        return not self._name.startswith(TASK_RESULTS_PREFIX)
 
     def put(self, key: Any, value: Any) -> None:
         self.item_changes(key)
@@ -123,7 +129,7 @@ class CacheCommands(StructureState):
     def _geraft_unexpired(self, held: CacheState, keys: list[Any]) -> list[Any]:
         """Return the keys without the expired ones whose removal by an entry is overdue."""
         age = last_entry_age.get()
-        if age is None or self._geraft_date_lead_seconds is None:
+        if age is None or self._geraft_date_lead_seconds is None or not held.ages_by_date:
             return keys
         context = self.context
         time, seconds = age
