@@ -14,10 +14,11 @@ from typing import Any, get_args
 from urllib.parse import unquote
 from weakref import WeakKeyDictionary
 
-from sqlalchemy import URL, make_url, util
+import sqlalchemy
+from sqlalchemy import util
 from sqlalchemy.dialects.sqlite.base import SQLiteCompiler
 from sqlalchemy.dialects.sqlite.pysqlite import SQLiteDialect_pysqlite
-from sqlalchemy.engine.characteristics import ConnectionCharacteristic
+from sqlalchemy.engine.url import URL, make_url
 from sqlalchemy.exc import ArgumentError
 from sqlalchemy.pool import Pool, QueuePool
 
@@ -26,8 +27,14 @@ from geraft.db.adapter.statements import parse_statement
 from geraft.db.link import ReadConsistency
 from geraft.db.repeated_reads import RepeatingConnection
 from geraft.db.url_nodes import UrlNode
-from geraft.errors import NodeStopped
+from geraft.errors import ConfigError, NodeStopped
 from geraft.sites import consistency_of_databases
+
+_VERSION = tuple(map(int, re.findall(r"\d+", sqlalchemy.__version__)[:3]))
+if _VERSION < (1, 4, 24):  # the first release whose pooled connections have dbapi_connection
+    raise ConfigError(f"geraft needs SQLAlchemy 1.4.24 or later, but {sqlalchemy.__version__} is installed: upgrade it")
+
+from sqlalchemy.engine.characteristics import ConnectionCharacteristic  # noqa: E402  # SQLAlchemy 1.3 lacks it
 
 TAKE_LEASE = "PRAGMA main.incremental_vacuum(1)"
 """A statement that acquires the write lease: SQLite counts it as a write, although it changes no data."""
@@ -151,6 +158,9 @@ class Dialect(SQLiteDialect_pysqlite):
     def import_dbapi(cls) -> Any:
         return geraft.db
 
+    if _VERSION < (2,):  # SQLAlchemy 1.4 calls the method by this name, about which later versions warn
+        dbapi: Any = import_dbapi
+
     @classmethod
     def get_pool_class(cls, url: URL) -> type[Pool]:
         return LocalPool
@@ -214,6 +224,9 @@ class Dialect(SQLiteDialect_pysqlite):
         connection = cursor.connection
         if _locks_rows(context) and connection.in_transaction:
             connection.execute(TAKE_LEASE).close()
+        elif _locks_rows(context) and connection.isolation_level is not None:
+            # No transaction is open before the first write of sqlite+geraft://, or before begin() in SQLAlchemy 1.4.
+            connection.execute("BEGIN IMMEDIATE")
         found = _NEEDS_NO_TRANSACTION.match(statement)
         if found and getattr(connection, "is_transaction_empty", False):
             connection.rollback()
@@ -251,8 +264,6 @@ class SqliteDialect(Dialect):
     def do_execute(self, cursor: Any, statement: str, parameters: Any, context: Any = None) -> None:
         connection = cursor.connection
         is_outside = connection.isolation_level is not None and not connection.in_transaction
-        if is_outside and _locks_rows(context):
-            connection.execute("BEGIN IMMEDIATE")
         super().do_execute(cursor, statement, parameters, context)
         if is_outside and parse_statement(statement).keyword == "SAVEPOINT":
             connection.execute(TAKE_LEASE).close()
