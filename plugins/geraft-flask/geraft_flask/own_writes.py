@@ -36,12 +36,14 @@ def watch_visits(app: Flask, name: str) -> Visits:
     def place() -> dict[str, Any]:
         """Return the attributes of the cookie, which are those of the session cookie."""
         like = app.session_interface
+        # Flask and Werkzeug have partitioned cookies from version 3.1 on.
+        is_partitioned = hasattr(like, "get_cookie_partitioned") and like.get_cookie_partitioned(app)
         return {
             "path": like.get_cookie_path(app),
             "domain": like.get_cookie_domain(app),
             "secure": like.get_cookie_secure(app),
             "samesite": like.get_cookie_samesite(app) or "Lax",
-            "partitioned": like.get_cookie_partitioned(app),
+            **({"partitioned": True} if is_partitioned else {}),
         }
 
     def watched(environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
