@@ -45,6 +45,9 @@ VERB_SYNONYMS = {
 }
 """Names that other tools use for our verbs. If the user types one, the error message suggests the verb of geraft."""
 
+_NO_ARGUMENTS: Any = getattr(click.exceptions, "NoArgsIsHelpError", ())
+"""The error for a group without a verb. Before version 8.2, click raises none and prints the help itself."""
+
 
 class Failed(Exception):
     """The verb failed. The message is printed for the user."""
@@ -78,7 +81,7 @@ class VerbGroup(click.Group):
         try:
             exit_code = super().main(args, prog_name, complete_var, standalone_mode=False, **extra)
             sys.stdout.flush()
-        except click.exceptions.NoArgsIsHelpError as error:
+        except _NO_ARGUMENTS as error:
             click.echo(error.format_message())
             exit_code = 2
         except click.ClickException as error:
