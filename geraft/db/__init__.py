@@ -27,9 +27,10 @@ uploads     files in a database of their own, for the Django and Flask plugins
 upload_export  writes those files into a directory
 adapter/    the interface of sqlite3 over APSW
 
-dialect         the dialects of SQLAlchemy, the only user of url_nodes and repeated_reads
+dialect         the dialects of SQLAlchemy, the only user of the following files
 url_nodes       the node that a geraft:// URL names
 repeated_reads  connections that repeat outdated reads instead of failing
+table_races     create_all() in several processes at once
 """
 
 from __future__ import annotations

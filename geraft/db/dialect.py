@@ -10,6 +10,7 @@ import re
 import sqlite3
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any, get_args
 from urllib.parse import unquote
 from weakref import WeakKeyDictionary
@@ -26,6 +27,7 @@ import geraft.db
 from geraft.db.adapter.statements import parse_statement
 from geraft.db.link import ReadConsistency
 from geraft.db.repeated_reads import RepeatingConnection
+from geraft.db.table_races import run_schema_change
 from geraft.db.url_nodes import UrlNode
 from geraft.errors import ConfigError, NodeStopped
 from geraft.sites import consistency_of_databases
@@ -164,6 +166,10 @@ class Dialect(SQLiteDialect_pysqlite):
     @classmethod
     def get_pool_class(cls, url: URL) -> type[Pool]:
         return LocalPool
+
+    @classmethod
+    def engine_created(cls, engine: Any) -> None:
+        engine._run_ddl_visitor = partial(run_schema_change, engine)  # SQLAlchemy has no hook around create_all()
 
     # Connections
 
