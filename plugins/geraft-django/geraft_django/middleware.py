@@ -21,6 +21,7 @@ from geraft.errors import GeraftError
 from geraft.node.web_servers import finish_loading
 from geraft.web import answer_to
 from geraft_django.opened import visits
+from geraft_django.urls import asks_for_readiness, ready
 
 log = Logger(__name__)
 
@@ -38,7 +39,8 @@ class GeraftMiddleware:
     was refused.
 
     Put it first in MIDDLEWARE. It then also handles the exceptions of other middlewares, such as the session
-    middleware, and its read-your-writes cookie covers their writes.
+    middleware, and its read-your-writes cookie covers their writes. It answers the readiness page itself, so that no
+    session, login, redirect or rate limit applies to that page.
     """
 
     sync_capable = True
@@ -54,12 +56,16 @@ class GeraftMiddleware:
     def __call__(self, request: HttpRequest) -> HttpResponse | Awaitable[HttpResponse]:
         if self._asynchronous:
             return self._acall(request)
+        if asks_for_readiness(request):
+            return ready(request)
         with request_block(f"{request.method} {request.path}"), visits.visit(_mark_of(request)) as visit:
             response = self._answered(request, self.get_response(request))
             _set_cookie(response, visit.mark())
         return response
 
     async def _acall(self, request: HttpRequest) -> HttpResponse:
+        if asks_for_readiness(request):
+            return await sync_to_async(ready)(request)
         with request_block(f"{request.method} {request.path}"), visits.visit(_mark_of(request)) as visit:
             response = await self.get_response(request)
             if hasattr(request, RAISED):  # in a thread, as the site's template may block

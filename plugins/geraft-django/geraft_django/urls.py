@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+from functools import lru_cache
+
+from django.conf import settings
 from django.db import connections
 from django.http import HttpRequest, JsonResponse
-from django.urls import path
+from django.urls import Resolver404, URLPattern, URLResolver, get_resolver, path
 from django.views.decorators.cache import never_cache
 
 from geraft import ReplicatedObject, web
@@ -25,6 +29,33 @@ def ready(request: HttpRequest) -> JsonResponse:
 # This is transaction.non_atomic_requests for every alias, without reading the settings during the import. With
 # ATOMIC_REQUESTS, the page would wait for the write lease.
 ready._non_atomic_requests = connections
+ready.login_required = False
+
+
+def asks_for_readiness(request: HttpRequest) -> bool:
+    """Return whether the request is for the view `ready`. For any other path this takes only a lookup in a set."""
+    if not getattr(settings, "ROOT_URLCONF", None):
+        return False
+    return request.path_info in _ready_paths(get_resolver())
+
+
+@lru_cache(maxsize=1)
+def _ready_paths(resolver: URLResolver) -> set[str]:
+    """Return the fixed paths that lead to `ready`. An earlier pattern may hide a path."""
+    paths = set()
+    for route in _routes_to_ready(resolver):
+        with suppress(Resolver404):
+            if resolver.resolve(route).func is ready:
+                paths.add(route)
+    return paths
+
+
+def _routes_to_ready(entry: URLResolver | URLPattern) -> list[str]:
+    own = str(entry.pattern).removeprefix("^").removesuffix("$")
+    if isinstance(entry, URLResolver):
+        return [own + rest for inner in entry.url_patterns for rest in _routes_to_ready(inner)]
+    return [own] if entry.callback is ready else []
+
 
 app_name = "geraft"
 urlpatterns = [path("", ready, name="ready")]

@@ -2,12 +2,21 @@
 
 from __future__ import annotations
 
-from typing import Any
+import json
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import TYPE_CHECKING, Any
 
-from flask import Blueprint, Response, current_app, jsonify, request
+from flask import Blueprint, Flask, Response, current_app, jsonify, request
+from flask.blueprints import BlueprintSetupState
+from werkzeug.exceptions import HTTPException
+from werkzeug.wsgi import get_path_info
 
 from geraft.web import readiness, status_of
-from geraft_flask.extension import current_geraft
+from geraft_flask.extension import current_geraft, object_of
+
+if TYPE_CHECKING:
+    from _typeshed.wsgi import StartResponse, WSGIEnvironment
 
 pages = Blueprint("geraft", __name__, url_prefix="/geraft")
 """The blueprint for app.register_blueprint(pages). Do not publish these pages: status and metrics name your machines.
@@ -25,8 +34,53 @@ def health() -> dict[str, Any]:
 @pages.get("/ready")
 def ready() -> tuple[dict[str, Any], int]:
     """Whether a load balancer may send requests here. Opens the node if it is not open."""
-    status, body = readiness(lambda: current_geraft.node, current_app.logger.warning)
+    return _readiness_of(current_app)
+
+
+def _readiness_of(app: Flask) -> tuple[dict[str, Any], int]:
+    status, body = readiness(partial(_node_of, app), app.logger.warning)
     return body, status
+
+
+def _node_of(app: Flask) -> Any:
+    """Return the site's node. Only to open it does this use a context, whose end runs the site's teardown hooks."""
+    holder = app.extensions.get("geraft")
+    if holder is not None and holder.made() is not None:
+        return holder.get().node
+    with app.app_context():  # the function that makes the object may use current_app
+        return object_of(app).node
+
+
+@pages.record
+def _answer_probes_first(state: BlueprintSetupState) -> None:
+    """Answer the pages for health and readiness before Flask opens the session and runs the site's hooks.
+
+    Status and metrics remain ordinary views, because a hook of the site may protect them.
+    """
+    app: Any = state.app
+    serve: Callable[[WSGIEnvironment, StartResponse], Iterable[bytes]] = app.wsgi_app
+
+    def answer(environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
+        view = _probe_view(app, environ, state.subdomain)
+        if view not in (health, ready):
+            return serve(environ, start_response)
+        body, status = (health(), 200) if view is health else _readiness_of(app)
+        text = json.dumps(body, sort_keys=True, separators=(",", ":")) + "\n"
+        return Response(text, status, {"Cache-Control": "no-store"}, "application/json")(environ, start_response)
+
+    app.wsgi_app = answer
+
+
+def _probe_view(app: Flask, environ: WSGIEnvironment, subdomain: str | None) -> object:
+    """Return the request's view if the request may be a probe; else None. The name of the host does not matter."""
+    if not environ.get("PATH_INFO", "").endswith(("/health", "/ready")):
+        return None
+    try:
+        routes = app.url_map.bind("", subdomain=subdomain)
+        endpoint, _ = routes.match(get_path_info(environ), environ["REQUEST_METHOD"])
+    except (HTTPException, RuntimeError):  # a converter of the site's own route may need a context
+        return None
+    return app.view_functions.get(endpoint)
 
 
 @pages.get("/status")
