@@ -252,7 +252,9 @@ class SiteNames:
         return found
 
     def _find(self, name: str, lasting: bool) -> str:
-        sites = self.store.with_options(consistency="linearizable").dict(SITES)
+        from geraft.structures.base.handle import with_repeated_writes
+
+        sites = with_repeated_writes(self.store).with_options(consistency="linearizable").dict(SITES)
         if not self._identity:
             self._identify(sites)
         identity, plain = self._lasting_identity if lasting else self._identity, f"name {name}"

@@ -269,6 +269,10 @@ MAY_IMPORT: dict[str, set[str]] = {
         "pb",
         "threads",
     },
+    "frameworks": {
+        *("calls", "client", "common.logs", "errors", "frameworks", "node", "security", "sites", "structures"),
+        *("files", "opening", "storage.outcome_record", "threads", "web"),
+    },
     "db.decimals": {"names"},
     "db.dialect": {"db", "errors", "sites"},
     "db.url_nodes": {
@@ -348,7 +352,15 @@ MAY_IMPORT: dict[str, set[str]] = {
         "threads.forked_greenlets",
         "words",
     },
-    "web": {"calls.requests", "common.logs", "errors", "calls.web_requests", "plugins", "runtime.reports.status"},
+    "web": {
+        "calls.requests",
+        "common.logs",
+        "errors",
+        "calls.web_requests",
+        "plugins",
+        "runtime.reports.status",
+        "structures.base.handle",
+    },
     "service": {"app", "common.forks", "node", "security", "storage.base", "threads", "transport", *PLAIN},
     "kv": {
         "app",

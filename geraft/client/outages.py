@@ -12,6 +12,8 @@ from geraft.threads.waiters import sleep
 
 ELECTION_SECONDS = 3.0
 """Time without a leader that counts as an election. No call fails early then, however short its time limit is."""
+MAJORITY_SECONDS = 300.0
+"""How long migrations and a site's starting processes wait for the other machines."""
 POLL_SECONDS = 0.1
 FAILURE_PAUSE_SECONDS = 0.005
 """Pause before a call fails, so that a view which retries in a loop does not starve other greenlets."""
@@ -30,7 +32,11 @@ def wait_out_outage(slot: RouteSlot, timeout_seconds: float) -> float:
 
     Call it before anything is sent. Returns at once outside of a request, and during an election. Raises NoLeader when
     the node has had no leader for timeout_seconds.
+
+    In a site's starting process, it first blocks until the other machines run (frameworks/first_leader.py).
     """
+    if (wait := slot.before_first_calls) is not None:
+        wait(slot)
     if not is_in_request():
         return timeout_seconds
     waited_seconds = 0.0

@@ -151,6 +151,9 @@ class RouteSlot:
     still be running on the old route at that time.
     """
 
+    before_first_calls: Callable[[RouteSlot], None] | None = None
+    """A function that runs before each call that needs a leader, until it resets this attribute."""
+
     def __init__(self, route: Route) -> None:
         self.route = route
 

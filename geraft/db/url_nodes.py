@@ -9,6 +9,8 @@ process runs.
 from __future__ import annotations
 
 import os
+from importlib import import_module
+from importlib.util import find_spec
 from pkgutil import resolve_name
 from typing import Any, NamedTuple
 
@@ -70,13 +72,15 @@ class UrlNode(NamedTuple):
         start on that directory.
         """
         directory = self.directory and os.path.realpath(self.directory)
+        if not directory and find_spec("geraft_flask"):
+            import_module("geraft_flask")  # registers its finder, for a site that names geraft only in its settings
         for find in NODE_FINDERS:
             if (found := find(directory)) is not None:
                 return found
         if not directory:
             raise ConfigError(
                 "the URL geraft:// names no directory, and this process has no Flask site whose node could be used:"
-                " call Geraft(app), name a directory as in geraft:///srv/shop/n1, or pass"
+                " install geraft-flask and set GERAFT_DIRECTORY, name a directory as in geraft:///srv/shop/n1, or pass"
                 ' connect_args={"store": store}'
             )
         return SiteNode(_opened.setdefault(directory, ProcessLocal()).get(self._open))

@@ -1,4 +1,7 @@
-"""Distinguishes the stop of gunicorn from a reload or a recycled worker, which all look the same within a worker."""
+"""The master of gunicorn, as seen from a worker: whether it stops, and how it treats a worker that loads slowly.
+
+Within a worker, a stop looks the same as a reload or as the recycling of that worker.
+"""
 
 from __future__ import annotations
 
@@ -45,6 +48,35 @@ def find_worker() -> Any:
             _remember_master(worker)
             return worker
     return None
+
+
+class LoadingWorker:
+    """The worker of gunicorn for which the caller loads the site. For any other caller, the methods do nothing."""
+
+    def __init__(self) -> None:
+        is_loading = any(frame.f_code.co_name == "load_wsgi" for frame, _ in walk_stack(sys._getframe(1)))
+        self._worker = find_worker() if is_loading else None
+
+    def extend_timeout(self, seconds: float) -> None:
+        """Give the worker more time to load.
+
+        The master reads the time of a file. Worker.notify() would set that time, but in some releases that starts a
+        timeout which does not otherwise apply to the load.
+        """
+        if self._worker is not None:
+            descriptor = self._worker.tmp.fileno()
+            later = os.fstat(descriptor).st_mtime + seconds
+            os.utime(descriptor, (later, later))
+
+    def replace_on_failure(self) -> None:
+        """Make the master start another worker if this one fails to load. By default the master then ends."""
+        if self._worker is not None:
+            self._worker.booted = True
+
+    def exit_if_stopped(self) -> None:
+        """Raise SystemExit if the worker has received SIGTERM, or has lost its master."""
+        if self._worker is not None and not (self._worker.alive and self._worker.ppid == os.getppid()):
+            sys.exit(0)
 
 
 def is_gunicorn_worker() -> bool:

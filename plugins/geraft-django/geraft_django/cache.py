@@ -16,6 +16,7 @@ from django.utils.module_loading import import_string
 
 from geraft.common.logs import Logger
 from geraft.errors import CommandTooLarge
+from geraft.frameworks.site_cache import SiteCache, log_too_large
 from geraft.security.signed_pickles import KEY_CHARACTERS_MAX as KEY_CHARACTERS_MAX
 from geraft.security.signed_pickles import SIGNATURE_BYTES as SIGNATURE_BYTES
 from geraft.security.signed_pickles import BadSignature, SignedPickles, begin_of, place_of
@@ -46,7 +47,7 @@ class _Items(NamedTuple):
     """A cache in the cluster, together with the signer that pickles its values and signs them with the site's secret
     keys."""
 
-    cache: Cache[Any]
+    cache: SiteCache
     pickles: SignedPickles
 
     def stored_form(self, made_key: str, value: Any) -> Any:
@@ -117,13 +118,18 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
         )
         items: _Items | None = site.caches.get(options)
         if items is None:
-            # exactly_once repeats a write when a node fails, so that callers do not notice.
             called = self._store_of(site).with_options(
                 timeout_seconds=read_setting("TIMEOUT_SECONDS", self._timeout_seconds),
                 consistency=read_setting("CONSISTENCY", self._consistency),
-                exactly_once=True,
             )
-            cache = called.cache(self._own_name(site), max(self._max_entries, 0), cull_frequency=self._cull_frequency)
+            cache = SiteCache(
+                called,
+                self._own_name(site),
+                max(self._max_entries, 0),
+                cull_frequency=self._cull_frequency,
+                limit_setting="MAX_ENTRIES",
+                on_too_large=self._too_large,
+            )
             items = site.caches[options] = _Items(cache, SignedPickles(SALT, site.secret_keys))
         return items
 
@@ -159,36 +165,24 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
 
         nx: store the value only if the key is missing, like `add`.
 
-        A timeout of 0 deletes the key; the result is then whether it was deleted.
+        A timeout of 0 deletes the key; the result is then whether it was deleted. If the value is too large to be
+        stored, the older value is deleted.
         """
         if nx:
             return self.add(key, value, timeout, version)
-        return self._write(self.make_and_validate_key(key, version), value, self._ttl_seconds(timeout))
-
-    def _write(self, made_key: str, value: Any, ttl_seconds: float | None) -> bool:
-        """Store the value like `set`. If it is too large to be stored, the older value is deleted."""
+        made_key, ttl_seconds = self.make_and_validate_key(key, version), self._ttl_seconds(timeout)
         items = self._items()
         data = items.stored_form(made_key, value)
         if ttl_seconds == 0:
             return items.cache.delete(made_key)
-        try:
-            items.cache.set(made_key, data, ttl_seconds=ttl_seconds)
-        except CommandTooLarge as error:
-            self._too_large(made_key, error)
-            items.cache.delete(made_key)
-            return False
-        return True
+        return not items.cache.replace({made_key: data}, ttl_seconds)
 
     def add(self, key: str, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         made_key, ttl_seconds = self.make_and_validate_key(key, version), self._ttl_seconds(timeout)
         data = self._items().stored_form(made_key, value)
         if ttl_seconds == 0:
             return made_key not in self._cache
-        try:
-            return self._cache.add(made_key, data, ttl_seconds=ttl_seconds)
-        except CommandTooLarge as error:
-            self._too_large(made_key, error)
-            return False
+        return self._cache.add(made_key, data, ttl_seconds=ttl_seconds)
 
     def touch(self, key: str, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         made_key, ttl_seconds = self.make_and_validate_key(key, version), self._ttl_seconds(timeout)
@@ -380,11 +374,7 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
         if ttl_seconds == 0:
             items.cache.delete_many(stored)
             return []
-        try:
-            items.cache.set_many(stored, ttl_seconds=ttl_seconds)
-        except CommandTooLarge:
-            return [key for made_key, key in by_key.items() if not self._write(made_key, data[key], ttl_seconds)]
-        return []
+        return [by_key[made_key] for made_key in items.cache.replace(stored, ttl_seconds)]
 
     def delete_many(self, keys: Iterable[str], version: int | None = None) -> None:
         made_keys = [self.make_and_validate_key(key, version) for key in keys]
@@ -402,7 +392,7 @@ class GeraftCache(BaseCache):  # type: ignore[misc]
         return None if timeout is None or timeout > SECONDS_MAX else max(float(timeout), 0.0)
 
     def _too_large(self, key: str, error: CommandTooLarge) -> None:
-        log.warning("%s is not kept in the cache: %s", begin_of(key), error)
+        log_too_large(key, error)
 
     # BaseCache would make one call for each key, or a read and a write
 

@@ -8,17 +8,15 @@ from typing import Any, TypeVar, cast, overload
 import django
 from django.conf import ENVIRONMENT_VARIABLE, settings
 from django.core.exceptions import ImproperlyConfigured
+from django.core.signals import request_started
 
 import geraft
-from geraft.common.logs import Logger
+from geraft.frameworks.site_store import open_store, with_call_options
 from geraft.node.spawning import PREPARATIONS
-from geraft.sites import OWN_WRITES, SiteSettings, consistency_of_structures
 from geraft.structures import Structures
 from geraft.web import SiteNames, Visits
 from geraft_django import conf
 from geraft_django.db import options
-
-log = Logger(__name__)
 
 Object = TypeVar("Object", bound=geraft.ReplicatedObject)
 
@@ -27,32 +25,28 @@ visits = Visits()
 """The read-your-writes state of the requests in progress."""
 
 
-def with_call_options(given: SiteSettings, held: Any, cluster: Any) -> Any:
-    """Return a view of the replicated object with the timeout, consistency and exactly-once options from the
-    settings.
+_has_served = False
+"""Whether this process has begun a request. Without GeraftMiddleware, geraft can't see where requests end."""
 
-    held: the replicated object.
-    cluster: the node or client through which the object is called.
-    """
-    if given.consistency == OWN_WRITES:
-        held = type(held).over(visits.through(cluster))
-    consistency = consistency_of_structures(given.consistency)
-    return held.with_options(
-        timeout_seconds=given.timeout_seconds, consistency=consistency, exactly_once=given.exactly_once
-    )
+
+def _on_request_started(**_: Any) -> None:
+    global _has_served
+    _has_served = True
+    request_started.disconnect(_on_request_started)
+
+
+request_started.connect(_on_request_started)
 
 
 def _open() -> Any:
     given = conf.read_settings()
     if os.environ.get(ENVIRONMENT_VARIABLE) and django.setup not in PREPARATIONS:
         PREPARATIONS.append(django.setup)  # the module of APP may import models
-    if given.has_several_members and (risk := given.risk_of_deploys(conf.code_directories())):
-        log.warning("%s", risk)
-    opened = conf.site_of(given).open()
+    opened = open_store(given, conf.read_app(), conf.code_directories(), lambda: _has_served)
     if not isinstance(opened, geraft.ReplicatedObject):
         opened.stop()
         raise ImproperlyConfigured("GERAFT: APP must make a ReplicatedObject, preferably a subclass of Structures")
-    return with_call_options(given, opened, opened.node)
+    return with_call_options(given, opened, opened.node, visits)
 
 
 _opened: geraft.PerProcess[Any] = geraft.PerProcess(_open)

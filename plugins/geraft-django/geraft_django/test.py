@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from typing import Any
 
+from geraft.frameworks.site_store import with_call_options
 from geraft.testing.memory import MemoryCluster
 from geraft_django import conf, opened
 
@@ -32,7 +33,7 @@ class GeraftTestMixin:
         Yields the cluster."""
         given = conf.read_settings()
         cluster = MemoryCluster(conf.read_app())
-        opened._in_tests.append(opened.with_call_options(given, cluster.object(), cluster))
+        opened._in_tests.append(with_call_options(given, cluster.object(), cluster, opened.visits))
         try:
             yield cluster
         finally:

@@ -13,6 +13,7 @@
 
 extension     Geraft, current_geraft
 settings      GERAFT_DIRECTORY and the others
+site_nodes    the node that the settings describe, with or without the extension
 own_writes    the cookie that lets visitors see their own writes
 answers       HTTP responses for errors of geraft
 databases     the site's node and requests, for SQLAlchemy and geraft.db
@@ -23,7 +24,14 @@ cache         for Flask-Caching, Flask-Session and other users of cachelib cache
 rate_limits   for Flask-Limiter
 """
 
+from contextlib import suppress
+from importlib import import_module
+
 from geraft_flask.extension import Geraft, current_geraft
 from geraft_flask.pages import pages
+
+# The package `limits` finds a storage only if its class has been defined, and a site may name ours only in a setting.
+with suppress(ImportError):
+    import_module("geraft_flask.rate_limits")
 
 __all__ = ["Geraft", "current_geraft", "pages"]

@@ -29,7 +29,8 @@ from werkzeug.exceptions import HTTPException, default_exceptions
 from werkzeug.wrappers import Response
 
 from geraft.common.logs import Logger
-from geraft.errors import ConfigError
+from geraft.errors import CommandTooLarge, ConfigError
+from geraft.frameworks.site_cache import SiteCache, add_up, log_too_large
 from geraft.objects.registry import by_kind
 from geraft.objects.values import Unserializable, pack
 from geraft.security.signed_pickles import BadSignature, SignedPickles, begin_of, place_of
@@ -70,6 +71,10 @@ RENEWAL = 0.1
 
 PREFIX = "flask_cache_"
 """Default prefix of Flask-Caching."""
+UNSET_THRESHOLD = 500
+"""The value that Flask-Caching passes if CACHE_THRESHOLD is not set. It is meant for the cache of one process."""
+THRESHOLD = 100_000
+"""Our default for CACHE_THRESHOLD, which leaves room for the sessions of a site."""
 
 Timeout = int | float | timedelta | None
 
@@ -82,7 +87,7 @@ class _Items(NamedTuple):
     pickles: the object that pickles and signs values; None if there is no secret key.
     """
 
-    cache: Cache[Any]
+    cache: SiteCache
     pickles: SignedPickles | None
 
 
@@ -110,6 +115,7 @@ class GeraftCache(BaseCache):
 
     _keeps_types = False
     """Whether the cache skips values that would be read back as another type."""
+    _limit_setting = "maxsize"
 
     def __init__(
         self,
@@ -132,6 +138,7 @@ class GeraftCache(BaseCache):
         self._pickles = SignedPickles(SALT, [secret_key]) if secret_key else None
         self._signed_only = signed_only
         self._app: Flask | None = None
+        self._last_cache: tuple[Structures, bool, SiteCache] | None = None
         self._reported: set[str] = set()
         self._written_at = -math.inf, -math.inf
         """When the last successful set began, on the monotonic clock and on the wall clock. Items age by both."""
@@ -145,9 +152,29 @@ class GeraftCache(BaseCache):
                 pickles = SignedPickles(SALT, secret_keys)
         if pickles is None and self._signed_only:
             raise ConfigError("signed_only needs a key: set SECRET_KEY, or secret_key for a cache with its own store")
-        if self._holds_sessions():  # a stale read could miss a login or a logout
-            store = without_stale_reads(store)
-        return _Items(Cache(store, name, self._maxsize), pickles)
+        return _Items(self._cache_in(store, name), pickles)
+
+    def _cache_in(self, store: Structures, name: str) -> SiteCache:
+        """Return the cache of this name. It is reused until the store changes, as it does after a fork."""
+        holds_sessions = self._holds_sessions()
+        if self._last_cache is not None:
+            last_store, held_sessions, cache = self._last_cache
+            if last_store is store and (held_sessions, cache.name) == (holds_sessions, name):
+                return cache
+        cache = SiteCache(
+            without_stale_reads(store) if holds_sessions else store,  # a stale read could miss a login or a logout
+            name,
+            self._maxsize,
+            limit_setting=self._limit_setting,
+            on_too_large=self._too_large,
+        )
+        self._last_cache = store, holds_sessions, cache
+        return cache
+
+    def _too_large(self, key: str, error: CommandTooLarge) -> None:
+        if self._holds_sessions():  # Flask-Session ignores the result of a write
+            raise error
+        log_too_large(key, error)
 
     @property
     def _cache(self) -> Cache[Any]:
@@ -270,7 +297,8 @@ class GeraftCache(BaseCache):
             items.cache.delete_many(outdated)
         if forms:
             began_at = monotonic(), wall_clock()
-            items.cache.set_many(forms, ttl_seconds=ttl_seconds)
+            for key in items.cache.replace(forms, ttl_seconds):
+                del forms[key]
             self._written_at = began_at
         return [*forms]
 
@@ -298,16 +326,6 @@ class GeraftCache(BaseCache):
 
     def dec(self, key: str, delta: int = 1) -> int:
         return self.inc(key, -delta)
-
-
-def add_up(cache: Cache[Any], key: str, amount: int, ttl_seconds: float | None) -> int:
-    """Add to a number, and return the sum. A missing number begins at 0, and expires after ttl_seconds."""
-    while True:
-        try:
-            return int(cache.incr(key, amount))
-        except KeyError:
-            if cache.add(key, amount, ttl_seconds=ttl_seconds):
-                return amount
 
 
 def _unpickled(items: _Items, key: str, signed: Any) -> Any:
@@ -482,6 +500,7 @@ class _CacheOfSite(GeraftCache):
     """
 
     _keeps_types = True
+    _limit_setting = "CACHE_THRESHOLD"
 
     def __init__(self, app: Flask, name: str, **options: Any) -> None:
         super().__init__(name, **options)
@@ -491,10 +510,13 @@ class _CacheOfSite(GeraftCache):
 def flask_caching(app: Flask, config: dict[str, Any], args: list[Any], options: dict[str, Any]) -> GeraftCache:
     """Create the cache for Flask-Caching. Name this function in the setting CACHE_TYPE.
 
-    CACHE_THRESHOLD sets maxsize. CACHE_ARGS may contain the name of the cache, and CACHE_OPTIONS other arguments of
-    GeraftCache. Sites of one cluster with different CACHE_KEY_PREFIX have separate caches.
+    CACHE_THRESHOLD sets maxsize, 100,000 by default. CACHE_ARGS may contain the name of the cache, and CACHE_OPTIONS
+    other arguments of GeraftCache. Sites of one cluster with different CACHE_KEY_PREFIX have separate caches.
     """
     prefix = config["CACHE_KEY_PREFIX"]
     name = args[0] if args else "cache" if prefix in (None, "", PREFIX) else f"cache {prefix}"
-    given = {"default_timeout": config["CACHE_DEFAULT_TIMEOUT"], "maxsize": config["CACHE_THRESHOLD"]}
+    maxsize = config["CACHE_THRESHOLD"]
+    if maxsize == UNSET_THRESHOLD and "CACHE_THRESHOLD" not in app.config:
+        maxsize = THRESHOLD
+    given = {"default_timeout": config["CACHE_DEFAULT_TIMEOUT"], "maxsize": maxsize}
     return _CacheOfSite(app, name, **(given | options))

@@ -11,22 +11,20 @@ from flask import Flask, current_app, has_app_context
 from werkzeug.local import LocalProxy
 
 from geraft import PerProcess, ReplicatedObject
-from geraft.common.logs import Logger
 from geraft.errors import ConfigError
 from geraft.node.web_servers import open_with_web_server
-from geraft.sites import OWN_WRITES, consistency_of_structures
+from geraft.sites import OWN_WRITES
 from geraft.structures import Structures
-from geraft.web import SiteNames, Visits
+from geraft.web import SiteNames
 from geraft_flask.answers import answer_errors
 from geraft_flask.commands import command_for
-from geraft_flask.databases import share_node
+from geraft_flask.databases import mark_requests
 from geraft_flask.own_writes import watch_visits
 from geraft_flask.settings import read_settings
+from geraft_flask.site_nodes import has_node, node_of
 
 if TYPE_CHECKING:
     from geraft.testing.memory import MemoryCluster
-
-log = Logger(__name__)
 
 Object = TypeVar("Object", bound=ReplicatedObject)
 
@@ -43,6 +41,7 @@ class Geraft(Generic[Object]):
     prefixes.
 
     Each worker of a web server opens the object once the site is loaded. Other processes open it at its first use.
+    The site may use its database and caches before it has the extension, unless `make` is a class of your own.
     """
 
     @overload
@@ -70,9 +69,9 @@ class Geraft(Generic[Object]):
             )
         settings = read_settings(app.config, self._prefix)
         visits = watch_visits(app, name) if settings.consistency == OWN_WRITES else None
-        app.extensions[name] = PerProcess(lambda: self._open(app, visits))
+        app.extensions[name] = node_of(app, self._prefix).set_up(self._make, visits)
         self._apps.append(app)
-        share_node(app, self._prefix)
+        mark_requests(app)
         answer_errors(app)
         app.cli.add_command(command_for(app, self._make, self._prefix))
         open_with_web_server(partial(_open_in_context, app, name))
@@ -128,26 +127,6 @@ class Geraft(Generic[Object]):
         here: PerProcess[Any] = self._app().extensions[self._prefix.lower()]
         return here
 
-    def _open(self, app: Flask, visits: Visits | None) -> Any:
-        settings = read_settings(app.config, self._prefix)
-        if settings.consistency == OWN_WRITES and visits is None:
-            raise ConfigError(f"{self._prefix}_CONSISTENCY = {OWN_WRITES!r} must be set before init_app")
-        if not settings.directory:
-            raise ConfigError(
-                f"{self._prefix}_DIRECTORY must name the directory of this node: set it in app.config or in the"
-                " environment"
-            )
-        if settings.has_several_members and (risk := settings.risk_of_deploys([app.root_path])):
-            log.warning("%s", risk)
-        opened = settings.of_node(self._make).open()
-        if visits is not None:
-            opened = type(opened).over(visits.through(opened.node))
-        return opened.with_options(
-            timeout_seconds=settings.timeout_seconds,
-            consistency="stale" if visits is not None else consistency_of_structures(settings.consistency),
-            exactly_once=settings.exactly_once,
-        )
-
 
 def _open_in_context(app: Flask, name: str) -> None:
     with app.app_context():  # as in a request, since the function that makes the object may use current_app
@@ -179,11 +158,12 @@ NAMES = "geraft names"
 
 
 def object_of(app: Flask) -> Any:
-    """Return the object of the site's extension with the prefix GERAFT."""
-    here = app.extensions.get("geraft")
-    if here is None:
-        raise RuntimeError("this site has no Geraft extension: call Geraft(app), or init_app(app)")
-    return here.get()
+    """Return the object of the site's extension with the prefix GERAFT, or else of its settings with that prefix."""
+    if (here := app.extensions.get("geraft")) is not None:
+        return here.get()
+    if not has_node(app):
+        raise RuntimeError("this site has no Geraft extension and no GERAFT_DIRECTORY: set it, and call Geraft(app)")
+    return node_of(app._get_current_object() if isinstance(app, LocalProxy) else app).store()
 
 
 current_geraft = cast(Structures, LocalProxy(lambda: object_of(current_app)))

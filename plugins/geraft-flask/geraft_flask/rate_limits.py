@@ -13,14 +13,15 @@ import time
 from math import floor
 from typing import Any
 
+from flask import current_app
 from limits.storage import SlidingWindowCounterSupport, Storage
 from limits.storage.base import TimestampedSlidingWindow
 
 from geraft.errors import GeraftError
+from geraft.frameworks.site_cache import SiteCache, add_up
 from geraft.structures import Cache, Structures
 from geraft.structures.base.handle import without_stale_reads
-from geraft_flask.cache import add_up
-from geraft_flask.extension import current_geraft, own_name
+from geraft_flask.extension import object_of, own_name
 
 STORAGE_URI = "geraft://"
 
@@ -46,6 +47,7 @@ class GeraftStorage(Storage, SlidingWindowCounterSupport, TimestampedSlidingWind
         super().__init__(uri, wrap_exceptions, **options)
         self._store = store
         self._name = name
+        self._last_cache: tuple[Structures, SiteCache] | None = None
         self.storage = f"the cache {name!r} of the cluster"
         """The description that `flask limiter config` prints. Other storages keep their client in this attribute."""
 
@@ -55,9 +57,13 @@ class GeraftStorage(Storage, SlidingWindowCounterSupport, TimestampedSlidingWind
 
     @property
     def _counts(self) -> Cache[int]:
-        if self._store is None:
-            return without_stale_reads(current_geraft).cache(own_name(self._name))
-        return without_stale_reads(self._store).cache(self._name)
+        store, name = self._store, self._name
+        if store is None:
+            store, name = object_of(current_app), own_name(name)
+        last = self._last_cache
+        if last is None or last[0] is not store or last[1].name != name:
+            last = self._last_cache = store, SiteCache(without_stale_reads(store), name)
+        return last[1]
 
     def incr(self, key: str, expiry: float, amount: int = 1) -> int:
         return add_up(self._counts, key, amount, expiry)

@@ -533,19 +533,20 @@ def test_unwritten_session_was_compared_with_the_latest_one(
     cluster: MemoryCluster[Structures], store: Structures, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A node that lags may hold the same value from before a later write."""
-    site = site_with_sessions(store.with_options(consistency="stale"), "of the shop")
-    visitor = site.test_client()
-    visitor.get("/login")
-    read, asked, written = cluster.read, [], cluster.index
+    read, asked = cluster.read, []
 
     def noted(request: bytes, consistency: str = "", timeout_seconds: float = 0.0, **others: Any) -> bytes:
         asked.append(consistency)
         return read(request, consistency, timeout_seconds, **others)
 
     monkeypatch.setattr(cluster, "read", noted)
+    visitor = site_with_sessions(store.with_options(consistency="stale"), "of the shop").test_client()
+    visitor.get("/login")
+    written = cluster.index
+    asked.clear()
     assert visitor.get("/me").text == "ann"
     assert cluster.index == written
-    assert "linearizable" in asked
+    assert set(asked) == {"linearizable"}
 
 
 def test_sessions_and_rate_limits_never_read_stale(cluster: MemoryCluster[Structures], store: Structures) -> None:

@@ -105,14 +105,6 @@ def test_consistency_of_the_site_decides_how_often_a_request_asks(
         assert len(calls) == expected
 
 
-def test_database_before_the_extension_founds_no_cluster(tmp_path: Path) -> None:
-    app = new_site(tmp_path, f"geraft://{tmp_path}")
-    db = SQLAlchemy(app)
-    with app.app_context(), pytest.raises(ConfigError, match=r"call Geraft\(app\)"):
-        db.create_all()
-    assert list(tmp_path.iterdir()) == []
-
-
 def failing_site(directory: Path, error: Exception) -> Flask:
     app = new_site(directory)
     Geraft(app)

@@ -317,7 +317,8 @@ def test_the_examples_of_the_readme_work(tmp_path: Path, monkeypatch: pytest.Mon
     page = (Path(__file__).resolve().parent.parent / "README.md").read_text()
     try:
         for code in re.findall(r"```python\n(.*?)```", page, re.DOTALL):
-            exec(code, names)
+            if not code.startswith("# board.py"):  # test_flask_manual.py runs it
+                exec(code, names)
         names["app"].secret_key = "for tests"
         assert names["app"].test_client().post("/visits").text == "1"
         assert names["bank"].object.deposit("ann", 5) == 505

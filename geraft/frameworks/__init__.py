@@ -1,0 +1,7 @@
+"""Internal code that the plugins for Django and Flask share, so that both kinds of sites behave alike.
+
+site_store    opens the replicated object of a site, and applies the site's options for calls
+own_class     keeps the settings alone from opening the directory of a site's own class
+first_leader  the wait of a starting process for the other machines
+site_cache    the writes of a site's cache: values that are too large, counters, and the warning about a full cache
+"""

@@ -1,0 +1,101 @@
+"""SiteCache: the cache behind the cache backends, sessions and rate limits of a site."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import Any
+
+from geraft.common.logs import Logger
+from geraft.errors import CommandTooLarge, GeraftError
+from geraft.security.signed_pickles import begin_of
+from geraft.structures import Cache, Structures
+from geraft.structures.base.handle import with_repeated_writes
+
+log = Logger(__name__)
+
+NEARLY_FULL = 0.9
+"""The fraction of its limit at which a cache is reported. A full cache drops a third of its items at once, so a check
+would hardly ever find it at the limit."""
+ITEMS_PER_CHECK = 50
+"""The number of items that a process writes between two checks of the cache's size."""
+
+
+def log_too_large(key: str, error: CommandTooLarge) -> None:
+    log.warning("%s is not kept in the cache: %s", begin_of(str(key)), error)
+
+
+class SiteCache(Cache[Any]):
+    """A cache whose writes are applied exactly once, so that callers notice the loss of a machine only as a pause.
+
+    limit_setting: the name of the framework's setting for maxsize, for the warning about a full cache.
+    on_too_large: a function that gets the key of each value that is too large to be stored. It may raise the error.
+    """
+
+    def __init__(
+        self,
+        store: Structures,
+        name: str,
+        maxsize: int = 0,
+        *,
+        cull_frequency: int = 3,
+        limit_setting: str = "maxsize",
+        on_too_large: Callable[[str, CommandTooLarge], None] = log_too_large,
+    ) -> None:
+        super().__init__(with_repeated_writes(store), name, maxsize, cull_frequency=cull_frequency)
+        self._limit_setting = limit_setting
+        self._on_too_large = on_too_large
+        self._unchecked_items = 0
+        self._has_warned = False
+
+    def replace(self, items: Mapping[str, Any], ttl_seconds: float | None) -> list[str]:
+        """Set the keys. Return those whose values are too large; their outdated values are deleted."""
+        try:
+            self.set_many(items, ttl_seconds=ttl_seconds)
+        except CommandTooLarge as error:
+            if len(items) > 1:
+                return [key for key, value in items.items() if self.replace({key: value}, ttl_seconds)]
+            (key,) = items
+            self._on_too_large(key, error)
+            self.delete(key)
+            return [key]
+        self._warn_if_full(len(items))
+        return []
+
+    def add(self, key: Any, value: Any, *, ttl_seconds: float | None = None) -> bool:
+        """Set a missing key, unless the value is too large. Return whether it was set."""
+        try:
+            is_added = super().add(key, value, ttl_seconds=ttl_seconds)
+        except CommandTooLarge as error:
+            self._on_too_large(key, error)
+            return False
+        self._warn_if_full(1)
+        return is_added
+
+    def _warn_if_full(self, written_items: int) -> None:
+        self._unchecked_items += written_items
+        if not self.maxsize or self._has_warned or self._unchecked_items < ITEMS_PER_CHECK:
+            return
+        self._unchecked_items = 0
+        with suppress(GeraftError):  # the write has succeeded
+            count = len(Cache(self.store.with_options(consistency="stale"), self.name))
+            if count >= NEARLY_FULL * self.maxsize:
+                self._has_warned = True
+                log.warning(
+                    "the cache %r holds %d of at most %d items. A full cache drops its oldest items, even sessions and"
+                    " other items that are in use: raise %s, or set it to 0 for no limit",
+                    self.name,
+                    count,
+                    self.maxsize,
+                    self._limit_setting,
+                )
+
+
+def add_up(cache: Cache[Any], key: str, amount: int, ttl_seconds: float | None) -> int:
+    """Add to a number, and return the sum. A missing number begins at 0, and expires after ttl_seconds."""
+    while True:
+        try:
+            return int(cache.incr(key, amount))
+        except KeyError:
+            if Cache.add(cache, key, amount, ttl_seconds=ttl_seconds):  # which raises for a key that is too large
+                return amount

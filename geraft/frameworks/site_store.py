@@ -1,0 +1,56 @@
+"""Opens the replicated object of a site, and applies the site's options for calls."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from geraft.common.logs import Logger
+from geraft.frameworks.first_leader import FirstLeaderWait
+from geraft.frameworks.own_class import mark_own_class
+from geraft.node.opened_node import OpenedNode
+from geraft.sites import OWN_WRITES, SiteSettings, consistency_of_structures
+from geraft.structures import Structures
+from geraft.web import Visits
+
+log = Logger(__name__)
+
+
+def open_store(
+    settings: SiteSettings,
+    app: Callable[[], Any],
+    code_directories: Iterable[str | os.PathLike[str]],
+    is_serving: Callable[[], bool],
+) -> Any:
+    """Run the site's node or attach to it, and return its object. Blocks and raises like geraft.open().
+
+    code_directories: directories of the site's code, in which the node's directory should not lie.
+    is_serving: a function that returns whether the framework handles requests, which never wait for a first leader.
+    """
+    if settings.has_several_members and (risk := settings.risk_of_deploys(code_directories)):
+        log.warning("%s", risk)
+    opened = settings.of_node(app).open()
+    if app is not Structures:
+        mark_own_class(settings.directory)
+    if settings.has_several_members or settings.listen:  # other machines may have joined at that address
+        node = opened if isinstance(opened, OpenedNode) else opened.node
+        node._slot().before_first_calls = FirstLeaderWait(is_serving)
+    return opened
+
+
+def with_call_options(settings: SiteSettings, store: Any, cluster: Any, visits: Visits | None) -> Any:
+    """Return a view of the replicated object with the site's time limit, consistency and option exactly_once.
+
+    cluster: the node or client through which the object is called.
+    visits: the record of the visitors' writes. Without it, "own_writes" reads like "linearizable".
+    """
+    consistency = consistency_of_structures(settings.consistency)
+    if settings.consistency == OWN_WRITES:
+        if visits is None:
+            consistency = "linearizable"
+        else:
+            store = type(store).over(visits.through(cluster))
+    return store.with_options(
+        timeout_seconds=settings.timeout_seconds, consistency=consistency, exactly_once=settings.exactly_once
+    )

@@ -1,0 +1,118 @@
+"""FlaskNode: the node of a site, which its settings alone can open, also before Geraft(app) is called."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Mapping
+from typing import Any
+from weakref import WeakValueDictionary
+
+from flask import Flask, has_request_context
+
+from geraft import PerProcess
+from geraft.errors import ConfigError
+from geraft.frameworks.own_class import check_default_class
+from geraft.frameworks.site_store import open_store, with_call_options
+from geraft.sites import OWN_WRITES, Site, SiteSettings
+from geraft.structures import Structures
+from geraft.web import Visits
+from geraft_flask.settings import read_settings
+
+NODES = "geraft nodes"
+"""Key in app.extensions for the site's FlaskNodes, by their prefixes."""
+
+all_nodes: WeakValueDictionary[int, FlaskNode] = WeakValueDictionary()
+"""The nodes of all sites of this process, the oldest first."""
+
+
+class FlaskNode:
+    """The node that the settings with one prefix describe. Its class is Structures until set_up() names another.
+
+    app: the site, or None for the node that the environment's variables describe.
+    """
+
+    def __init__(self, app: Flask | None, prefix: str = "GERAFT") -> None:
+        self.prefix = prefix
+        self.config: Mapping[str, Any] = {} if app is None else app.config
+        self.is_set_up = False
+        self._app = app
+        self._make: Callable[[], Any] = Structures
+        self._opened = PerProcess(self._open)
+        self._early_store = PerProcess(lambda: self._with_options(None))
+
+    def settings(self) -> SiteSettings:
+        return read_settings(self.config, self.prefix)
+
+    def store(self) -> Any:
+        """Return the replicated object, which is opened at its first use in a process."""
+        extensions = {} if self._app is None else self._app.extensions
+        return extensions.get(self.prefix.lower(), self._early_store).get()
+
+    def set_up(self, make: Callable[[], Any], visits: Visits | None) -> PerProcess[Any]:
+        """Name the node's class, and return the holder of its object.
+
+        Raises ConfigError if the node is open already, with another class or other settings.
+        """
+        is_open = self._opened_before(self.settings().of_node(make)) is not None
+        self._make, self.is_set_up = make, True
+        holder = PerProcess(lambda: self._with_options(visits))
+        if is_open:
+            holder.get()  # so that Geraft.stop() finds the object
+        return holder
+
+    def _with_options(self, visits: Visits | None) -> Any:
+        settings = self.settings()
+        if settings.consistency == OWN_WRITES and self.is_set_up and visits is None:
+            raise ConfigError(f"{self.prefix}_CONSISTENCY = {OWN_WRITES!r} must be set before init_app")
+        _, store = self._opened.get()
+        return with_call_options(settings, store, store.node, visits)
+
+    def _open(self) -> tuple[Site, Any]:
+        settings = self.settings()
+        if not settings.directory:
+            raise ConfigError(
+                f"{self.prefix}_DIRECTORY must name the directory of this node: set it in app.config or in the"
+                " environment"
+            )
+        site = settings.of_node(self._make)
+        store = self._opened_before(site)
+        if store is None:
+            if not self.is_set_up:
+                check_default_class(settings.directory)
+            code_directories = [] if self._app is None else [self._app.root_path]
+            store = open_store(settings, self._make, code_directories, has_request_context)
+        return site, store
+
+    def _opened_before(self, site: Site) -> Any:
+        """Return the object if this process has opened it by the settings or variables alone; else None."""
+        opened = self._opened.made()
+        if opened is None:
+            opened = node_of_variables._opened.made()
+            if opened is None or os.path.realpath(opened[0].directory) != os.path.realpath(site.directory):
+                return None
+        earlier, store = opened
+        if changed := [name for name, value in vars(site).items() if value != getattr(earlier, name)]:
+            difference = "the class Structures" if "app" in changed else f"other settings ({', '.join(changed)})"
+            raise ConfigError(
+                f"the site has already opened the node of {earlier.directory} with {difference}: call Geraft(app) or"
+                " init_app(app) before the first use of the database or the cache"
+            )
+        return store
+
+
+node_of_variables = FlaskNode(None)
+"""The node for a database that is used outside of any site."""
+
+
+def node_of(app: Flask, prefix: str = "GERAFT") -> FlaskNode:
+    """Return the site's node for the settings with this prefix, without opening it."""
+    nodes: dict[str, FlaskNode] = app.extensions.setdefault(NODES, {})
+    if prefix not in nodes:
+        node = nodes.setdefault(prefix, FlaskNode(app, prefix))
+        all_nodes[id(node)] = node
+    return nodes[prefix]
+
+
+def has_node(app: Flask) -> bool:
+    """Return whether the site has the extension with the prefix GERAFT, or the setting GERAFT_DIRECTORY."""
+    return "GERAFT" in app.extensions.get(NODES, ()) or bool(read_settings(app.config).directory)

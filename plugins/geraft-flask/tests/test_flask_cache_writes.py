@@ -1,0 +1,87 @@
+"""Writes of caches and rate limits: sessions of the node, values that are too large, and full caches."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+pytest.importorskip("geraft_flask", reason="make .venv/dev installs it")
+
+from flask import Flask
+from flask_caching import Cache
+from geraft_flask.cache import GeraftCache
+from geraft_flask.rate_limits import GeraftStorage
+
+from geraft import PerProcess
+from geraft.errors import CommandTooLarge, OutcomeUnknown
+from geraft.structures import Structures
+from geraft.testing.memory import MemoryCluster
+
+
+class FailingNode(MemoryCluster[Structures]):
+    """A node that answers only the writes of its session, and only small ones."""
+
+    def apply(self, command: bytes, timeout_seconds: float = 0.0) -> bytes:
+        raise OutcomeUnknown("the leader died")
+
+    def session(self) -> Any:
+        return SimpleNamespace(apply=self._apply_once, commit=self.commit)
+
+    def _apply_once(self, command: bytes) -> bytes:
+        if len(command) > 10_000:
+            raise CommandTooLarge("too large")
+        return super().apply(command)
+
+
+def new_site(**settings: Any) -> Flask:
+    app = Flask(__name__)
+    app.config.update(SECRET_KEY="for tests", CACHE_TYPE="geraft_flask.cache.flask_caching", **settings)
+    app.extensions["geraft"] = PerProcess(FailingNode(Structures).object)
+    return app
+
+
+def test_caches_and_rate_limits_write_through_a_session() -> None:
+    app = new_site()
+    with app.app_context():
+        for cache in (Cache(app).cache, GeraftCache("own", FailingNode(Structures).object())):
+            assert [cache.set("a", 1), cache.inc("a"), cache.delete("a"), cache.add("a", 1)] == [True, 2, True, True]
+        assert [GeraftStorage().incr("ann", 60) for _ in range(2)] == [1, 2]
+
+
+def test_cache_works_over_a_client_without_sessions() -> None:
+    client: Any = MemoryCluster(Structures)
+    client.is_node = client.exactly_once = False
+    assert GeraftCache("pages", Structures.over(client)).inc("a") == 1
+
+
+def test_large_value_deletes_the_outdated_one(caplog: pytest.LogCaptureFixture) -> None:
+    cache, large = Cache(new_site()).cache, bytes(20_000)
+    cache.set_many({"a": "outdated", "b": "outdated"})
+    assert (cache.set("a", large), cache.add("d", large), cache.set_many({"b": large, "c": 3})) == (False, False, ["c"])
+    assert cache.get_many("a", "b", "c", "d") == [None, None, 3, None]
+    assert "is not kept in the cache" in caplog.text
+
+
+def test_large_session_raises_and_keeps_the_earlier_one() -> None:
+    app, cache = new_site(), GeraftCache("sessions")
+    app.session_interface = SimpleNamespace(cache=cache)
+    with app.app_context():
+        cache.set("ann", "logged in")
+        with pytest.raises(CommandTooLarge):
+            cache.set("ann", bytes(20_000))
+        assert cache.get("ann") == "logged in"
+
+
+@pytest.mark.parametrize(
+    ("settings", "warnings"), [({}, 0), ({"CACHE_THRESHOLD": 0}, 0), ({"CACHE_THRESHOLD": 500}, 1)]
+)
+def test_only_a_chosen_threshold_of_500_drops_items_and_warns(
+    caplog: pytest.LogCaptureFixture, settings: dict[str, int], warnings: int
+) -> None:
+    cache = Cache(new_site(**settings)).cache
+    for start in range(0, 900, 10):
+        cache.set_many({f"session {number}": 1 for number in range(start, start + 10)})
+    assert cache.has("session 0") == (not warnings)
+    assert caplog.text.count("raise CACHE_THRESHOLD") == warnings
