@@ -187,7 +187,7 @@ def test_every_rule_of_safety_stands_in_the_hazards_with_tests_that_exist() -> N
     numbered = {int(name.split("_")[2]) for name in named_so(r"test_rule_\d")}
     assert numbered <= {int(number) for number, _ in rules}
     for number, tests in rules:
-        named = re.findall(r"`(tests/[\w/]+\.py)::(\w+)`", tests)
+        named = re.findall(r"`((?:plugins/[\w-]+/)?tests/[\w/]+\.py)::(\w+)`", tests)
         assert named, f"rule {number} names no test"
         for path, name in named:
             assert f"\ndef {name}" in (ROOT / path).read_text(), f"{path}::{name}"
