@@ -281,6 +281,7 @@ MAY_IMPORT: dict[str, set[str]] = {
     },
     "db.uploads": {"calls.web_requests", "common.environment", "db", "errors"},
     "db.upload_export": {"common.platform", "db.uploads", "files", "storage.node_files"},
+    "db.upload_import": {"db.uploads"},
     "db.adapter": {"db.adapter", "threads.native"},
     "watches": {"errors", "threads", "watches"},
     "words": {"kv", "names", "objects", "pages.commands", "sql"},

@@ -1,4 +1,4 @@
-"""The command behind `manage.py geraft_export_media` and `flask geraft export-media` (docs/uploads.md)."""
+"""The commands `manage.py geraft_export_media`, `flask geraft export-media` and `import-media` (docs/uploads.md)."""
 
 from __future__ import annotations
 
@@ -19,16 +19,59 @@ from geraft.cli.db import _opened, _require_apsw
 from geraft.cli.history import moment_in_backup, moment_in_node
 from geraft.cli.progress import progress_bar
 from geraft.cli.times import TimestampParam
+from geraft.common.environment import typed_size
 from geraft.errors import GeraftError
 from geraft.sites import Site
 
 
 def export_media(site: Site, arguments: Sequence[str], **options: Any) -> None:
-    """Run the command for a site.
+    """Run the export for a site.
 
     options: arguments of click.Command.main. With standalone_mode=False, a failure raises click.ClickException.
     """
-    _command.main(list(arguments), obj=SiteCall(site, has_other_seeds=False), **options)
+    _export.main(list(arguments), obj=SiteCall(site, has_other_seeds=False), **options)
+
+
+def import_media(site: Site, arguments: Sequence[str], **options: Any) -> None:
+    """Run the import for a site. The options are those of export_media."""
+    _import.main(list(arguments), obj=SiteCall(site, has_other_seeds=False), **options)
+
+
+@click.command()
+@click.argument("directory", metavar="DIR", type=click.Path(exists=True, file_okay=False, path_type=Path))
+@click.option("--database", type=TextParam(), default="uploads", show_default=True, help="The database of the files.")
+@click.option("--bytes-max", metavar="SIZE", default="100 MiB", show_default=True, help="The size limit of a file.")
+@click.pass_obj
+def _import(call: SiteCall, directory: Path, database: str, bytes_max: str) -> None:
+    """Store the files of DIR as uploads, with their relative paths as names.
+
+    The command replaces no file, and may be run again.
+
+    \b
+    Example
+      flask geraft import-media instance/uploads
+    """
+    try:
+        _require_apsw()
+        from geraft.db.upload_import import import_uploads
+        from geraft.db.uploads import Uploads
+        from geraft.pages.commands import check_name
+
+        check_name(database)
+        limit_bytes = typed_size("--bytes-max", bytes_max)
+        imported = left_out = 0
+        with _opened(None, None, call.site.timeout_seconds, may_create=True) as store:
+            for path, problem in import_uploads(Uploads(store, database, limit_bytes), directory):
+                if problem:
+                    left_out += 1
+                    click.echo(f"{str(path)!r}: {one_line(problem)}", err=True)
+                else:
+                    imported += 1
+        click.echo(one_line(f"the cluster has {imported} files of {click.format_filename(directory)}"))
+        if left_out:
+            raise Failed(f"the import lacks {left_out} of the files: see the lines above")
+    except (Failed, GeraftError, OSError, ValueError) as error:
+        raise click.ClickException(one_line(error)) from error
 
 
 @click.command()
@@ -38,7 +81,7 @@ def export_media(site: Site, arguments: Sequence[str], **options: Any) -> None:
 @click.option("--stale", is_flag=True, help="Export this node's copy without asking a leader. It may lack commits.")
 @click.option("--database", type=TextParam(), default="uploads", show_default=True, help="The database of the files.")
 @click.pass_obj
-def _command(
+def _export(
     call: SiteCall, directory: str, names: Sequence[str], at: datetime | None, stale: bool, database: str
 ) -> None:
     """Write the uploaded files into DIR: all of them, or the named files and directories.

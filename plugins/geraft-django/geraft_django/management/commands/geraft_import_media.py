@@ -4,7 +4,7 @@ from argparse import ArgumentParser
 from pathlib import Path
 
 from django.conf import settings
-from django.core.files import File, storage
+from django.core.files import storage
 from django.core.management.base import BaseCommand, CommandError
 
 
@@ -20,26 +20,13 @@ class Command(BaseCommand):  # type: ignore[misc]
         root, problems, count = Path(source), [], 0
         if not (source and root.is_dir() and hasattr(storage.default_storage, "uploads")):
             raise CommandError(f"{label} must be a directory, and the default of STORAGES must be a GeraftStorage")
-        for path in sorted(root.rglob("*")):
-            try:
-                _import(path, path.relative_to(root).as_posix())
-                count += path.is_file()
-            except (OSError, ValueError) as error:
-                problems.append(f"{str(path)!r}: {error}")
+        from geraft.db.upload_import import import_uploads  # needs the extra db, as a GeraftStorage does
+
+        for path, problem in import_uploads(storage.default_storage.uploads, root):
+            if problem:
+                problems.append(f"{str(path)!r}: {problem}")
+            else:
+                count += 1
         self.stdout.write(f"the cluster has {count} files of {label}")
         if problems:
             raise CommandError("\n".join(["all files were imported except these:", *problems]))
-
-
-def _import(path: Path, name: str) -> None:
-    """Store one file unless the storage has it. Raises FileExistsError if the stored file differs."""
-    if path.is_symlink() or not (path.is_file() or path.is_dir()):
-        raise ValueError("it is a symbolic link or a special file")
-    if path.is_dir():
-        next(path.iterdir(), None)  # raises for an unreadable directory, which rglob skips silently
-        return
-    with path.open("rb") as source:
-        if not storage.default_storage.uploads.exists(name):
-            storage.default_storage.write(name, File(source), mtime=path.stat().st_mtime)
-        elif any(source.read(len(one)) != one for one in storage.default_storage.open(name).chunks()) or source.read(1):
-            raise FileExistsError("the cluster has a file of this name with other content")
