@@ -438,13 +438,15 @@ def _keep_tls(context: click.Context, parameter: click.Parameter, value: Tls | N
 
 
 class SiteCall(NamedTuple):
-    """The web site for which the command runs, when it is called as `manage.py geraft` or `flask geraft`.
+    """The web site for which the command runs: that of `manage.py geraft`, `flask geraft` or GERAFT_DIRECTORY.
 
     has_other_seeds: whether GERAFT_SEEDS is set, which overrides the addresses in the site's settings.
+    is_from_environment: whether the settings are only those of the variables GERAFT_*.
     """
 
     site: Site
     has_other_seeds: bool
+    is_from_environment: bool = False
 
 
 def _site_call() -> SiteCall | None:
@@ -453,9 +455,15 @@ def _site_call() -> SiteCall | None:
 
 
 def current_site() -> Site | None:
-    """Return the site if the verb runs as `flask geraft` or `manage.py geraft`."""
+    """Return the site if the verb runs as `flask geraft`, as `manage.py geraft`, or for GERAFT_DIRECTORY."""
     call = _site_call()
     return call.site if call is not None else None
+
+
+def is_site_from_environment() -> bool:
+    """Return whether the verb runs for a site without the site's code, so that its class is unknown."""
+    call = _site_call()
+    return call is not None and call.is_from_environment
 
 
 def current_credentials() -> Tls | None:

@@ -15,7 +15,8 @@ times           the times that --at reads, and that commands print
 log, replay, recover            the log store of a stopped node
 data, kv, feed  data of a cluster
 db              import, export and deletion of databases
-media           the export of a site's uploads, for the Django and Flask plugins
+site_defaults   the settings of a site as defaults of the verbs
+media           the import and export of a site's uploads, for the Django and Flask plugins
 demo, bench, check_app, simulate, chaos     trials and tests
 plugins         packages that add something to geraft
 
@@ -30,7 +31,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from geraft.admin.command import LazyVerbGroup, SiteCall
+from geraft.admin.command import SiteCall
+from geraft.cli.site_defaults import SiteVerbGroup, default_variables, option_defaults, wait_until_unused_node_ends
 from geraft.common.moved_modules import keep_earlier_paths
 
 if TYPE_CHECKING:
@@ -90,7 +92,7 @@ VERBS = {name: verb for section in SECTIONS.values() for name, verb in section.i
 
 
 @click.group(
-    cls=LazyVerbGroup,
+    cls=SiteVerbGroup,
     sections={
         title: {name: (f"geraft.cli.{module}", summary) for name, (module, summary) in verbs.items()}
         for title, verbs in SECTIONS.items()
@@ -115,14 +117,8 @@ def run_for(seeds: Iterable[str], arguments: Sequence[str], *, tls_dir: str = ""
 
     options: arguments of click.Command.main, such as prog_name and standalone_mode.
     """
-    defaults = {"GERAFT_SEEDS": ",".join(seeds), "GERAFT_TLS_DIR": tls_dir}
-    set_here = {name: value for name, value in defaults.items() if value and name not in os.environ}
-    os.environ.update(set_here)
-    try:
+    with default_variables(seeds, tls_dir):
         main(list(arguments), **options)
-    finally:
-        for name in set_here:
-            del os.environ[name]
 
 
 def run_for_site(site: Site, arguments: Sequence[str], **options: Any) -> None:
@@ -132,27 +128,15 @@ def run_for_site(site: Site, arguments: Sequence[str], **options: Any) -> None:
 
     Raises ConfigError if the directory holds a store that a site can't open.
     """
-    defaults: dict[str, dict[str, Any]] = {
-        "restore": {"factory": lambda: site.app},
-        "replay": {"factory": lambda: site.app},
-        "doctor": {"members": site.members} if site.members else {},
-    }
-    if site.directory:
-
-        def voters() -> dict[str, str] | None:
-            return site.first_members(click.get_current_context().params["node_id"])
-
-        defaults["restore"] |= {"data_dir": site.directory, "node_id": site.node_id, "voters": voters}
-        defaults["replay"]["place"] = defaults["doctor"]["directory"] = site.directory
-        defaults |= {"recover": {"data_dir": site.directory}, "log": {"dump": {"place": site.directory}}}
-    if site.backup is not None:
-        key = {"key_file": site.backup.key_file} if site.backup.key_file else {}
-        defaults |= {"backup": key, "db": {"export": key}}
-        defaults["restore"] |= {"source": site.backup.url, **key}
     if site.role == "spawn" and site.directory and set(arguments[:1]) & {"restore", "recover", "log", "replay"}:
-        from geraft.node.spawning import wait_until_unused_process_ends
-        from geraft.opening import storage_in
-
-        wait_until_unused_process_ends(storage_in(site.directory))  # these verbs need a stopped node
+        wait_until_unused_node_ends(site)  # these verbs need a stopped node
     call = SiteCall(site, has_other_seeds="GERAFT_SEEDS" in os.environ)
-    run_for(site.seeds(), arguments, tls_dir=str(site.tls_dir), obj=call, default_map=defaults, **options)
+    run_for(site.seeds(), arguments, tls_dir=str(site.tls_dir), obj=call, default_map=option_defaults(site), **options)
+
+
+def is_verb_of_plugin(arguments: Sequence[str]) -> bool:
+    """Return whether the arguments begin with the verb of a plugin, which may run a site's code, as `worker` does."""
+    from geraft.plugins import VERBS as ADDED_VERBS
+    from geraft.plugins import names
+
+    return bool(arguments) and arguments[0] not in VERBS and arguments[0] in names(ADDED_VERBS)

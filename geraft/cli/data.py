@@ -10,7 +10,16 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from geraft.admin.command import Failed, TextParam, client_of, cluster_options, current_site, make_app, timeout_option
+from geraft.admin.command import (
+    Failed,
+    TextParam,
+    client_of,
+    cluster_options,
+    current_site,
+    is_site_from_environment,
+    make_app,
+    timeout_option,
+)
 from geraft.names import printable
 
 if TYPE_CHECKING:
@@ -93,12 +102,12 @@ def data(name: str, limit: int, seeds: tuple[str, ...], group: str, timeout_seco
 def structures_of(client: Client) -> Structures:
     """Return a proxy of the cluster's Structures object. Raises Failed.
 
-    If the command runs for a web site, the proxy has the site's class.
+    If the command has loaded a web site, the proxy has the site's class.
     """
     from geraft.structures import Structures
 
     site = current_site()
-    if site is not None:
+    if site is not None and not is_site_from_environment():
         return structures_over(getattr(make_app(site.app), "kind", None), client)
     held = client.status().app
     word, _, class_name = held.partition(" ")

@@ -24,6 +24,7 @@ from geraft.admin.command import (
     current_credentials,
     current_site,
     explain_state_errors,
+    is_site_from_environment,
     make_app,
     make_timeout_option,
     one_line,
@@ -33,11 +34,13 @@ from geraft.cli.backup_files import key_option
 from geraft.cli.history import moment_in_backup, moment_in_node
 from geraft.cli.log import open_log_store, read_batches
 from geraft.cli.progress import progress_bars
+from geraft.cli.site_defaults import check_members
 from geraft.cli.times import TimestampParam
 
 if TYPE_CHECKING:
     from geraft.objects.app import ObjectApp
     from geraft.runtime.reports.status import NodeStatus
+    from geraft.sites import Site
     from geraft.storage.base import RaftStorage, StoredState
     from geraft.storage.disk import DiskStorage
 
@@ -67,7 +70,7 @@ def _node_options(verb: Verb) -> Verb:
             "--data-dir",
             type=click.Path(exists=True, file_okay=False, path_type=Path),
             default=None,
-            help="Directory of a node on this machine.  [required, except in the command of a site]",
+            help="Directory of a node on this machine.  [default: that of the site, or GERAFT_DIRECTORY]",
         ),
         click.option(
             "--app",
@@ -256,9 +259,11 @@ def _opened(
     from geraft.storage.store_lock import is_held
 
     site = current_site() if data_dir is None else None
-    if site is None and data_dir is None:
-        raise click.UsageError("--data-dir is required: name the directory of a node on this machine")
-    if site is not None and factory is not None:
+    if data_dir is None and not (site is not None and site.directory):
+        raise click.UsageError(
+            "--data-dir is required: name the directory of a node on this machine, or set GERAFT_DIRECTORY"
+        )
+    if site is not None and factory is not None and not is_site_from_environment():
         raise click.UsageError("--app needs --data-dir: without it, the command uses the site's own node and class")
     directory = site.directory if site is not None else str(data_dir)
     storage = storage_in(directory)
@@ -266,8 +271,10 @@ def _opened(
         raise Failed(f"{directory} holds no node: name the directory of a node that has run")
     is_running = is_held(storage.lock_path)
     with explain_state_errors(directory):
-        if site is not None:
+        if site is not None and not is_site_from_environment():
             role = "attach" if is_running and site.role != "spawn" else site.role  # a node process needs a user
+            if role == "spawn" and not os.path.exists(storage.path):
+                role = ""  # a node process would import the module of the site's class, which may create the tables
             _make_structures(site.app)
             store = replace(site, role=role, timeout_seconds=timeout_seconds).open()
         elif is_running:
@@ -275,6 +282,8 @@ def _opened(
             if status is None:  # the node may be restarting, so this command must not take its store
                 raise Failed(f"the node of {directory} has just stopped: run the command again")
             store = _attach(directory, status, timeout_seconds)
+        elif site is not None:
+            store = _run_for_variables(replace(site, timeout_seconds=timeout_seconds), storage, factory)
         else:
             store = _run(directory, storage, factory, timeout_seconds)
     with store:
@@ -310,16 +319,42 @@ def _run(directory: str, storage: DiskStorage, factory: Callable[[], Any] | None
     from geraft import opening
 
     if factory is None:
-        raise Failed(
-            f"no process runs the node of {directory}: start it, or name its class, as in"
-            " --app geraft.structures:Structures"
-        )
+        raise _missing_class(directory)
     with open_log_store(Path(storage.path)) as (store, state):
         if state.identity is None:
             raise Failed(f"{directory} holds no node: name the directory of a node that has run")
         _check_class(_make_structures(factory), store, state)
     id, tls = state.identity.node_id, current_credentials()
     return opening.open(directory, factory, id=id, secret="", tls=tls, timeout_seconds=timeout_seconds)
+
+
+def _run_for_variables(site: Site, storage: DiskStorage, factory: Callable[[], Any] | None) -> Any:
+    """Run the node of the variables GERAFT_* in this process, and return the replicated object.
+
+    The factory is required as for _run, except for a new cluster of one node, which has no commands to skip. The node
+    ends with the command, because the site's code may have further settings.
+    """
+    is_new = not os.path.exists(storage.path)
+    if factory is None and (not is_new or site.join or len(site.members or ()) > 1):
+        raise _missing_class(site.directory)
+    app = _make_structures(factory or site.app)
+    if not is_new:
+        with open_log_store(Path(storage.path)) as (store, state):
+            _check_class(app, store, state)
+        if site.is_alone and state.configurations:
+            check_members(site.node_id(), state.configurations[-1][1].members, site.directory)
+    elif factory is None:
+        click.echo(
+            "geraft: the new node has the class Structures; a site with a class of its own needs --app", err=True
+        )
+    return replace(site, app=factory or site.app, role="own").open()
+
+
+def _missing_class(directory: str) -> Failed:
+    return Failed(
+        f"no process runs the node of {directory}: start it, or name its class, as in"
+        " --app geraft.structures:Structures"
+    )
 
 
 def _check_class(app: ObjectApp, storage: RaftStorage, state: StoredState) -> None:

@@ -54,6 +54,14 @@ class Moment(NamedTuple):
     at: datetime
     is_end: bool = True
 
+    def member_ids(self) -> list[str]:
+        """Return the members of the cluster at this moment. Reads the log up to it."""
+        configuration, index = (self.begin.configuration, self.begin.index) if self.begin is not None else (None, 0)
+        if self.log is not None:
+            for batch in read_batches(self.log, index + 1, self.last_entry.index):
+                configuration = batch.configuration or configuration
+        return list(configuration.members) if configuration is not None else []
+
     def describe(self, wanted: datetime | None) -> str:
         """Return a line that names the moment. wanted: the value of --at."""
         reached = f"this is the state of {local_time(self.at)}"

@@ -22,6 +22,7 @@ from geraft.admin.command import (
     current_credentials,
     current_site,
     explain_state_errors,
+    is_site_from_environment,
     tls_option,
 )
 from geraft.cli.backup_files import key_option
@@ -29,10 +30,11 @@ from geraft.cli.history import Moment, moment_in_backup
 from geraft.cli.progress import counted, progress_bar
 from geraft.cli.replay import apply_log
 from geraft.cli.serve import STORAGES, make_app_and_storage
+from geraft.cli.site_defaults import check_members
 from geraft.cli.times import TimestampParam, local_time
 from geraft.client.gateway import Gateway
 from geraft.config import Config
-from geraft.errors import AccessDenied, GeraftError, NodeFull, Unreachable
+from geraft.errors import AccessDenied, GeraftError, NodeFull, StorageForeign, Unreachable
 from geraft.files import DIRECTORY_MODE, make_directory, pass_on, sync
 from geraft.pb import geraft_pb2 as pb
 from geraft.runtime.snapshots.snapshot_catalogue import measure
@@ -87,7 +89,7 @@ ANSWER_SECONDS = 3.0
     "factory",
     type=AppFactoryParam(),
     default=None,
-    help="The app, as for geraft serve.  [default: the key-value store]",
+    help="The app, as for geraft serve.  [default: the key-value store; for a site, its class or Structures]",
 )
 @click.option(
     "--at",
@@ -132,6 +134,8 @@ def restore(
     a new cluster: running nodes of the old one can't join it. Nothing appears in the directory before the app has
     loaded the state.
 
+    For a site, the variables GERAFT_DIRECTORY, GERAFT_MEMBERS and GERAFT_BACKUP_URL replace the options and the source.
+
     The directory may exist already. geraft serve may get the same --bootstrap. Without --bootstrap, a node that was not
     restored refuses to start.
 
@@ -163,6 +167,8 @@ def restore(
         click.echo(f"{member} runs in a cluster: nothing to do, as {node_id} joins it when started with the list")
         return
     with moment_in_backup(source, at, key_file, log_place) as moment:
+        if (site := current_site()) is not None and site.is_alone and _is_assumed("voters"):
+            check_members(node_id, moment.member_ids(), "the backup")
         is_new = not data_dir.exists()
         make_directory(data_dir)
         if was_cut_short:  # the files moved so far are useless without the log
@@ -180,11 +186,16 @@ def restore(
                 made.rename(data_dir / made.name)
             sync(data_dir)
             temporary.rmdir()
-        except BaseException:
+        except BaseException as error:
             shutil.rmtree(temporary, ignore_errors=True)
             if is_new:
                 with contextlib.suppress(OSError):
                     data_dir.rmdir()
+            if isinstance(error, StorageForeign) and _is_assumed("factory"):
+                raise Failed(
+                    "nothing was restored, as the backup is not of the class Structures: add --app MODULE:CLASS, or use"
+                    f" `flask geraft restore` or `manage.py geraft restore` ({error})"
+                ) from error
             raise
     start = f"start it with geraft serve --id {node_id} --data-dir {data_dir}"
     start += ", and the same --app" if factory is not None else ""
@@ -194,6 +205,18 @@ def restore(
     others = f"; restore the other nodes with --at {local_time(moment.at)}" if len(voters) > 1 and moment.log else ""
     if at is not None or moment.log is not None:  # else the moment is that of the backup
         click.echo(moment.describe(at) + others)
+    if site is not None and site.is_alone and _is_assumed("voters"):
+        click.echo(
+            "geraft: GERAFT_MEMBERS is not set, so this node is a cluster of its own. If the site has more machines,"
+            " move the directory away, and restore each machine with that variable",
+            err=True,
+        )
+
+
+def _is_assumed(parameter: str) -> bool:
+    """Return whether the parameter has the default of a site whose code was not loaded, and may have another value."""
+    source = click.get_current_context().get_parameter_source(parameter)
+    return is_site_from_environment() and source is not click.core.ParameterSource.COMMANDLINE
 
 
 def _running_member(node_id: str, voters: dict[str, str]) -> str:
