@@ -59,6 +59,9 @@ Each function gets the real path of a directory, or "" for the current site, and
 if no site of its framework has that directory.
 """
 
+BEFORE_OPEN: list[Callable[[Site], None]] = []
+"""Functions that Site.open() calls first. The command of a site uses one to run before the site opens its node."""
+
 
 class HiddenText(str):
     """Text that repr() does not show, so that debug pages and error trackers do not record it with local variables."""
@@ -109,6 +112,12 @@ class Site:
     def is_alone(self) -> bool:
         """Whether the settings name no other node."""
         return not self.members and not self.join
+
+    def has_store(self) -> bool:
+        """Return whether the directory holds the log store of a node. Raises ConfigError."""
+        from geraft.opening import storage_in
+
+        return os.path.exists(storage_in(self.directory).path)
 
     def node_id(self) -> str:
         """Return the id of this machine's node. May block for DNS queries. Raises ConfigError.
@@ -181,6 +190,8 @@ class Site:
         """Run the node or attach to it, and return the site's object. Blocks and raises like geraft.open()."""
         from geraft import opening
 
+        for call in BEFORE_OPEN:
+            call(self)
         open: Callable[..., Any] = opening.open  # its overloads need to know the class of the app
         id = self.node_id()
         return open(

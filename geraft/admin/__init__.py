@@ -1,6 +1,7 @@
 """Code that the command line (geraft.cli) shares with plugins such as geraft-web.
 
 command         building blocks of verbs: groups, parameter types, options, errors as one line
+early_command   runs the command of a site before the site's own code opens the node
 survey          requests the status of all members once
 watcher         Watcher: repeats the survey once a second while there are viewers
 picture         derives lag, rates, latencies, slow members and events from two surveys

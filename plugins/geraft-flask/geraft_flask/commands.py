@@ -3,13 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import click
 from flask import Flask
+from flask.cli import ScriptInfo
 
+from geraft.admin.early_command import EarlyCommand
 from geraft.errors import ConfigError
+from geraft.sites import BEFORE_OPEN, Site
+from geraft.structures import Structures
 from geraft_flask.settings import read_settings
+
+MEDIA_VERBS = ("export-media", "import-media")
+"""Verbs that the command `geraft` lacks, as only a site has uploads."""
 
 
 def command_for(app: Flask, make: Callable[[], Any], prefix: str) -> click.Command:
@@ -17,25 +25,54 @@ def command_for(app: Flask, make: Callable[[], Any], prefix: str) -> click.Comma
     that prefix."""
     name = prefix.lower()
 
-    @click.command(
+    def run(arguments: tuple[str, ...]) -> None:
+        try:
+            settings = read_settings(app.config, prefix)
+        except ConfigError as error:  # from a setting that init_app has not seen
+            raise click.ClickException(str(error)) from None
+        _run(name, arguments, settings.of_node(make))
+
+    return _command(name, run)
+
+
+def _command(name: str, run: Callable[..., None]) -> click.Command:
+    """Return a command that passes all its arguments to `run`, including --help."""
+    return click.Command(
         name,
+        callback=run,
+        params=[click.Argument(["arguments"], nargs=-1, type=click.UNPROCESSED)],
         add_help_option=False,
         context_settings={"ignore_unknown_options": True},
         short_help="Look at the cluster of this site, and keep it in order.",
     )
-    @click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
-    def run(arguments: tuple[str, ...]) -> None:
-        from geraft.cli import run_for_site
 
-        try:
-            settings = read_settings(app.config, prefix)
-        except ConfigError as error:  # from a setting that was changed after init_app
-            raise click.ClickException(str(error)) from None
-        if arguments[:1] == ("export-media",):  # only a site has uploads, so the command `geraft` lacks this verb
-            from geraft.cli.media import export_media
 
-            export_media(settings.of_node(make), arguments[1:], prog_name=f"flask {name} export-media")
-        else:
-            run_for_site(settings.of_node(make), arguments, prog_name=f"flask {name}")
+def _run(name: str, arguments: tuple[str, ...], site: Site) -> None:
+    from geraft.cli import run_for_site
 
-    return run
+    if arguments and arguments[0] in MEDIA_VERBS:
+        from geraft.cli.media import export_media, import_media
+
+        verb = export_media if arguments[0] == "export-media" else import_media
+        verb(site, arguments[1:], prog_name=f"flask {name} {arguments[0]}")
+    else:
+        run_for_site(site, arguments, prog_name=f"flask {name}")
+
+
+def _load_and_run(arguments: tuple[str, ...]) -> None:
+    """Load the site until it first opens its node, and run the verb. The verb of a plugin gets the whole site."""
+    from geraft.cli import is_verb_of_plugin
+
+    context = click.get_current_context()
+    early = EarlyCommand("GERAFT_{}", arguments, partial(_run, "geraft", arguments))
+    if not is_verb_of_plugin(arguments):
+        BEFORE_OPEN.append(early.before_open)
+        context.call_on_close(partial(BEFORE_OPEN.remove, early.before_open))
+    app = context.ensure_object(ScriptInfo).load_app()
+    of_app = app.cli.commands.get("geraft") or command_for(app, Structures, "GERAFT")
+    with app.app_context():
+        early.finish(lambda: of_app.main(["--", *arguments], context.command_path, obj=context.obj))
+
+
+command = _command("geraft", _load_and_run)
+"""The entry point in the group flask.commands. Flask runs such a command without loading the site first."""
