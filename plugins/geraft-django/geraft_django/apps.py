@@ -23,6 +23,12 @@ class GeraftConfig(AppConfig):  # type: ignore[misc]
     label = "geraft"
     verbose_name = "geraft"
 
+    def __init__(self, *args: Any, **options: Any) -> None:
+        from geraft_django.management.commands.geraft import run_before_first_query
+
+        super().__init__(*args, **options)
+        run_before_first_query()  # Django creates all configurations before it imports models or calls any ready()
+
     def ready(self) -> None:
         from geraft_django.checks import check_deployment, check_settings, database_entries
 

@@ -16,6 +16,7 @@ from geraft.errors import ConfigError
 from geraft.sites import SETTING_NAMES, HiddenText, Site, SiteSettings
 
 EXAMPLE = 'GERAFT = {"DIRECTORY": BASE_DIR / "n1"}'
+SETTING_FORMAT = 'GERAFT["{}"]'
 KEYS = (*SETTING_NAMES, "APP")
 ALTERNATIVES = {"MEMBERS": "JOIN", "JOIN": "MEMBERS", "TLS_DIR": "SECRET"}
 
@@ -37,7 +38,7 @@ def read_settings() -> SiteSettings:
     given |= inherited
     try:
         SiteSettings.read(inherited)  # so that an error names the variable
-        found = SiteSettings.read(given, 'GERAFT["{}"]')
+        found = SiteSettings.read(given, SETTING_FORMAT)
     except ConfigError as error:
         raise ImproperlyConfigured(str(error)) from None
     if not os.path.isabs(found.directory):
