@@ -9,6 +9,7 @@ import signal
 import sqlite3
 import sys
 from collections.abc import Generator, Iterator
+from functools import partialmethod
 from typing import Any
 
 # Tests start hundreds of processes. If the environment forbids stored bytecode, each would compile geraft again.
@@ -21,6 +22,7 @@ os.environ["GERAFT_PLUGINS_OFF"] = "all"
 os.environ.update(GERAFT_SECRET="", GERAFT_SECRET_FILE="", GERAFT_PLAIN="")
 
 import pytest
+from click.testing import CliRunner, Result
 from file_order import FileOrder
 from gevent._hub_local import get_hub_if_exists
 from hypothesis import HealthCheck, settings
@@ -43,6 +45,11 @@ IS_CI = bool(os.environ.get("CI"))
 # depends on the commit alone. Other runs try new examples.
 settings.register_profile("geraft", deadline=None, suppress_health_check=[HealthCheck.too_slow], derandomize=IS_CI)
 settings.load_profile("geraft")
+
+# Tests read stdout, stderr and their sum from one result. The runner of click 8.1 offers either the parts or the sum.
+if hasattr(CliRunner(), "mix_stderr"):
+    CliRunner.__init__ = partialmethod(CliRunner.__init__, mix_stderr=False)
+    Result.output = property(lambda result: result.stdout + result.stderr)
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

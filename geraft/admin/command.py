@@ -67,6 +67,12 @@ def for_terminal(value: bytes) -> str:
 class VerbGroup(click.Group):
     """A group of verbs that prints errors as one line, without a traceback."""
 
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        if not _NO_ARGUMENTS and not args and self.no_args_is_help and not ctx.resilient_parsing:
+            click.echo(ctx.get_help())
+            ctx.exit(2)  # click 8.1 would report success
+        return super().parse_args(ctx, args)
+
     def main(
         self,
         args: Sequence[str] | None = None,

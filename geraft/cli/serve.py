@@ -55,7 +55,7 @@ NODES_CHECKED_MAX = 10
 """Maximum number of nodes whose readiness is checked at the start of a process that runs many groups."""
 
 
-class StorageParam(click.Choice[str]):
+class StorageParam(click.Choice):  # type: ignore[type-arg]  # It is not generic in click 8.1.
     """One of STORAGES, or a store that a plugin provides."""
 
     def __init__(self) -> None:
@@ -67,7 +67,7 @@ class StorageParam(click.Choice[str]):
 
             if value in names(STORES):
                 return str(value)
-        return super().convert(value, parameter, context)
+        return str(super().convert(value, parameter, context))
 
 
 @dataclass(frozen=True, kw_only=True)
