@@ -45,6 +45,8 @@ SLOW_CLOCKS = timedelta(hours=1)
 """Time by which the start of a certificate's validity is backdated, so that machines with slow clocks accept it."""
 ALWAYS = datetime(1970, 1, 1, tzinfo=UTC), datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC)
 """Validity period of a certificate that is always valid, whatever the clock shows."""
+CURVE_ORDER = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551
+"""Order of the group of the curve SECP256R1. Older releases of cryptography have no attribute for it."""
 
 
 class CertificateAuthority:
@@ -319,10 +321,9 @@ def _derived_key_and_name(cluster: str, secret: bytes) -> tuple[ec.EllipticCurve
 
     Each authority needs its own subject, because TLS looks up the issuer by its subject.
     """
-    curve = ec.SECP256R1()
     # Twice the bits of the key, so that the remainder is uniform.
     number = int.from_bytes(hmac.digest(b"geraft authority key", secret, "sha512"))
-    key = ec.derive_private_key(number % (curve.group_order - 1) + 1, curve)
+    key = ec.derive_private_key(number % (CURVE_ORDER - 1) + 1, ec.SECP256R1())
     key_id = x509.SubjectKeyIdentifier.from_public_key(key.public_key()).digest
     return key, _subject(cluster, f"geraft authority {key_id.hex()}")
 
