@@ -8,6 +8,7 @@ moved_modules.py      the earlier import paths of modules that have moved
 platform.py           differences between Linux and macOS
 scratch_directory.py  a temporary directory that a forked child does not delete
 signatures.py         signatures of functions whose annotations contain undefined names
+table_connection.py   one transaction around several writes of sqlite-utils
 this_process.py       the description of this process in errors
 time_limits.py        the short limits after which a delay counts as a failure
 versions.py           the release, and the feature levels of clusters

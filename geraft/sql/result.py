@@ -56,9 +56,7 @@ class Result:
         """
         columns: Sequence[str] = self.columns
         if len(set(columns)) < len(columns):
-            from sqlite_utils.utils import dedupe_keys
-
-            columns = dedupe_keys(columns)
+            columns = _unique_names(columns)
         return [dict(zip(columns, row, strict=True)) for row in self.rows]
 
     def __iter__(self) -> Self:
@@ -69,3 +67,15 @@ class Result:
             raise StopIteration
         self._next += 1
         return self.rows[self._next - 1]
+
+
+def _unique_names(columns: Sequence[str]) -> list[str]:
+    """Append _2, _3, ... to repeated column names. A number is skipped if another column has the resulting name."""
+    names: list[str] = []
+    for column in columns:
+        name, number = column, 1
+        while name in names or (number > 1 and name in columns):
+            number += 1
+            name = f"{column}_{number}"
+        names.append(name)
+    return names

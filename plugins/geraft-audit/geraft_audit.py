@@ -14,8 +14,7 @@ import json
 import os
 import sqlite3
 import time
-from collections.abc import Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -24,6 +23,7 @@ import click
 
 from geraft import OpenedNode, RaftNode, signals
 from geraft.common.logs import Logger
+from geraft.common.table_connection import TableConnection
 from geraft.config import from_environment, typed_path
 from geraft.feeds import AdminAct, Compacted, FeedItem
 from geraft.names import printable
@@ -126,10 +126,10 @@ class Trail:
             os.mknod(
                 self.path, 0o600
             )  # SQLite would make it world-readable. Closing a file in use would drop its locks
-        database = Database(sqlite3.connect(self.path, timeout=BUSY_SECONDS))
+        database = Database(TableConnection(self.path, timeout=BUSY_SECONDS))
         _enable_wal(database)
         if not database.table("acts").exists():
-            with _writing(database):
+            with database.conn.writing():
                 database.table("commands").create(
                     {
                         "cluster": str,
@@ -204,7 +204,7 @@ class Trail:
                 refused = str(item.result) if isinstance(item.result, Exception) else None
                 command = in_words(item.command) or item.command.hex()
                 rows["commands"].append(row | {"command": command, "refused": refused})
-        with _writing(database):
+        with database.conn.writing():
             for table, found in rows.items():
                 database.table(table).insert_all(found, ignore=True)
             now = moment_of(time.time())
@@ -215,7 +215,7 @@ class Trail:
 
     def prune(self, database: Database) -> None:
         """Delete the commands that are too old, and the oldest ones beyond the allowed number."""
-        with _writing(database):
+        with database.conn.writing():
             if self._days:
                 oldest = moment_of((datetime.now(UTC) - timedelta(days=self._days)).timestamp())
                 database.table("commands").delete_where("at < ?", [oldest])
@@ -227,17 +227,6 @@ class Trail:
 def _is_commit(command: bytes) -> bool:
     """Return whether a command of a database is a commit."""
     return command.startswith(MARK + bytes([Kind.COMMIT]))
-
-
-@contextmanager
-def _writing(database: Database) -> Iterator[None]:
-    """Run the block in one transaction that takes the write lock at its beginning.
-
-    The lock is taken early because SQLite does not let a transaction wait for it after a read.
-    """
-    database.conn.execute("BEGIN IMMEDIATE")
-    with database.conn:
-        yield
 
 
 def _enable_wal(database: Database) -> None:

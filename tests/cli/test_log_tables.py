@@ -10,6 +10,7 @@ from click.testing import CliRunner, Result
 
 from geraft import RaftNode, SqliteStorage, to_raft_app
 from geraft.cli import main
+from geraft.cli.log import open_tables, write_tables
 from geraft.kv import KeyValueApp, put
 from geraft.testing.cluster import free_addresses
 
@@ -60,6 +61,23 @@ def test_log_tables_match_the_json_dump(tmp_path: Path) -> None:
         "select a.text from entries a join entries b using (entry_index) where a.node_id = 'n1' and a.text <> b.text"
     )
     assert [text for (text,) in database.execute(differ)] == ["put b 'an apple'"]
+
+
+def test_failed_dump_keeps_the_earlier_rows(tmp_path: Path) -> None:
+    with open_tables(tmp_path / "logs.db") as database:
+        write_tables(database, {"node_id": "n1"}, [{"index": 1}])
+        with pytest.raises(OverflowError):
+            write_tables(database, {"node_id": "n1"}, [{"index": 2**64}])
+        assert [row["entry_index"] for row in database["entries"].rows] == [1]
+
+
+def test_rollback_undoes_a_table_and_its_search_index(tmp_path: Path) -> None:
+    with open_tables(tmp_path / "logs.db") as database:
+        schema = database.schema
+        with pytest.raises(KeyboardInterrupt), database.conn.writing():
+            database["notes"].insert({"text": "a"}).enable_fts(["text"], create_triggers=True)
+            raise KeyboardInterrupt
+        assert database.schema == schema
 
 
 def test_log_dump_rejects_other_databases(tmp_path: Path) -> None:

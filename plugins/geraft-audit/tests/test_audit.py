@@ -241,6 +241,14 @@ def test_old_commands_are_deleted_and_gaps_recorded(tmp_path: Path) -> None:
         assert list(found.table("commands").search("command 9", quote=True)) == []
 
 
+def test_failed_batch_leaves_no_rows(tmp_path: Path) -> None:
+    trail = geraft_audit.Trail(str(tmp_path / "audit.db"))
+    with closing(trail.open()) as found:
+        with pytest.raises(OverflowError):
+            trail.write(found, "c", [item(1, time.time()), Compacted(2**64)])
+        assert list(found.table("commands").rows) == []
+
+
 def test_several_threads_can_open_a_new_file_at_once(tmp_path: Path) -> None:
     """The nodes of a process do that, each in threads of its own."""
     trail = geraft_audit.Trail(str(tmp_path / "audit.db"))
