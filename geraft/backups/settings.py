@@ -46,18 +46,21 @@ class ContinuousBackup:
 
     def check(self) -> None:
         """Raise ConfigError if a package is missing, or the key is invalid. Does not import the URL's package."""
+        protocol = self.url.partition("://")[0].rpartition("::")[2] if "://" in self.url else "file"
+        s3_advice = "install geraft with its extra s3" if protocol in ("s3", "s3a") else ""
         if find_spec("fsspec") is None:
-            raise ConfigError("a continuous backup needs the package fsspec: run `pip install fsspec`")
+            raise ConfigError(
+                f"a continuous backup needs the package fsspec: {s3_advice or 'run `pip install fsspec`'}"
+            )
         from fsspec.registry import known_implementations, registry
 
-        protocol = self.url.partition("://")[0].rpartition("::")[2] if "://" in self.url else "file"
         if protocol not in registry:
             if protocol not in known_implementations:
                 raise ConfigError(f"a backup can't be written to {protocol}://, which fsspec does not know")
             path = known_implementations[protocol]["class"]
             package = "paramiko" if path.startswith("fsspec.implementations.sftp.") else path.partition(".")[0]
             if find_spec(package) is None:
-                raise ConfigError(f"a backup to {protocol}:// needs the package {package}: install it")
+                raise ConfigError(f"a backup to {protocol}:// needs the package {package}: {s3_advice or 'install it'}")
         if self.key_file:
             from geraft.security.at_rest import keys_in, seal
 

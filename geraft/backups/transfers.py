@@ -13,6 +13,7 @@ from geraft.errors import GeraftError, StorageFailed
 from geraft.files import disk_space, make_directory, new_file, write_all
 from geraft.storage.file_systems import (
     TEMPORARY,
+    delete_file,
     is_bucket,
     is_local_file_system,
     protocols_of,
@@ -111,7 +112,7 @@ class Transfers:
 
     def delete(self, name: str) -> None:
         with self._explaining_errors("cleaned up"):
-            self._connections.run(lambda files, root: files.rm_file(f"{root}/{name}"))
+            self._connections.run(lambda files, root: delete_file(files, f"{root}/{name}"))
 
     def delete_directory(self, directory: str) -> None:
         with self._explaining_errors("cleaned up"):

@@ -13,6 +13,8 @@ TEMPORARY = ".temporary"
 BUCKET_PROTOCOLS = frozenset({"s3", "s3a", "gs", "gcs", "az", "abfs", "abfss"})
 """These have no directories, and show a file only once its upload is complete. Their clients serve all threads, and
 repeat a request after a lost connection."""
+S3_PROTOCOLS = frozenset({"s3", "s3a"})
+S3_ADVICE = "install geraft with its extra s3"
 
 
 def without_password(url: str) -> str:
@@ -21,14 +23,17 @@ def without_password(url: str) -> str:
 
 def file_system_at(url: str, **options: Any) -> tuple[Any, str]:
     """Return the fsspec file system of the URL, and the path within it. Raises ConfigError."""
+    is_s3 = str(url).partition("://")[0].rpartition("::")[2] in S3_PROTOCOLS
     try:
         from fsspec.core import url_to_fs
     except ImportError:
-        raise ConfigError(f"{without_password(str(url))} needs the package fsspec: run `pip install fsspec`") from None
+        advice = S3_ADVICE if is_s3 else "run `pip install fsspec`"
+        raise ConfigError(f"{without_password(str(url))} needs the package fsspec: {advice}") from None
     try:
         files, path = url_to_fs(url, **options)
     except (ImportError, ValueError) as error:
-        raise ConfigError(f"{without_password(str(url))} can't be used: {error}") from error
+        reason = f"{error.__cause__ or error}: {S3_ADVICE}" if is_s3 and isinstance(error, ImportError) else error
+        raise ConfigError(f"{without_password(str(url))} can't be used: {reason}") from error
     return files, path
 
 
@@ -50,6 +55,17 @@ def protocols_of(files: Any) -> set[str]:
 def is_bucket(files: Any) -> bool:
     """Whether the files are in a bucket. There, makedirs() would try to create the bucket itself."""
     return not BUCKET_PROTOCOLS.isdisjoint(protocols_of(files))
+
+
+def delete_file(files: Any, path: str) -> None:
+    """Delete one file. Raises the errors of the file system."""
+    try:
+        files.rm_file(path)
+    except NotImplementedError:
+        if S3_PROTOCOLS.isdisjoint(protocols_of(files)):
+            raise
+        # Such a release still writes and reads, so rejecting it earlier would stop backups that work.
+        raise OSError(f"the installed s3fs is too old to delete files: {S3_ADVICE}") from None
 
 
 def upload(files: Any, path: str, pieces: Iterable[bytes]) -> None:

@@ -16,7 +16,14 @@ from typing import Any
 
 from geraft.errors import ConfigError, StorageCorrupt, StorageFailed
 from geraft.files import disk_space, make_directory, make_private, new_file, open_file, sync, wait_for_disk, write_all
-from geraft.storage.file_systems import file_system_at, is_bucket, is_local_file_system, protocols_of, upload
+from geraft.storage.file_systems import (
+    delete_file,
+    file_system_at,
+    is_bucket,
+    is_local_file_system,
+    protocols_of,
+    upload,
+)
 
 CHUNK_BYTES = 256 * 1024
 UNSYNCED_BYTES_MAX = 4 * 1024 * 1024
@@ -247,14 +254,14 @@ class FsspecRepository(SnapshotRepository):
 
     def delete(self, snapshot_index: int) -> None:
         with self._errors("removed"), contextlib.suppress(FileNotFoundError):
-            self._files.rm_file(self._path(snapshot_index))
+            delete_file(self._files, self._path(snapshot_index))
 
     def indexes(self) -> list[int]:
         with self._errors("listed"):
             if not self._swept:  # see FileRepository.indexes
                 self._swept = True
                 for path in self._paths(r"snapshot-\d+\.temporary"):
-                    self._files.rm_file(path)
+                    delete_file(self._files, path)
             return sorted(int(path.rpartition("-")[2]) for path in self._paths(r"snapshot-\d+"))
 
     def _path(self, snapshot_index: int) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import os
 import secrets
+import sys
 import threading
 import time
 from collections.abc import Iterator
@@ -12,7 +13,7 @@ from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 from click.testing import CliRunner
@@ -21,9 +22,10 @@ from followed_site import Site
 from geraft import FsspecRepository
 from geraft.backups import claim, saver
 from geraft.backups.location import BackupDirectory
+from geraft.backups.settings import ContinuousBackup
 from geraft.cli import main
 from geraft.doctor.faults import BACKUP_SECONDS_MAX
-from geraft.errors import SnapshotFailed, StorageFailed
+from geraft.errors import ConfigError, SnapshotFailed, StorageFailed
 from geraft.testing.cluster import wait_until
 
 if TYPE_CHECKING:
@@ -135,6 +137,28 @@ def test_scheduled_backup_succeeds_without_the_right_to_delete(url: str, bucket:
     done = CliRunner().invoke(main, ["backup", url, "--keep", "1", "--seeds", site.address])
     assert done.exit_code == 0
     assert "warning: old backups stay" in done.output
+
+
+def test_old_s3fs_writes_the_backup_and_names_the_extra(url: str, site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    BackupDirectory(url).put([b"older"], NOW - timedelta(days=1), 1)
+    monkeypatch.setattr("s3fs.S3FileSystem._cache", {})
+    monkeypatch.setattr("s3fs.S3FileSystem.rm_file", Mock(side_effect=NotImplementedError))  # as in s3fs 0.4.2
+    done = CliRunner().invoke(main, ["backup", url, "--keep", "1", "--seeds", site.address])
+    assert done.exit_code == 0
+    assert "s3fs is too old to delete files: install geraft with its extra s3" in done.output
+    with pytest.raises(StorageFailed, match="extra s3"):
+        FsspecRepository(url).delete(1)
+
+
+@pytest.mark.parametrize("missing", [["s3fs"], ["s3fs", "fsspec", "fsspec.core"]])
+def test_missing_package_names_the_extra(url: str, missing: list[str]) -> None:
+    with (
+        patch.dict(sys.modules["fsspec.registry"]._registry, clear=True),
+        patch.dict(sys.modules, dict.fromkeys(missing)),
+    ):
+        for use in ContinuousBackup(url).check, lambda: BackupDirectory(url):
+            with pytest.raises(ConfigError, match="install geraft with its extra s3"):
+                use()
 
 
 def test_write_takes_one_request_and_its_position_none(url: str, bucket: StrictBucket, site: Site) -> None:
