@@ -233,7 +233,9 @@ class FsspecRepository(SnapshotRepository):
                     for piece in pieces:
                         file.write(piece)
                 sync(temporary)
-                self._files.mv(temporary, path)
+                # In older releases of fsspec, mv() copies a local file, which is neither atomic nor durable.
+                rename = os.replace if is_local_file_system(self._files) else self._files.mv
+                rename(temporary, path)
                 sync(self._root)
             except BaseException:
                 with contextlib.suppress(Exception):
