@@ -33,8 +33,8 @@ from geraft.errors import ConfigError, NodeStopped
 from geraft.sites import consistency_of_databases
 
 _VERSION = tuple(map(int, re.findall(r"\d+", sqlalchemy.__version__)[:3]))
-if _VERSION < (1, 4, 24):  # the first release whose pooled connections have dbapi_connection
-    raise ConfigError(f"geraft needs SQLAlchemy 1.4.24 or later, but {sqlalchemy.__version__} is installed: upgrade it")
+if _VERSION < (1, 4, 45):  # the release that `make test-lowest` installs
+    raise ConfigError(f"geraft needs SQLAlchemy 1.4.45 or later, but {sqlalchemy.__version__} is installed: upgrade it")
 
 from sqlalchemy.engine.characteristics import ConnectionCharacteristic  # noqa: E402  # SQLAlchemy 1.3 lacks it
 

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import importlib
 import itertools
 import sqlite3
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
 
@@ -19,36 +20,35 @@ from alembic.autogenerate import compare_metadata
 from alembic.config import Config
 from alembic.migration import MigrationContext
 from alembic.operations import Operations
+from sqlalchemy.engine import Connection, Engine
 from sqlalchemy.exc import ArgumentError, IntegrityError, OperationalError
-from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
+from sqlalchemy.orm import Session, declarative_base
 
 import geraft
 import geraft.db
 from geraft.db import repeated_reads
+from geraft.errors import ConfigError
 from geraft.structures import Structures
 from geraft.testing.cluster import free_addresses
 
 pytestmark = pytest.mark.slow
 
-MakeEngine = Callable[..., sa.Engine]
+MakeEngine = Callable[..., Engine]
 NUMBERS = itertools.count()
-
-
-class Base(DeclarativeBase):
-    pass
+Base = declarative_base()
 
 
 class Account(Base):
     __tablename__ = "account"
-    id: Mapped[int] = mapped_column(primary_key=True)
-    cents: Mapped[int]
+    id = sa.Column(sa.Integer, primary_key=True)
+    cents = sa.Column(sa.Integer, nullable=False)
 
 
 class Card(Base):
     __tablename__ = "card"
-    id: Mapped[int] = mapped_column(primary_key=True)
-    account_id: Mapped[int] = mapped_column(
-        sa.ForeignKey("account.id", ondelete="CASCADE", deferrable=True, initially="DEFERRED")
+    id = sa.Column(sa.Integer, primary_key=True)
+    account_id = sa.Column(
+        sa.ForeignKey("account.id", ondelete="CASCADE", deferrable=True, initially="DEFERRED"), nullable=False
     )
 
 
@@ -63,9 +63,9 @@ def make_engine(store: Structures) -> Iterator[MakeEngine]:
     """Makes engines for the database of this test, in which the accounts 1 and 2 have 100 cents."""
     name, engines = f"test{next(NUMBERS)}", []
 
-    def make(query: str = "", scheme: str = "geraft", **options: Any) -> sa.Engine:
+    def make(query: str = "", scheme: str = "geraft", future: bool = True, **options: Any) -> Engine:
         url = f"{scheme}://?database={name}&{query}"
-        engines.append(sa.create_engine(url, connect_args={"store": store}, **options))
+        engines.append(sa.create_engine(url, connect_args={"store": store}, future=future, **options))
         return engines[-1]
 
     with make().begin() as connection:
@@ -77,17 +77,17 @@ def make_engine(store: Structures) -> Iterator[MakeEngine]:
 
 
 @pytest.fixture
-def engine(make_engine: MakeEngine) -> sa.Engine:
+def engine(make_engine: MakeEngine) -> Engine:
     return make_engine()
 
 
-def run(engine: sa.Engine, sql: str) -> list[Any]:
+def run(engine: Engine, sql: str) -> list[Any]:
     with engine.begin() as connection:
         result = connection.exec_driver_sql(sql)
         return list(result.scalars()) if result.returns_rows else []
 
 
-def balances(engine: sa.Engine) -> list[int]:
+def balances(engine: Engine) -> list[int]:
     return run(engine, "SELECT cents FROM account ORDER BY id")
 
 
@@ -100,7 +100,7 @@ def is_lease_free(make_engine: MakeEngine) -> bool:
     return True
 
 
-def enforce_keys(engine: sa.Engine) -> None:
+def enforce_keys(engine: Engine) -> None:
     engine.dispose()
     sa.event.listen(engine, "connect", lambda connection, _: connection.execute("PRAGMA foreign_keys = ON"))
 
@@ -108,7 +108,7 @@ def enforce_keys(engine: sa.Engine) -> None:
 # Transactions
 
 
-def test_reading_transaction_keeps_its_version_and_takes_no_lease(engine: sa.Engine) -> None:
+def test_reading_transaction_keeps_its_version_and_takes_no_lease(engine: Engine) -> None:
     with engine.connect() as reader:
         assert reader.scalar(sa.select(sa.func.sum(Account.cents))) == 200
         run(engine, "UPDATE account SET cents = 0")
@@ -117,7 +117,7 @@ def test_reading_transaction_keeps_its_version_and_takes_no_lease(engine: sa.Eng
         assert reader.scalar(sa.select(sa.func.sum(Account.cents))) == 0
 
 
-def test_rollback_undoes_ddl_and_released_savepoints(engine: sa.Engine) -> None:
+def test_rollback_undoes_ddl_and_released_savepoints(engine: Engine) -> None:
     with engine.connect() as connection:
         with connection.begin_nested():
             connection.exec_driver_sql("CREATE TABLE other (x)")
@@ -125,9 +125,9 @@ def test_rollback_undoes_ddl_and_released_savepoints(engine: sa.Engine) -> None:
     assert sa.inspect(engine).get_table_names() == ["account", "card"]
 
 
-def test_write_after_an_unrelated_commit_succeeds(engine: sa.Engine) -> None:
+def test_write_after_an_unrelated_commit_succeeds(engine: Engine) -> None:
     with Session(engine) as session:
-        account = session.get_one(Account, 1)
+        account = session.get(Account, 1)
         assert session.scalars(sa.select(Account.id).order_by(Account.id)).first() == 1
         run(engine, "UPDATE account SET cents = 7 WHERE id = 2")
         account.cents += 1
@@ -135,7 +135,7 @@ def test_write_after_an_unrelated_commit_succeeds(engine: sa.Engine) -> None:
     assert balances(engine) == [101, 7]
 
 
-def test_savepoint_and_executemany_outlast_repeated_reads(engine: sa.Engine) -> None:
+def test_savepoint_and_executemany_outlast_repeated_reads(engine: Engine) -> None:
     with engine.begin() as connection:
         connection.scalar(sa.select(Account.cents).filter_by(id=1))
         savepoint = connection.begin_nested()
@@ -175,12 +175,12 @@ def test_write_after_a_conflicting_commit_fails(make_engine: MakeEngine, query: 
     assert run(engine, "SELECT id FROM card") == [2]
 
 
-def fail_a_query(connection: sa.Connection) -> None:
+def fail_a_query(connection: Connection) -> None:
     with pytest.raises(OperationalError):
         connection.exec_driver_sql("SELECT * FROM missing")
 
 
-def change_a_temporary_table(connection: sa.Connection) -> None:
+def change_a_temporary_table(connection: Connection) -> None:
     connection.exec_driver_sql("CREATE TEMP TABLE notes (x)")
     connection.commit()
     connection.exec_driver_sql("WITH one AS (SELECT 1) INSERT INTO notes SELECT * FROM one")
@@ -197,7 +197,7 @@ def change_a_temporary_table(connection: sa.Connection) -> None:
     ],
     ids=["failed query", "temporary table", "rows left", "other cursor", "too many"],
 )
-def test_reads_that_cannot_be_repeated_fail_the_write(engine: sa.Engine, prepare: Any) -> None:
+def test_reads_that_cannot_be_repeated_fail_the_write(engine: Engine, prepare: Any) -> None:
     with engine.connect() as connection:
         connection.scalar(sa.select(1))
         kept = prepare(connection)
@@ -218,11 +218,11 @@ def test_timeout_for_the_lease_leaves_the_transaction_open(make_engine: MakeEngi
     assert balances(make_engine()) == [2, 2]
 
 
-def test_threads_that_select_for_update_neither_fail_nor_lose_updates(engine: sa.Engine) -> None:
+def test_threads_that_select_for_update_neither_fail_nor_lose_updates(engine: Engine) -> None:
     def add(_: int) -> None:
         with Session(engine) as session, session.begin():
-            session.get_one(Account, 2)
-            session.get_one(Account, 1, with_for_update=True).cents += 1
+            session.get(Account, 2)
+            session.get(Account, 1, with_for_update=True).cents += 1
 
     with ThreadPoolExecutor(6) as threads:
         list(threads.map(add, range(30)))
@@ -234,7 +234,7 @@ def test_transaction_mode_lasts_for_one_transaction_of_a_session(make_engine: Ma
         session.connection(execution_options={"transaction_mode": "IMMEDIATE"})
         assert not is_lease_free(make_engine)
         session.commit()
-        session.get_one(Account, 1)
+        session.get(Account, 1)
         assert is_lease_free(make_engine)
 
 
@@ -257,7 +257,7 @@ def test_connection_returns_to_the_pool_without_its_transaction(make_engine: Mak
     assert balances(make_engine()) == [100, 100]
 
 
-def test_autocommit_commits_each_statement(engine: sa.Engine) -> None:
+def test_autocommit_commits_each_statement(engine: Engine) -> None:
     with engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
         connection.exec_driver_sql("UPDATE account SET cents = 1")
         assert balances(engine) == [1, 1]
@@ -273,7 +273,7 @@ def test_listeners_that_emit_begin_for_pysqlite_keep_working(make_engine: MakeEn
         assert not is_lease_free(make_engine)
 
 
-def test_first_statement_may_be_one_that_needs_no_transaction(engine: sa.Engine) -> None:
+def test_first_statement_may_be_one_that_needs_no_transaction(engine: Engine) -> None:
     with engine.connect() as connection:
         connection.exec_driver_sql("VACUUM")
         connection.exec_driver_sql("PRAGMA foreign_keys = ON")
@@ -296,7 +296,7 @@ def test_closed_connection_is_replaced(make_engine: MakeEngine) -> None:
 
 
 def test_connections_of_a_creator_lose_no_update(store: Structures) -> None:
-    engine = sa.create_engine("geraft://", creator=lambda: geraft.db.connect(store, "created"))
+    engine = sa.create_engine("geraft://", creator=lambda: geraft.db.connect(store, "created"), future=True)
     run(engine, "CREATE TABLE counter AS SELECT 0 AS n")
     with engine.connect() as connection:
         connection.exec_driver_sql("SELECT n FROM counter").all()
@@ -327,8 +327,8 @@ def test_invalid_url_is_refused_by_create_engine(url: str) -> None:
 # Alembic
 
 
-def test_batch_operation_is_atomic_and_seen_by_autogenerate(engine: sa.Engine) -> None:
-    def differences(connection: sa.Connection) -> list[Any]:
+def test_batch_operation_is_atomic_and_seen_by_autogenerate(engine: Engine) -> None:
+    def differences(connection: Connection) -> list[Any]:
         return compare_metadata(MigrationContext.configure(connection), Base.metadata)
 
     enforce_keys(engine)
@@ -362,7 +362,7 @@ def upgrade():
 
 @pytest.mark.parametrize(("transactional_ddl", "kept"), [(None, ["alembic_version", "first"]), (True, [])])
 def test_failed_migration_leaves_nothing_behind(
-    engine: sa.Engine, tmp_path: Path, transactional_ddl: bool | None, kept: list[str]
+    engine: Engine, tmp_path: Path, transactional_ddl: bool | None, kept: list[str]
 ) -> None:
     (tmp_path / "env.py").write_text(ENVIRONMENT)
     (tmp_path / "versions").mkdir()
@@ -414,7 +414,7 @@ def test_reads_before_the_first_write_hold_nothing_and_see_each_commit(make_engi
     engine = make_engine("", "sqlite+geraft")
     assert (engine.url.get_backend_name(), engine.name) == ("sqlite", "sqlite")
     with Session(engine) as session:
-        account = session.get_one(Account, 1)
+        account = session.get(Account, 1)
         assert not session.connection().connection.dbapi_connection.in_transaction
         run(make_engine(), "UPDATE account SET cents = 5")
         assert session.scalar(sa.select(sa.func.sum(Account.cents))) == 10
@@ -442,10 +442,76 @@ def test_concurrent_sessions_never_fail_for_contention(make_engine: MakeEngine, 
             if style == "savepoint":
                 stack.enter_context(session.begin_nested())
             if style == "open result":
-                stack.enter_context(session.execute(many)).fetchone()
-            account = session.get_one(Account, 1, with_for_update=style == "lock")
+                stack.enter_context(closing(session.execute(many))).fetchone()
+            account = session.get(Account, 1, with_for_update=style == "lock")
             account.cents = (Account.cents if style in ("write", "open result") else account.cents) + 1
 
     with ThreadPoolExecutor(8) as pool:
         list(pool.map(deposit, range(24)))
     assert balances(engine) == [124, 100]
+
+
+# SQLAlchemy 1.4
+
+
+@pytest.fixture(params=["geraft", "sqlite+geraft"])
+def legacy_engine(make_engine: MakeEngine, request: pytest.FixtureRequest) -> Engine:
+    """An engine without future=True, as Flask-SQLAlchemy 2 makes it."""
+    if not sa.__version__.startswith("1."):
+        pytest.skip("needs SQLAlchemy 1.4, which make test-lowest installs")
+    return make_engine(scheme=request.param, future=False)
+
+
+def test_legacy_statements_outside_begin_commit_at_once(legacy_engine: Engine, engine: Engine) -> None:
+    with legacy_engine.connect() as connection, geraft.db.migration_lock(connection):
+        assert not sa.inspect(connection).has_table("other")
+        connection.execute("CREATE TABLE other (x)")
+        assert sa.inspect(engine).has_table("other")
+        connection.execute("INSERT INTO account VALUES (?, ?)", [(3, 3), (4, 4)])
+        with pytest.raises(IntegrityError):
+            connection.execute("INSERT INTO account VALUES (?, ?)", [(5, 5), (1, 1)])
+        assert balances(engine) == [100, 100, 3, 4]
+        run(engine, "UPDATE account SET cents = 1")
+        assert connection.scalar("SELECT sum(cents) FROM account") == 4
+
+
+def test_legacy_select_for_update_holds_the_lease_until_the_write(
+    legacy_engine: Engine, make_engine: MakeEngine
+) -> None:
+    with legacy_engine.connect() as connection:
+        connection.scalar(sa.select(Account.cents).with_for_update())
+        assert not is_lease_free(make_engine)
+        connection.execute(sa.update(Account).values(cents=1))
+        assert is_lease_free(make_engine)
+    legacy_engine.scalar(sa.select(Account.cents).with_for_update())
+    assert is_lease_free(make_engine)
+
+
+def test_legacy_session_rolls_back_a_released_savepoint(legacy_engine: Engine) -> None:
+    with legacy_engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
+        connection.execute(sa.update(Account).values(cents=1))
+    with Session(legacy_engine) as session:
+        session.query(Account).update({"cents": 2})
+        with session.begin_nested():
+            session.add(Account(id=3, cents=3))
+    assert balances(legacy_engine) == [1, 1]
+
+
+def test_legacy_sessions_that_select_for_update_lose_no_update(legacy_engine: Engine) -> None:
+    def add(_: int) -> None:
+        with Session(legacy_engine) as session:
+            session.query(Account).filter_by(id=1).with_for_update().one().cents += 1
+            session.commit()
+
+    with ThreadPoolExecutor(4) as threads:
+        list(threads.map(add, range(12)))
+    assert balances(legacy_engine) == [112, 100]
+
+
+@pytest.mark.parametrize("version", ["1.3.24", "1.4.0b1", "1.4.44"])
+def test_unsupported_sqlalchemy_is_rejected(version: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sa, "__version__", version)
+    monkeypatch.setitem(sys.modules, "sqlalchemy.engine.characteristics", None)
+    monkeypatch.delitem(sys.modules, "geraft.db.dialect", raising=False)
+    with pytest.raises(ConfigError, match=f"or later, but {version} is installed"):
+        importlib.import_module("geraft.db.dialect")

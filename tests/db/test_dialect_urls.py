@@ -23,7 +23,7 @@ from geraft.testing.cluster import free_addresses
 
 pytestmark = pytest.mark.slow
 
-MakeEngine = Callable[[Any], sa.Engine]
+MakeEngine = Callable[[Any], sa.engine.Engine]
 
 
 class Shop(Structures):
@@ -42,7 +42,7 @@ def make_engine(monkeypatch: pytest.MonkeyPatch) -> Iterator[MakeEngine]:
     monkeypatch.setattr(url_nodes, "ATTACH_SECONDS", 0.0)
     engines: list[Any] = []
 
-    def make(rest: Any) -> sa.Engine:
+    def make(rest: Any) -> sa.engine.Engine:
         engines.append(sa.create_engine(f"geraft://{rest}"))
         return engines[-1]
 
@@ -52,7 +52,7 @@ def make_engine(monkeypatch: pytest.MonkeyPatch) -> Iterator[MakeEngine]:
         engine.dialect.stop_node()
 
 
-def count(engine: sa.Engine) -> int:
+def count(engine: sa.engine.Engine) -> int:
     """Add a row, and return the number of rows."""
     with engine.begin() as connection:
         connection.exec_driver_sql("CREATE TABLE IF NOT EXISTS visit (id INTEGER PRIMARY KEY)")

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from enum import Enum, IntEnum, StrEnum
+from http.cookies import SimpleCookie
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
@@ -137,15 +138,11 @@ def site_with_sessions(store: Structures, secret_key: str, **settings: Any) -> F
 
 def user_of(site: Flask, cookie: Any) -> str:
     """Return the user in the session of that cookie."""
-    visitor = site.test_client()
-    visitor.set_cookie("session", cookie.value)
-    return visitor.get("/me").text
+    return site.test_client(use_cookies=False).get("/me", headers={"Cookie": f"session={cookie.value}"}).text
 
 
 def login(site: Flask) -> Any:
-    visitor = site.test_client()
-    visitor.get("/login")
-    return visitor.get_cookie("session")
+    return SimpleCookie(site.test_client().get("/login").headers["Set-Cookie"])["session"]
 
 
 def test_sites_with_other_secret_keys_have_other_sessions_caches_and_limits(store: Structures) -> None:
@@ -427,9 +424,8 @@ def test_session_keeps_its_types_and_a_copy_for_earlier_releases(store: Structur
     site = site_with_sessions(store, "a", GERAFT_SITE="shop")
     site.add_url_rule("/size", "size", lambda: repr(session.setdefault("size", Size.LARGE)))
     visitor = site.test_client()
-    visitor.get("/login")
+    cookie = SimpleCookie(visitor.get("/login").headers["Set-Cookie"])["session"]
     assert [visitor.get("/size").text for _ in range(2)] == [repr(Size.LARGE)] * 2
-    cookie = visitor.get_cookie("session")
     stored = store.cache("sessions").get(f"session:{cookie.value}")
     assert stored[:2] == ("flask markup", {"_permanent": True, "user": "ann", "size": 3})
     assert user_of(site_with_sessions(store, "b", GERAFT_SITE="shop"), cookie) == "ann"

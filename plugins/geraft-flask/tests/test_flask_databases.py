@@ -15,7 +15,7 @@ pytest.importorskip("geraft_flask", reason="make .venv/dev installs it")
 pytest.importorskip("flask_sqlalchemy", reason="the plugin does not require it")
 
 import sqlalchemy as sa
-from flask import Flask
+from flask import Flask, Response, jsonify
 from flask_sqlalchemy import SQLAlchemy
 from geraft_flask import Geraft
 
@@ -54,12 +54,12 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Flask, SQLA
         connection.exec_driver_sql("CREATE TABLE note (text)")
 
     @app.get("/")
-    def read_three_times() -> list[int]:
+    def read_three_times() -> Response:
         counts = []
         for _ in range(3):
             counts.append(db.session.scalar(sa.text("SELECT count(*) FROM note")))
             db.session.commit()
-        return counts
+        return jsonify(counts)
 
     yield app, db, extension
     engine.dispose()
@@ -79,7 +79,7 @@ def test_bare_url_means_the_current_site(site: Any, tmp_path: Path) -> None:
     app, _, extension = site
     other = new_site(tmp_path)
     Geraft(other)
-    engine = sa.create_engine("geraft://", poolclass=sa.NullPool)
+    engine = sa.create_engine("geraft://", poolclass=sa.pool.NullPool)
     with app.app_context():
         assert tables(engine) == ["note"]
         with extension.cluster_in_memory(), pytest.raises(ConfigError, match="sqlite://"):
@@ -162,7 +162,7 @@ def test_sessions_in_a_stale_database_give_one_warning(
     monkeypatch.setitem(app.config, "SESSION_TYPE", "sqlalchemy")
     with app.app_context():
         for _ in range(2):
-            tables(sa.create_engine("geraft://", poolclass=sa.NullPool))
+            tables(sa.create_engine("geraft://", poolclass=sa.pool.NullPool))
     assert caplog.text.count("can miss a login or a logout") == 1
 
 

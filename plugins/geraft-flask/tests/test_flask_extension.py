@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator
+from http.cookies import SimpleCookie
 from pathlib import Path
 from typing import Any
 
@@ -256,12 +257,12 @@ def test_cookie_has_the_index_of_the_last_write(tmp_path: Path) -> None:
     visitor, other = app.test_client(), app.test_client()
     try:
         assert "Set-Cookie" not in other.get("/").headers
-        assert visitor.post("/").text == "1"
-        cookie = visitor.get_cookie("geraft")
-        assert cookie is not None and int(cookie.value.partition(".")[0]) >= 1 and cookie.http_only
+        written = visitor.post("/")
+        assert written.text == "1"
+        cookie = SimpleCookie(written.headers["Set-Cookie"])["geraft"]
+        assert int(cookie.value.partition(".")[0]) >= 1 and cookie["httponly"]
         assert visitor.get("/").text == "1"
-        other.set_cookie("geraft", "9999.made-up")
-        assert other.get("/").text == "1"
+        assert app.test_client(use_cookies=False).get("/", headers={"Cookie": "geraft=9999.made-up"}).text == "1"
     finally:
         extension.stop()
 
@@ -283,7 +284,8 @@ def test_cookie_has_the_attributes_of_the_session_cookie() -> None:
     )
     (reported,) = site.test_client().get("/shop").headers.getlist("Set-Cookie")
     cookie, *where = reported.split("; ")
-    assert {*where} == {"Path=/shop", "Domain=example.org", "Secure", "HttpOnly", "SameSite=None", "Partitioned"}
+    partitioned = ["Partitioned"] if "SESSION_COOKIE_PARTITIONED" in Flask.default_config else []  # from Flask 3.1 on
+    assert {*where} == {"Path=/shop", "Domain=example.org", "Secure", "HttpOnly", "SameSite=None", *partitioned}
     site.config.update(SECRET_KEY="new", SECRET_KEY_FALLBACKS=["old"])
     asked = []
     read = cluster.read
