@@ -76,9 +76,11 @@ test-pythons: ## Process exit, forks, servers and threads on the other supported
 		$(VENV)-$$version/bin/python -m pytest -q -m "$(or $(MARKS),interpreter and not long)" $(SIDE_BY_SIDE) || exit 1; \
 	done
 
-test-lowest: $(VENV)-lowest/suite ## The tests of `make test`, with the lowest allowed versions of the requirements
+test-lowest: $(VENV)-lowest/suite ## The tests of `make test`, Flask, SQLAlchemy and S3, with the lowest allowed versions of the requirements
 	$(VENV)-lowest/bin/python tools/lowest_versions.py --check
 	$(VENV)-lowest/bin/python -m pytest -q -m "$(or $(MARKS),$(FIRST_TIER))" $(SIDE_BY_SIDE)
+	$(VENV)-lowest/bin/python -m pytest -q -m "(slow or extended) and not long" $(SIDE_BY_SIDE) \
+		plugins/geraft-flask tests/db/test_dialect*.py tests/backups/test_buckets.py
 
 test-django6: $(VENV)-django6/suite ## The tests of the Django plugin with Django 6, which needs Python 3.12 or later
 	$(VENV)-django6/bin/python -m pytest -q -m "not long" plugins/geraft-django $(SIDE_BY_SIDE)
@@ -147,10 +149,12 @@ $(VENV)-3.%/suite: $(SETTINGS)
 	PYTHONWARNINGS=ignore $(@D)/bin/python $(INSTALL) -e '.[suite,rocksdb]' $(PLUGINS)
 	@touch $@
 
+# Flask-Session 0.8 asks for Flask 2.2, but the tests of sessions can run with it on the lowest Flask too.
 $(VENV)-lowest/suite: $(SETTINGS) tools/lowest_versions.py
 	[ -f $(@D)/made ] || tools/make-venv "$(PYTHON)" $(@D)
 	$(@D)/bin/python tools/lowest_versions.py >$(@D)/constraints.txt
 	PYTHONWARNINGS=ignore $(@D)/bin/python $(INSTALL) -c $(@D)/constraints.txt -e '.[suite,rocksdb]' $(PLUGINS)
+	$(@D)/bin/python $(INSTALL) --no-deps flask-session==0.8.0 msgspec
 	@touch $@
 
 $(VENV)-django6/suite: $(SETTINGS)

@@ -19,11 +19,11 @@ def test_lowest_versions_are_the_bounds_of_requirements_and_of_extras_for_users(
     (tmp_path / "plugins" / "door").mkdir(parents=True)
     (tmp_path / "setup.cfg").write_text(
         "[options]\ninstall_requires =\n    a>=1.9,!=2.*,<3\n    # A comment.\n    b>=4\n"
-        "[options.extras_require]\nempty =\nstore =\n    c[fast]~=0.3.1\nsuite =\n    d>=5\n"
+        "[options.extras_require]\nempty =\nstore =\n    c[fast]~=0.3.1\nsuite =\n    d>=5\n    sqlalchemy>=1.4\n"
     )
     plugin = tmp_path / "plugins" / "door" / "setup.cfg"
     plugin.write_text("[options]\ninstall_requires =\n    geraft>=0.3\n    a>=1.10\n")
-    assert LOWEST["lowest_versions"](tmp_path) == {"a": "1.10", "b": "4", "c": "0.3.1"}
+    assert LOWEST["lowest_versions"](tmp_path) == {"a": "1.10", "b": "4", "c": "0.3.1", "sqlalchemy": "1.4"}
     plugin.write_text("[options]\ninstall_requires = e<2\n")
     with pytest.raises(SystemExit, match="e<2 has no lower bound"):
         LOWEST["lowest_versions"](tmp_path)

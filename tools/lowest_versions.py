@@ -14,8 +14,10 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 DEVELOPMENT_EXTRAS = {"test", "suite", "dev", "docs", "peers", "release"}
-NOT_LOWERED = {"django", "fsspec"}
-"""Requirements of which the extra `suite` needs a newer version than users do."""
+INTEGRATIONS = ("sqlalchemy>", "flask-sqlalchemy>", "flask-caching>")
+"""Beginnings of the lines of the extra `suite` that also count. geraft serves these packages without requiring them."""
+HINTS = ("boto3<1.41.6",)
+"""The lowest s3fs accepts no newer boto3. Without this constraint, pip would download and reject each newer release."""
 
 
 def numbers(version: str) -> tuple[int, ...]:
@@ -31,12 +33,13 @@ def lowest_versions(root: Path = ROOT) -> dict[str, str]:
         settings.read(path)
         extras = dict(settings).get("options.extras_require", {})
         lists = [settings["options"]["install_requires"], *(extras[x] for x in extras if x not in DEVELOPMENT_EXTRAS)]
+        lists += [line for line in extras.get("suite", "").splitlines() if line.startswith(INTEGRATIONS)]
         for requirement in filter(None, "\n".join(lists).splitlines()):
             found = re.match(r"([\w.-]+)(?:\[.*\])?[>~]=([\d.]+)", requirement)
             if found is None:
                 sys.exit(f"{path}: {requirement} has no lower bound. Write it first, as in name>=1.2,<2")
             name, version = found.groups()
-            if not name.startswith("geraft") and name not in NOT_LOWERED:
+            if not name.startswith("geraft"):
                 lowest[name] = max(version, lowest.get(name, version), key=numbers)
     return lowest
 
@@ -55,7 +58,7 @@ def main() -> None:
     if parser.parse_args().check:
         check_installed(lowest_versions())
     else:
-        print(*(f"{name}=={version}" for name, version in lowest_versions().items()), sep="\n")
+        print(*(f"{name}=={version}" for name, version in lowest_versions().items()), *HINTS, sep="\n")
 
 
 if __name__ == "__main__":
