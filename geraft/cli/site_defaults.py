@@ -38,7 +38,8 @@ class SiteVerbGroup(LazyVerbGroup):
         may_have_site = os.environ.get("GERAFT_DIRECTORY") and context.obj is None and not context.resilient_parsing
         if may_have_site and name in VERBS_OF_SITES and _needs_target(verb, rest, context):
             site = _site_in_environment()
-            if name in ("restore", "recover", "log", "db"):  # the role "spawn" may be set in the site's code
+            # The role "spawn" may be set in the site's code, so the variable does not decide this.
+            if name in ("restore", "recover", "log") or (name == "db" and _has_node_process(site)):
                 wait_until_unused_node_ends(site)
             context.obj = SiteCall(site, has_other_seeds=False, is_from_environment=True)
             context.default_map = option_defaults(site)
@@ -115,6 +116,14 @@ def default_variables(seeds: Iterable[str], tls_dir: str) -> Iterator[None]:
     finally:
         for name in set_here:
             del os.environ[name]
+
+
+def _has_node_process(site: Site) -> bool:
+    """Return whether a process of the role "spawn" runs the node. Without users, it would end during the command."""
+    from geraft.node.candidates import read_candidates
+    from geraft.opening import storage_in
+
+    return any(one.is_running and one.launch for one in read_candidates(storage_in(site.directory)))
 
 
 def wait_until_unused_node_ends(site: Site) -> None:

@@ -175,11 +175,12 @@ def test_member_of_a_larger_cluster_needs_the_list(run: Run) -> None:
 
 
 @pytest.mark.slow
-def test_import_founds_only_a_cluster_of_one_node_without_a_class(run: Run) -> None:
+def test_import_founds_only_a_cluster_of_one_node_without_a_class(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     pytest.importorskip("apsw", reason="make .venv/dev installs it")
     with pytest.raises(Failed, match="name its class"):
         run("db import old.sqlite3", MEMBERS="n1={},n2={}".format(*free_addresses(2)))
     assert not Path("n1").exists()
     run("db import old.sqlite3", ROLE="spawn")
+    monkeypatch.setattr("geraft.node.spawning.sleep", lambda _: pytest.fail("the command waits for a node that stays"))
     with Site("n1", Structures, role="own").open():
         assert "exported 8192 bytes" in run("db export copy")
