@@ -9,6 +9,7 @@ import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
 from datetime import datetime
+from functools import partial
 from pathlib import Path
 from typing import Any, Literal
 
@@ -53,7 +54,7 @@ def _import(call: SiteCall, directory: Path, database: str, bytes_max: str) -> N
     """
     try:
         _require_apsw()
-        from geraft.db.upload_import import import_uploads
+        from geraft.db.upload_import import import_files, import_upload
         from geraft.db.uploads import Uploads
         from geraft.pages.commands import check_name
 
@@ -61,7 +62,7 @@ def _import(call: SiteCall, directory: Path, database: str, bytes_max: str) -> N
         limit_bytes = typed_size("--bytes-max", bytes_max)
         imported = left_out = 0
         with _opened(None, None, call.site.timeout_seconds, may_create=True) as store:
-            for path, problem in import_uploads(Uploads(store, database, limit_bytes), directory):
+            for path, problem in import_files(directory, partial(import_upload, Uploads(store, database, limit_bytes))):
                 if problem:
                     left_out += 1
                     click.echo(f"{str(path)!r}: {one_line(problem)}", err=True)

@@ -4,7 +4,7 @@ from argparse import ArgumentParser
 from pathlib import Path
 
 from django.conf import settings
-from django.core.files import storage
+from django.core.files import File, storage
 from django.core.management.base import BaseCommand, CommandError
 
 
@@ -20,9 +20,9 @@ class Command(BaseCommand):  # type: ignore[misc]
         root, problems, count = Path(source), [], 0
         if not (source and root.is_dir() and hasattr(storage.default_storage, "uploads")):
             raise CommandError(f"{label} must be a directory, and the default of STORAGES must be a GeraftStorage")
-        from geraft.db.upload_import import import_uploads  # needs the extra db, as a GeraftStorage does
+        from geraft.db.upload_import import import_files  # needs the extra db, as a GeraftStorage does
 
-        for path, problem in import_uploads(storage.default_storage.uploads, root):
+        for path, problem in import_files(root, _import):
             if problem:
                 problems.append(f"{str(path)!r}: {problem}")
             else:
@@ -30,3 +30,14 @@ class Command(BaseCommand):  # type: ignore[misc]
         self.stdout.write(f"the cluster has {count} files of {label}")
         if problems:
             raise CommandError("\n".join(["all files were imported except these:", *problems]))
+
+
+def _import(path: Path, name: str) -> None:
+    """Store one file unless the storage has it. This uses the methods of the storage, which a subclass may override."""
+    from geraft.db.upload_import import check_same_content
+
+    with path.open("rb") as source:
+        if not storage.default_storage.uploads.exists(name):
+            storage.default_storage.write(name, File(source), mtime=path.stat().st_mtime)
+        else:
+            check_same_content(source, storage.default_storage.open(name).chunks())
