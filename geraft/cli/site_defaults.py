@@ -35,7 +35,8 @@ class SiteVerbGroup(LazyVerbGroup):
         self, context: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         name, verb, rest = super().resolve_command(context, args)
-        may_have_site = os.environ.get("GERAFT_DIRECTORY") and context.obj is None and not context.resilient_parsing
+        names_site = os.environ.get("GERAFT_DIRECTORY") and not os.environ.get("GERAFT_SEEDS")
+        may_have_site = names_site and context.obj is None and not context.resilient_parsing
         if may_have_site and name in VERBS_OF_SITES and _needs_target(verb, rest, context):
             site = _site_in_environment()
             # The role "spawn" may be set in the site's code, so the variable does not decide this.

@@ -104,6 +104,8 @@ def test_command_line_with_a_target_ignores_the_site(run: Run, monkeypatch: pyte
     assert "geraft serve" in run(f"restore monday --id a --data-dir a --bootstrap a={address}")
     assert "geraft serve" in run(f"recover --data-dir a {ACCEPT}")
     assert "other" in run("log dump other")
+    with pytest.raises(click.UsageError, match="--data-dir is required"):
+        run("db drop uploads --yes", SEEDS=address)
 
 
 def test_invalid_variable_stops_only_commands_for_the_site(run: Run) -> None:
