@@ -27,7 +27,7 @@ from flask_sqlalchemy import SQLAlchemy
 db = SQLAlchemy()
 
 class Note(db.Model):
-    id = db.Column(db.Integer, primary_key=True)
+    id = db.Column(db.BigInteger, primary_key=True)
     extra = db.Column(db.JSON)
 """
 FACTORY = """
@@ -48,7 +48,7 @@ def create_app():
 OLD_DATABASE = """
 CREATE TABLE note (id INTEGER PRIMARY KEY, extra JSON);
 CREATE TABLE alembic_version (version_num TEXT);
-INSERT INTO note VALUES (1, NULL), (2, '[1]');
+INSERT INTO note VALUES (1, NULL), (2, 'null');
 INSERT INTO alembic_version VALUES ('head');
 """
 
@@ -98,5 +98,5 @@ def test_site_moves_in_and_out(python: Callable[..., str], tmp_path: Path) -> No
     """
     python("-c", code)
     with closing(sqlite3.connect(tmp_path / "exported.sqlite3")) as exported:
-        assert exported.execute("SELECT * FROM note").fetchall() == [(1, None), (2, "[1]"), (3, "[2]")]
+        assert exported.execute("SELECT * FROM note").fetchall() == [(1, None), (2, "null"), (3, "[2]")]
         assert exported.execute("SELECT * FROM alembic_version").fetchall() == [("head",)]
