@@ -80,8 +80,8 @@ class UrlNode(NamedTuple):
         if not directory:
             raise ConfigError(
                 "the URL geraft:// names no directory, and this process has no Flask site whose node could be used:"
-                " install geraft-flask and set GERAFT_DIRECTORY, name a directory as in geraft:///srv/shop/n1, or pass"
-                ' connect_args={"store": store}'
+                " install geraft-flask and create the site with GERAFT_DIRECTORY first, name a directory as in"
+                ' geraft:///srv/shop/n1, or pass connect_args={"store": store}'
             )
         return SiteNode(_opened.setdefault(directory, ProcessLocal()).get(self._open))
 

@@ -5,7 +5,9 @@ ends.
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Callable, Iterable
+from traceback import walk_stack
 from typing import TYPE_CHECKING, Any, cast
 from weakref import WeakSet
 
@@ -16,7 +18,7 @@ from geraft.calls.web_requests import begin_request, end_request
 from geraft.common.logs import Logger
 from geraft.errors import ConfigError
 from geraft.sites import NODE_FINDERS, SiteNode
-from geraft_flask.site_nodes import NODES, FlaskNode, all_nodes, has_node, node_of, node_of_variables
+from geraft_flask.site_nodes import NODES, FlaskNode, all_nodes, has_node, node_of
 
 if TYPE_CHECKING:
     from _typeshed.wsgi import StartResponse, WSGIEnvironment
@@ -55,7 +57,7 @@ def _find_node(directory: str) -> SiteNode | None:
     """Find the node for a database URL; see NODE_FINDERS.
 
     The current site is tried first. In a thread without a current site, the most recently initialised site that uses
-    the directory is chosen. In a process without a site, a URL without a directory means the variables GERAFT_*.
+    the directory is chosen. The variables GERAFT_* alone open no node, because the site's code may have more settings.
     """
     if has_app_context():
         app = cast(Any, current_app)._get_current_object()
@@ -66,14 +68,25 @@ def _find_node(directory: str) -> SiteNode | None:
             return _open(node_of(app))
         if not directory:
             return None
+    if not directory:
+        _add_sites_of_callers()
     named = [node for node in list(all_nodes.values()) if _is_named(node, directory)]
     if len(named) > 1 and not directory:
         raise ConfigError("this process has several sites: use geraft:// within app.app_context(), or name a directory")
-    if named:
-        return _open(named[-1])
-    if not directory and node_of_variables.settings().directory:
-        return _open(node_of_variables)
-    return None
+    return _open(named[-1]) if named else None
+
+
+def _add_sites_of_callers() -> None:
+    """Register each site with a further directory that a calling function has in a variable.
+
+    A factory may use its database without an application context, and Flask keeps no list of its applications.
+    """
+    for frame, _ in walk_stack(sys._getframe(1)):
+        for app in list(frame.f_locals.values()):
+            if issubclass(type(app), Flask) and NODES not in app.extensions and has_node(app):
+                directory = os.path.realpath(FlaskNode(app).settings().directory)
+                if not any(_is_named(node, directory) for node in list(all_nodes.values())):
+                    node_of(app)
 
 
 def _is_named(node: FlaskNode, directory: str) -> bool:

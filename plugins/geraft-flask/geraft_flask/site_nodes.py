@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Any
 from weakref import WeakValueDictionary
 
@@ -26,14 +25,11 @@ all_nodes: WeakValueDictionary[int, FlaskNode] = WeakValueDictionary()
 
 
 class FlaskNode:
-    """The node that the settings with one prefix describe. Its class is Structures until set_up() names another.
+    """The node that a site's settings with one prefix describe. Its class is Structures until set_up() names one."""
 
-    app: the site, or None for the node that the environment's variables describe.
-    """
-
-    def __init__(self, app: Flask | None, prefix: str = "GERAFT") -> None:
+    def __init__(self, app: Flask, prefix: str = "GERAFT") -> None:
         self.prefix = prefix
-        self.config: Mapping[str, Any] = {} if app is None else app.config
+        self.config = app.config
         self.is_set_up = False
         self._app = app
         self._make: Callable[[], Any] = Structures
@@ -45,18 +41,19 @@ class FlaskNode:
 
     def store(self) -> Any:
         """Return the replicated object, which is opened at its first use in a process."""
-        extensions = {} if self._app is None else self._app.extensions
-        return extensions.get(self.prefix.lower(), self._early_store).get()
+        return self._app.extensions.get(self.prefix.lower(), self._early_store).get()
 
     def set_up(self, make: Callable[[], Any], visits: Visits | None) -> PerProcess[Any]:
         """Name the node's class, and return the holder of its object.
 
         Raises ConfigError if the node is open already, with another class or other settings.
         """
-        is_open = self._opened_before(self.settings().of_node(make)) is not None
+        opened = self._opened.made()
+        if opened is not None:
+            _check_unchanged(opened[0], self.settings().of_node(make))
         self._make, self.is_set_up = make, True
         holder = PerProcess(lambda: self._with_options(visits))
-        if is_open:
+        if opened is not None:
             holder.get()  # so that Geraft.stop() finds the object
         return holder
 
@@ -74,34 +71,19 @@ class FlaskNode:
                 f"{self.prefix}_DIRECTORY must name the directory of this node: set it in app.config or in the"
                 " environment"
             )
-        site = settings.of_node(self._make)
-        store = self._opened_before(site)
-        if store is None:
-            if not self.is_set_up:
-                check_default_class(settings.directory)
-            code_directories = [] if self._app is None else [self._app.root_path]
-            store = open_store(settings, self._make, code_directories, has_request_context)
-        return site, store
-
-    def _opened_before(self, site: Site) -> Any:
-        """Return the object if this process has opened it by the settings or variables alone; else None."""
-        opened = self._opened.made()
-        if opened is None:
-            opened = node_of_variables._opened.made()
-            if opened is None or os.path.realpath(opened[0].directory) != os.path.realpath(site.directory):
-                return None
-        earlier, store = opened
-        if changed := [name for name, value in vars(site).items() if value != getattr(earlier, name)]:
-            difference = "the class Structures" if "app" in changed else f"other settings ({', '.join(changed)})"
-            raise ConfigError(
-                f"the site has already opened the node of {earlier.directory} with {difference}: call Geraft(app) or"
-                " init_app(app) before the first use of the database or the cache"
-            )
-        return store
+        if not self.is_set_up:
+            check_default_class(settings.directory)
+        store = open_store(settings, self._make, [self._app.root_path], has_request_context)
+        return settings.of_node(self._make), store
 
 
-node_of_variables = FlaskNode(None)
-"""The node for a database that is used outside of any site."""
+def _check_unchanged(earlier: Site, site: Site) -> None:
+    if changed := [name for name, value in vars(site).items() if value != getattr(earlier, name)]:
+        difference = "the class Structures" if "app" in changed else f"other settings ({', '.join(changed)})"
+        raise ConfigError(
+            f"the site has already opened the node of {earlier.directory} with {difference}: call Geraft(app) or"
+            " init_app(app) before the first use of the database or the cache"
+        )
 
 
 def node_of(app: Flask, prefix: str = "GERAFT") -> FlaskNode:

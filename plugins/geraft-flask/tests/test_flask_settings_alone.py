@@ -86,19 +86,26 @@ def test_rule_35_settings_alone_do_not_open_the_directory_of_another_class(tmp_p
     assert (tmp_path / "n1" / "log.db").read_bytes() == log
 
 
-def test_variables_suffice_without_an_import_and_without_a_context(tmp_path: Path) -> None:
+def test_factory_needs_no_import_and_no_context_but_a_site(tmp_path: Path) -> None:
     code = """if True:
-        import flask, limits.storage, sqlalchemy
+        import flask, limits.storage, pytest, sqlalchemy
+        from geraft.errors import ConfigError
 
-        with sqlalchemy.create_engine("sqlite+geraft://").begin() as connection:
-            connection.exec_driver_sql("CREATE TABLE note (text)")
-        app = flask.Flask("shop")
+        def create_app(directory):
+            app = flask.Flask("shop")
+            app.config["GERAFT_DIRECTORY"] = directory
+            with sqlalchemy.create_engine("sqlite+geraft://").begin() as connection:
+                connection.exec_driver_sql("CREATE TABLE note (text)")
+            return app
+
+        with pytest.raises(ConfigError, match="no Flask site"):
+            sqlalchemy.create_engine("sqlite+geraft://").connect()
+        app = create_app("of-the-settings")
         with app.app_context():
             print(limits.storage.storage_from_string("geraft://").incr("ann", 60))
-
-        from geraft_flask import Geraft
-
-        print(Geraft(app).object.node.running)
+        with pytest.raises(ConfigError, match="several sites"):
+            create_app("of-a-test")
     """
-    variables = {**os.environ, "GERAFT_DIRECTORY": str(tmp_path / "n1"), "GERAFT_LISTEN": free_addresses(1)[0]}
-    assert subprocess.check_output([sys.executable, "-c", code], env=variables, text=True) == "1\nTrue\n"
+    variables = {**os.environ, "GERAFT_DIRECTORY": "of-the-variable", "GERAFT_LISTEN": free_addresses(1)[0]}
+    assert subprocess.check_output([sys.executable, "-c", code], cwd=tmp_path, env=variables, text=True) == "1\n"
+    assert os.listdir(tmp_path) == ["of-the-settings"]
