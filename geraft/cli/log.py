@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from geraft.admin.command import Failed
+from geraft.common.table_connection import TableConnection, writing
 from geraft.core.entries import VOTING_DISABLED
 from geraft.names import printable
 from geraft.pages.commands import is_database_request
@@ -304,13 +305,11 @@ def open_tables(path: Path) -> Iterator[Database]:
     """
     from sqlite_utils import Database
 
-    from geraft.common.table_connection import TableConnection
-
     is_new = not path.exists() or not path.stat().st_size
     database = Database(TableConnection(path), execute_plugins=False)
     try:
         if is_new:
-            with database.conn.writing():
+            with writing(database.conn):
                 database.table("stores").create(STORES, pk="node_id")
                 database.table("entries").create(ENTRIES, pk=("node_id", "entry_index"))
                 database.table("entries").enable_fts(["text"], create_triggers=True)
@@ -338,7 +337,7 @@ def write_tables(database: Database, store: dict[str, Any], entries: Iterable[di
     entries: the node's log entries, in the same form.
     """
     node_id = store["node_id"]
-    with database.conn.writing():
+    with writing(database.conn):
         database.table("entries").delete_where("node_id = ?", [node_id])
         database.table("stores").insert(_row(store, STORES), replace=True)
         rows = (_row({**entry, "node_id": node_id}, ENTRIES) for entry in entries)

@@ -16,20 +16,6 @@ class TableConnection(sqlite3.Connection):
 
     _is_writing = False
 
-    @contextmanager
-    def writing(self) -> Iterator[None]:
-        """Run the block in one transaction that takes the write lock at its beginning.
-
-        The lock is taken early because SQLite does not let a transaction wait for it after a read.
-        """
-        self.execute("BEGIN IMMEDIATE")
-        with self:
-            self._is_writing = True
-            try:
-                yield
-            finally:
-                self._is_writing = False
-
     def __exit__(self, *error: Any) -> Literal[False]:
         return False if self._is_writing else super().__exit__(*error)
 
@@ -43,3 +29,19 @@ class TableConnection(sqlite3.Connection):
                 self.execute(statement)
                 statement = ""
         return self.execute(statement)
+
+
+@contextmanager
+def writing(connection: sqlite3.Connection) -> Iterator[None]:
+    """Run the block in one transaction of a TableConnection, which takes the write lock at its beginning.
+
+    The lock is taken early because SQLite does not let a transaction wait for it after a read.
+    """
+    assert isinstance(connection, TableConnection)
+    connection.execute("BEGIN IMMEDIATE")
+    with connection:
+        connection._is_writing = True
+        try:
+            yield
+        finally:
+            connection._is_writing = False

@@ -23,7 +23,7 @@ import click
 
 from geraft import OpenedNode, RaftNode, signals
 from geraft.common.logs import Logger
-from geraft.common.table_connection import TableConnection
+from geraft.common.table_connection import TableConnection, writing
 from geraft.config import from_environment, typed_path
 from geraft.feeds import AdminAct, Compacted, FeedItem
 from geraft.names import printable
@@ -129,7 +129,7 @@ class Trail:
         database = Database(TableConnection(self.path, timeout=BUSY_SECONDS))
         _enable_wal(database)
         if not database.table("acts").exists():
-            with database.conn.writing():
+            with writing(database.conn):
                 database.table("commands").create(
                     {
                         "cluster": str,
@@ -204,7 +204,7 @@ class Trail:
                 refused = str(item.result) if isinstance(item.result, Exception) else None
                 command = in_words(item.command) or item.command.hex()
                 rows["commands"].append(row | {"command": command, "refused": refused})
-        with database.conn.writing():
+        with writing(database.conn):
             for table, found in rows.items():
                 database.table(table).insert_all(found, ignore=True)
             now = moment_of(time.time())
@@ -215,7 +215,7 @@ class Trail:
 
     def prune(self, database: Database) -> None:
         """Delete the commands that are too old, and the oldest ones beyond the allowed number."""
-        with database.conn.writing():
+        with writing(database.conn):
             if self._days:
                 oldest = moment_of((datetime.now(UTC) - timedelta(days=self._days)).timestamp())
                 database.table("commands").delete_where("at < ?", [oldest])

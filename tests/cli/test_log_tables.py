@@ -11,6 +11,7 @@ from click.testing import CliRunner, Result
 from geraft import RaftNode, SqliteStorage, to_raft_app
 from geraft.cli import main
 from geraft.cli.log import open_tables, write_tables
+from geraft.common.table_connection import writing
 from geraft.kv import KeyValueApp, put
 from geraft.testing.cluster import free_addresses
 
@@ -74,7 +75,7 @@ def test_failed_dump_keeps_the_earlier_rows(tmp_path: Path) -> None:
 def test_rollback_undoes_a_table_and_its_search_index(tmp_path: Path) -> None:
     with open_tables(tmp_path / "logs.db") as database:
         schema = database.schema
-        with pytest.raises(KeyboardInterrupt), database.conn.writing():
+        with pytest.raises(KeyboardInterrupt), writing(database.conn):
             database["notes"].insert({"text": "a"}).enable_fts(["text"], create_triggers=True)
             raise KeyboardInterrupt
         assert database.schema == schema
