@@ -82,7 +82,12 @@ def test_records_keep_order_time_thread_context_and_values(held: Held) -> None:
     assert all(record.created <= logged_at for record in held.records)
 
 
-def test_records_above_the_limit_are_dropped_and_counted(held: Held, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_records_above_the_limit_are_dropped_and_counted(
+    held: Held, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    logging.getLogger("geraft").setLevel(logging.CRITICAL)  # the queue would count records of other tests' threads
+    for name in ("geraft.test_of_the_queue", log_queue.__name__):
+        caplog.set_level(logging.INFO, name)
     monkeypatch.setattr(log_queue, "WAITING_BYTES_MAX", 100_000)
 
     def run() -> None:
