@@ -19,12 +19,12 @@ if TYPE_CHECKING:
     from geraft.sites import Site
 
 VERBS_OF_SITES = (
-    *("status", "cluster-info", "monitor", "doctor", "secret", "config", "access"),
+    *("status", "cluster-info", "monitor", "config", "access"),
     *("add-server", "remove-server", "promote", "demote", "change-membership", "transfer"),
     *("backup", "restore", "recover", "data", "db", "feed", "log"),
 )
-"""The verbs that take a site's settings from the environment."""
-TARGETS = ("--seeds", "--group", "--data-dir", "--members", "--backup", "place")
+"""The verbs that take a site's settings from the environment. `doctor` and `secret` also prepare new clusters."""
+TARGETS = ("--seeds", "--group", "--data-dir", "--backup", "place")
 """The options and arguments with which a command line names a cluster, a node or a backup in place of the site's."""
 
 

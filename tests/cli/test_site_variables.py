@@ -71,7 +71,7 @@ def test_site_is_inspected_and_repaired_with_its_variables(run: Run, monkeypatch
     with site.open() as store:
         store.list("notes").append("Hello")
         assert address in run("status")
-        assert "names the cluster" in run("secret")
+        assert "names the cluster" not in run("secret")
         run("backup monday")
     assert "web" in run("log dump")
     Path("n1").rename("old")
@@ -113,7 +113,7 @@ def test_invalid_variable_stops_only_commands_for_the_site(run: Run) -> None:
         assert "Usage" in run(line, ROLE="invalid")
     with pytest.raises(click.UsageError):
         run("serve --storage unknown", ROLE="invalid")
-    assert run("secret", DIRECTORY="", ROLE="invalid").startswith("geraft_")
+    assert run("secret", ROLE="invalid").startswith("geraft_")
     with pytest.raises(ConfigError, match="GERAFT_ROLE: it must be one of"):
         run("restore monday", ROLE="invalid")
 
