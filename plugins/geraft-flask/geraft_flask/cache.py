@@ -39,7 +39,7 @@ from geraft.structures.base.handle import without_stale_reads
 from geraft.structures.base.state import SECONDS_MAX
 from geraft.structures.collections.dict_state import NUMBERS
 from geraft.threads.native import monotonic
-from geraft_flask.extension import object_of, own_name, secret_keys_of
+from geraft_flask.extension import object_of, own_name, secret_keys_of, without_proxy
 
 log = Logger(__name__)
 
@@ -143,8 +143,12 @@ class GeraftCache(BaseCache):
         self._written_at = -math.inf, -math.inf
         """When the last successful set began, on the monotonic clock and on the wall clock. Items age by both."""
 
+    def __getstate__(self) -> dict[str, Any]:
+        """Leave out the connection to the cluster, so that a site's configuration can be copied."""
+        return vars(self) | {"_last_cache": None}
+
     def _items(self) -> _Items:
-        store, name, pickles = self._store, self._name, self._pickles
+        store, name, pickles = without_proxy(self._store), self._name, self._pickles
         if store is None:
             app = self._app or cast(Any, current_app)._get_current_object()
             store, name = object_of(app), own_name(name, app)

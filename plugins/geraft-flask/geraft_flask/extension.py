@@ -26,6 +26,7 @@ from geraft_flask.site_nodes import has_node, node_of
 if TYPE_CHECKING:
     from geraft.testing.memory import MemoryCluster
 
+T = TypeVar("T")
 Object = TypeVar("Object", bound=ReplicatedObject)
 
 
@@ -163,7 +164,12 @@ def object_of(app: Flask) -> Any:
         return here.get()
     if not has_node(app):
         raise RuntimeError("this site has no Geraft extension and no GERAFT_DIRECTORY: set it, and call Geraft(app)")
-    return node_of(app._get_current_object() if isinstance(app, LocalProxy) else app).store()
+    return node_of(without_proxy(app)).store()
+
+
+def without_proxy(value: T) -> T:
+    """Return the present object of a proxy such as current_app or current_geraft; any other value unchanged."""
+    return cast(T, value._get_current_object()) if isinstance(value, LocalProxy) else value
 
 
 current_geraft = cast(Structures, LocalProxy(lambda: object_of(current_app)))

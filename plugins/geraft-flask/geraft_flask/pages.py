@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 
 from flask import Blueprint, Flask, Response, current_app, jsonify, request
 from flask.blueprints import BlueprintSetupState
-from werkzeug.exceptions import HTTPException
 from werkzeug.wsgi import get_path_info
 
 from geraft.web import readiness, status_of
@@ -78,7 +77,7 @@ def _probe_view(app: Flask, environ: WSGIEnvironment, subdomain: str | None) -> 
     try:
         routes = app.url_map.bind("", subdomain=subdomain)
         endpoint, _ = routes.match(get_path_info(environ), environ["REQUEST_METHOD"])
-    except (HTTPException, RuntimeError):  # a converter of the site's own route may need a context
+    except Exception:  # there is no such route, or a converter of the site's own route needs a context
         return None
     return app.view_functions.get(endpoint)
 

@@ -21,7 +21,7 @@ from geraft.errors import GeraftError
 from geraft.frameworks.site_cache import SiteCache, add_up
 from geraft.structures import Cache, Structures
 from geraft.structures.base.handle import without_stale_reads
-from geraft_flask.extension import object_of, own_name
+from geraft_flask.extension import object_of, own_name, without_proxy
 
 STORAGE_URI = "geraft://"
 
@@ -57,7 +57,7 @@ class GeraftStorage(Storage, SlidingWindowCounterSupport, TimestampedSlidingWind
 
     @property
     def _counts(self) -> Cache[int]:
-        store, name = self._store, self._name
+        store, name = without_proxy(self._store), self._name
         if store is None:
             store, name = object_of(current_app), own_name(name)
         last = self._last_cache

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pickle
 from types import SimpleNamespace
 from typing import Any
 
@@ -11,6 +12,7 @@ pytest.importorskip("geraft_flask", reason="make .venv/dev installs it")
 
 from flask import Flask
 from flask_caching import Cache
+from geraft_flask import current_geraft
 from geraft_flask.cache import GeraftCache
 from geraft_flask.rate_limits import GeraftStorage
 
@@ -48,6 +50,20 @@ def test_caches_and_rate_limits_write_through_a_session() -> None:
         for cache in (Cache(app).cache, GeraftCache("own", FailingNode(Structures).object())):
             assert [cache.set("a", 1), cache.inc("a"), cache.delete("a"), cache.add("a", 1)] == [True, 2, True, True]
         assert [GeraftStorage().incr("ann", 60) for _ in range(2)] == [1, 2]
+
+
+def test_backends_follow_current_geraft_to_another_cluster() -> None:
+    cache, storage = GeraftCache("pages", current_geraft), GeraftStorage(store=current_geraft)
+    for _ in range(2):
+        with new_site().app_context():
+            assert (cache.inc("a"), storage.incr("ann", 60)) == (1, 1)
+
+
+def test_used_cache_can_be_pickled() -> None:
+    cache = GeraftCache("pages")
+    with new_site().app_context():
+        cache.set("a", 1)
+        assert pickle.loads(pickle.dumps(cache)).get("a") == 1
 
 
 def test_cache_works_over_a_client_without_sessions() -> None:
