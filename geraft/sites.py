@@ -277,6 +277,7 @@ class SiteSettings(NamedTuple):
     backup_key_file: str = ""
     backup_keep_days: float = KEEP_DAYS
     backup_segment_seconds: float = SEGMENT_SECONDS
+    start_timeout_seconds: float = 300.0
 
     @classmethod
     def read(cls, values: Mapping[str, Any], setting_format: str = "GERAFT_{}") -> SiteSettings:
@@ -471,6 +472,7 @@ _READERS: dict[str, Callable[[Any], Any]] = {
     "ROLE": _one_of("own", "attach", "spawn"),
     "CONFIG": _config,
     "OPEN_TIMEOUT_SECONDS": _seconds,
+    "START_TIMEOUT_SECONDS": _seconds,
     "TIMEOUT_SECONDS": _seconds,
     "CONSISTENCY": _one_of("linearizable", PER_REQUEST, "lease", "stale", OWN_WRITES),
     "EXACTLY_ONCE": _boolean,

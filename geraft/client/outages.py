@@ -12,8 +12,6 @@ from geraft.threads.waiters import sleep
 
 ELECTION_SECONDS = 3.0
 """Time without a leader that counts as an election. No call fails early then, however short its time limit is."""
-MAJORITY_SECONDS = 300.0
-"""How long migrations and a site's starting processes wait for the other machines."""
 POLL_SECONDS = 0.1
 FAILURE_PAUSE_SECONDS = 0.005
 """Pause before a call fails, so that a view which retries in a loop does not starve other greenlets."""

@@ -19,7 +19,6 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
 from typing import Any
 
-from geraft.client.outages import MAJORITY_SECONDS
 from geraft.common.logs import Logger
 from geraft.db.connection import Connection
 from geraft.db.errors import Locked, TransactionAborted, Unavailable
@@ -34,6 +33,8 @@ log = Logger(__name__)
 
 LEASE_SECONDS = 15.0
 """How long the lock stays held after the death of its holder."""
+MAJORITY_SECONDS = 300.0
+"""How long to wait for the other machines, which may start their nodes only with their own migrations."""
 
 
 @contextmanager

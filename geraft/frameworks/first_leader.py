@@ -9,13 +9,12 @@ from collections.abc import Callable
 
 from geraft.calls.requests import Consistency
 from geraft.calls.web_requests import is_in_request
-from geraft.client.outages import MAJORITY_SECONDS
 from geraft.client.route import RouteSlot
 from geraft.common.logs import Logger
 from geraft.common.time_limits import time_limits
 from geraft.errors import GeraftError, NodeStopped, NothingHappened, WrongCluster
 from geraft.node.gunicorn_master import LoadingWorker
-from geraft.threads.native import monotonic
+from geraft.threads.native import is_exiting, monotonic
 from geraft.threads.waiters import sleep
 
 log = Logger(__name__)
@@ -28,26 +27,29 @@ REPORT_SECONDS = 15.0
 class FirstLeaderWait:
     """Delays the calls of a process until the cluster has a leader, and the machine's node has the leader's data.
 
-    All calls share one deadline. Later calls do not wait once it has passed, once a leader has answered, or once a web
-    request has made a call. The wait raises no error of the cluster: the call that follows it does.
+    All calls share one deadline. No call waits once it has passed, once a leader has answered, or once the process
+    serves requests or exits. The wait raises no error of the cluster: the call that follows it does.
     """
 
-    def __init__(self, is_serving: Callable[[], bool]) -> None:
+    def __init__(self, timeout_seconds: float, is_serving: Callable[[], bool]) -> None:
+        self._timeout_seconds = timeout_seconds
         self._is_serving = is_serving
         self._deadline: float | None = None
 
     def __call__(self, slot: RouteSlot) -> None:
-        if not is_in_request() and not self._is_serving():
-            self._wait(slot)
+        self._wait(slot)
         slot.before_first_calls = None
+
+    def _is_starting(self) -> bool:
+        return not (is_in_request() or self._is_serving() or is_exiting())
 
     def _wait(self, slot: RouteSlot) -> None:
         if self._deadline is None:
-            self._deadline = monotonic() + MAJORITY_SECONDS
+            self._deadline = monotonic() + self._timeout_seconds
         worker = LoadingWorker()
         report_at = monotonic() + time_limits.call_seconds
         has_reported = False
-        while True:
+        while self._is_starting():
             worker.extend_timeout(2 * ATTEMPT_SECONDS)
             obstacle = _obstacle(slot)
             if not obstacle:
@@ -67,7 +69,7 @@ class FirstLeaderWait:
 
 def _obstacle(slot: RouteSlot) -> str:
     """Describe what a current read on this machine has to wait for; return "" if no wait is needed or can help."""
-    awaited = "a majority of the site's machines"
+    awaited = "the other machines of the site"
     try:
         index = slot.call(lambda route: route.ask_index(Consistency.LINEARIZABLE, 0, ATTEMPT_SECONDS))
         awaited = "the node of this machine to catch up"

@@ -26,7 +26,7 @@ def open_store(
     """Run the site's node or attach to it, and return its object. Blocks and raises like geraft.open().
 
     code_directories: directories of the site's code, in which the node's directory should not lie.
-    is_serving: a function that returns whether the framework handles requests, which never wait for a first leader.
+    is_serving: a function that returns whether this process has begun a request, and so waits for no first leader.
     """
     if settings.has_several_members and (risk := settings.risk_of_deploys(code_directories)):
         log.warning("%s", risk)
@@ -35,7 +35,7 @@ def open_store(
         mark_own_class(settings.directory)
     if settings.has_several_members or settings.listen:  # other machines may have joined at that address
         node = opened if isinstance(opened, OpenedNode) else opened.node
-        node._slot().before_first_calls = FirstLeaderWait(is_serving)
+        node._slot().before_first_calls = FirstLeaderWait(settings.start_timeout_seconds, is_serving)
     return opened
 
 

@@ -12,6 +12,9 @@ from traceback import walk_stack
 from types import FrameType
 from typing import Any, NamedTuple
 
+LOADING_CALLS = ("load_wsgi", "finish_loading_site")
+"""The functions of gunicorn and of web_servers.py within which a worker loads its site."""
+
 
 class GunicornMaster(NamedTuple):
     """The master of this process's server. At a stop it closes its listening sockets before it ends the workers.
@@ -54,7 +57,7 @@ class LoadingWorker:
     """The worker of gunicorn for which the caller loads the site. For any other caller, the methods do nothing."""
 
     def __init__(self) -> None:
-        is_loading = any(frame.f_code.co_name == "load_wsgi" for frame, _ in walk_stack(sys._getframe(1)))
+        is_loading = any(frame.f_code.co_name in LOADING_CALLS for frame, _ in walk_stack(sys._getframe(1)))
         self._worker = find_worker() if is_loading else None
 
     def extend_timeout(self, seconds: float) -> None:

@@ -62,9 +62,13 @@ def finish_loading() -> None:
 
 def _start_with_gunicorn_worker(start: Callable[[], None]) -> bool:
     """Let the worker call `start` just before it serves. Return False if this process is no worker."""
+
+    def finish_loading_site() -> None:  # one of gunicorn_master.LOADING_CALLS
+        start()
+
     worker = find_worker()
     if worker is not None:
-        worker.run = _in_turn(start, worker.run)
+        worker.run = _in_turn(finish_loading_site, worker.run)
     return worker is not None
 
 

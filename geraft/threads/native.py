@@ -134,6 +134,11 @@ handler runs."""
 _starts_none = False
 
 
+def is_exiting() -> bool:
+    """Return whether the main thread has ended, so that the interpreter only waits for the other threads."""
+    return getattr(threading, "_SHUTTING_DOWN", False)
+
+
 def interpreter_is_ending() -> bool:
     """Whether the interpreter is shutting down and refuses new threads.
 

@@ -52,7 +52,7 @@ app = get_wsgi_application()
 connection.cursor().execute("SELECT * FROM sqlite_master").close()
 """,
 }
-WAITS = "for a majority of the site's machines"
+WAITS = "for the other machines of the site"
 
 
 @pytest.fixture
@@ -78,12 +78,26 @@ def test_server_replaces_a_worker_that_gave_up_and_stops_one_that_waits(tmp_path
     gives_up_once = """
 import os
 if not os.path.exists("n1"):
-    first_leader.MAJORITY_SECONDS = 1e-9
+    os.environ["GERAFT_START_TIMEOUT_SECONDS"] = "0.001"
     os.environ["GERAFT_TIMEOUT_SECONDS"] = "0.1"
 """
     (tmp_path / "shop.py").write_text(SHORT_WAITS + gives_up_once + SITES["flask"])
     with running(tmp_path, "-m", "gunicorn", "-b", *free_addresses(1), "--graceful-timeout", "999", "shop:app") as log:
         wait_until("the second worker waits", lambda: WAITS in log.read_text().partition("Exception in worker")[2])
+
+
+@pytest.mark.parametrize("place", ["urls", "thread"])
+def test_server_stops_while_the_urls_or_a_thread_wait(tmp_path: Path, members: Any, place: str) -> None:
+    site = SITES["django"].partition("connection.cursor()")[0]
+    if place == "urls":
+        site = site.replace("ROOT_URLCONF=__name__", "ROOT_URLCONF='query'")
+    else:
+        site += "import threading; threading.Thread(target=__import__, args=['query']).start()"
+    (tmp_path / "shop.py").write_text(SHORT_WAITS + site)
+    query = "from geraft_django import store; store().with_options(timeout_seconds=0.1).counter('starts').value"
+    (tmp_path / "query.py").write_text(query)
+    with running(tmp_path, "-m", "gunicorn", "-b", *free_addresses(1), "--graceful-timeout", "999", "shop:app") as log:
+        wait_until("the worker waits", lambda: WAITS in log.read_text())
 
 
 def test_only_a_loading_worker_extends_its_timeout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -113,6 +127,19 @@ def test_stale_reads_and_requests_do_not_wait(store: Structures, monkeypatch: py
     assert store.with_options(consistency="stale").counter("starts").value == 0
     with request_block(), pytest.raises(NoLeader):
         store.with_options(timeout_seconds=0.1).counter("starts").add()
+
+
+def test_flask_site_that_has_served_does_not_wait(members: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    from flask import Flask
+    from geraft_flask import Geraft
+
+    app = Flask(__name__)
+    app.config["GERAFT_DIRECTORY"] = os.environ["GERAFT_DIRECTORY"]
+    forbid_waits(monkeypatch)
+    with Geraft(app).object as store:
+        app.test_client().get("/")
+        with pytest.raises(NoLeader):
+            store.with_options(timeout_seconds=0.1).counter("starts").add()
 
 
 def test_process_waits_only_for_its_first_leader(

@@ -18,15 +18,12 @@ from geraft.calls.web_requests import begin_request, end_request
 from geraft.common.logs import Logger
 from geraft.errors import ConfigError
 from geraft.sites import NODE_FINDERS, SiteNode
-from geraft_flask.site_nodes import NODES, FlaskNode, all_nodes, has_node, node_of
+from geraft_flask.site_nodes import HAS_SERVED, NODES, FlaskNode, all_nodes, has_node, node_of
 
 if TYPE_CHECKING:
     from _typeshed.wsgi import StartResponse, WSGIEnvironment
 
 log = Logger(__name__)
-
-MARKED = "geraft requests"
-"""Key in app.extensions that a site has once its requests are marked."""
 
 _warned_nodes: WeakSet[FlaskNode] = WeakSet()
 
@@ -37,12 +34,13 @@ def mark_requests(app: Flask) -> None:
     With the consistency "request", only the first read of a request then asks the cluster for the newest version of a
     database. A streamed response body does not count as part of the request.
     """
-    if MARKED in app.extensions:
+    if HAS_SERVED in app.extensions:
         return
-    app.extensions[MARKED] = True
+    app.extensions[HAS_SERVED] = False
     serve: Callable[[WSGIEnvironment, StartResponse], Iterable[bytes]] = app.wsgi_app
 
     def marked(environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
+        app.extensions[HAS_SERVED] = True
         path = environ.get("SCRIPT_NAME", "") + get_path_info(environ)
         begin_request(f"{environ.get('REQUEST_METHOD')} {path}")
         try:

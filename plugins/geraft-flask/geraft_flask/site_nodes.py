@@ -19,6 +19,8 @@ from geraft_flask.settings import read_settings
 
 NODES = "geraft nodes"
 """Key in app.extensions for the site's FlaskNodes, by their prefixes."""
+HAS_SERVED = "geraft has served"
+"""Key in app.extensions for whether the site has begun a request. It exists once the site's requests are marked."""
 
 all_nodes: WeakValueDictionary[int, FlaskNode] = WeakValueDictionary()
 """The nodes of all sites of this process, the oldest first."""
@@ -73,8 +75,11 @@ class FlaskNode:
             )
         if not self.is_set_up:
             check_default_class(settings.directory)
-        store = open_store(settings, self._make, [self._app.root_path], has_request_context)
+        store = open_store(settings, self._make, [self._app.root_path], self._is_serving)
         return settings.of_node(self._make), store
+
+    def _is_serving(self) -> bool:
+        return has_request_context() or bool(self._app.extensions.get(HAS_SERVED))
 
 
 def _check_unchanged(earlier: Site, site: Site) -> None:
