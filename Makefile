@@ -80,7 +80,7 @@ test-lowest: $(VENV)-lowest/suite ## The tests of `make test`, Flask, SQLAlchemy
 	$(VENV)-lowest/bin/python tools/lowest_versions.py --check
 	$(VENV)-lowest/bin/python -m pytest -q -m "$(or $(MARKS),$(FIRST_TIER))" $(SIDE_BY_SIDE)
 	$(VENV)-lowest/bin/python -m pytest -q -m "(slow or extended) and not long" $(SIDE_BY_SIDE) \
-		plugins/geraft-flask tests/db/test_dialect*.py tests/backups/test_buckets.py
+		plugins/geraft-flask tests/db/test_dialect*.py tests/db/test_table_races.py tests/backups/test_buckets.py
 
 test-django6: $(VENV)-django6/suite ## The tests of the Django plugin with Django 6, which needs Python 3.12 or later
 	$(VENV)-django6/bin/python -m pytest -q -m "not long" plugins/geraft-django $(SIDE_BY_SIDE)
