@@ -31,8 +31,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from geraft.admin.command import SiteCall
-from geraft.cli.site_defaults import SiteVerbGroup, default_variables, option_defaults, wait_until_unused_node_ends
+from geraft.admin.command import LazyVerbGroup, SiteCall
 from geraft.common.moved_modules import keep_earlier_paths
 
 if TYPE_CHECKING:
@@ -91,6 +90,20 @@ SECTIONS = {
 VERBS = {name: verb for section in SECTIONS.values() for name, verb in section.items()}
 
 
+class SiteVerbGroup(LazyVerbGroup):
+    """A group whose verbs take the variables of a site if GERAFT_DIRECTORY is set."""
+
+    def resolve_command(
+        self, context: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        name, verb, rest = super().resolve_command(context, args)
+        if os.environ.get("GERAFT_DIRECTORY") and name and context.obj is None and not context.resilient_parsing:
+            from geraft.cli.site_defaults import use_site_variables
+
+            use_site_variables(context, name, verb, rest)
+        return name, verb, rest
+
+
 @click.group(
     cls=SiteVerbGroup,
     sections={
@@ -117,6 +130,8 @@ def run_for(seeds: Iterable[str], arguments: Sequence[str], *, tls_dir: str = ""
 
     options: arguments of click.Command.main, such as prog_name and standalone_mode.
     """
+    from geraft.cli.site_defaults import default_variables
+
     with default_variables(seeds, tls_dir):
         main(list(arguments), **options)
 
@@ -128,6 +143,8 @@ def run_for_site(site: Site, arguments: Sequence[str], **options: Any) -> None:
 
     Raises ConfigError if the directory holds a store that a site can't open.
     """
+    from geraft.cli.site_defaults import option_defaults, wait_until_unused_node_ends
+
     if site.role == "spawn" and site.directory and set(arguments[:1]) & {"restore", "recover", "log", "replay"}:
         wait_until_unused_node_ends(site)  # these verbs need a stopped node
     call = SiteCall(site, has_other_seeds="GERAFT_SEEDS" in os.environ)

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from geraft.admin.command import Failed, LazyVerbGroup, SiteCall
+from geraft.admin.command import Failed, SiteCall
 
 if TYPE_CHECKING:
     from geraft.sites import Site
@@ -28,24 +28,17 @@ TARGETS = ("--seeds", "--group", "--data-dir", "--backup", "place")
 """The options and arguments with which a command line names a cluster, a node or a backup in place of the site's."""
 
 
-class SiteVerbGroup(LazyVerbGroup):
-    """A group whose verbs run for the site in GERAFT_DIRECTORY, unless the command line names another target."""
-
-    def resolve_command(
-        self, context: click.Context, args: list[str]
-    ) -> tuple[str | None, click.Command | None, list[str]]:
-        name, verb, rest = super().resolve_command(context, args)
-        names_site = os.environ.get("GERAFT_DIRECTORY") and not os.environ.get("GERAFT_SEEDS")
-        may_have_site = names_site and context.obj is None and not context.resilient_parsing
-        if may_have_site and name in VERBS_OF_SITES and _needs_target(verb, rest, context):
-            site = _site_in_environment()
-            # The role "spawn" may be set in the site's code, so the variable does not decide this.
-            if name in ("restore", "recover", "log") or (name == "db" and _has_node_process(site)):
-                wait_until_unused_node_ends(site)
-            context.obj = SiteCall(site, has_other_seeds=False, is_from_environment=True)
-            context.default_map = option_defaults(site)
-            context.with_resource(default_variables(site.seeds(), site.tls_dir))
-        return name, verb, rest
+def use_site_variables(context: click.Context, name: str, verb: click.Command | None, arguments: list[str]) -> None:
+    """Let the verb run for the site in GERAFT_DIRECTORY, unless the command line names another target."""
+    if os.environ.get("GERAFT_SEEDS") or name not in VERBS_OF_SITES or not _needs_target(verb, arguments, context):
+        return
+    site = _site_in_environment()
+    # The role "spawn" may be set in the site's code, so the variable does not decide this.
+    if name in ("restore", "recover", "log") or (name == "db" and _has_node_process(site)):
+        wait_until_unused_node_ends(site)
+    context.obj = SiteCall(site, has_other_seeds=False, is_from_environment=True)
+    context.default_map = option_defaults(site)
+    context.with_resource(default_variables(site.seeds(), site.tls_dir))
 
 
 def _needs_target(verb: click.Command | None, arguments: Sequence[str], parent: click.Context) -> bool:
