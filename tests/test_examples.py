@@ -25,10 +25,12 @@ import geraft
 import geraft.sql
 from geraft import FileStorage, MemoryStorage, RaftHost, RaftNode, Refused, SimpleRaftApp, to_raft_app
 from geraft.cli import main
+from geraft.cli.site_defaults import option_defaults
 from geraft.client import Client
 from geraft.core.entries import Ballot, EntryBatch, EntryKind
 from geraft.feeds import Compacted
 from geraft.kv import KeyValueApp
+from geraft.sites import Site
 from geraft.structures import Structures
 from geraft.testing import determinism
 from geraft.testing.certificates import Certificates
@@ -51,6 +53,7 @@ PAGES = {
 PLAYED = {
     "README.md": "tests/test_docs.py",
     "docs/groups.md": "tests/integration/test_groups.py",
+    "docs/move-a-flask-site.md": "plugins/geraft-flask/tests/test_flask_manual.py",
     "docs/structures.md": "tests/test_docs.py",
     "docs/uploads.md": "plugins/geraft-flask/tests/test_flask_uploads.py",
     "docs/web.md": "tests/integration/web_sites.py",
@@ -116,17 +119,18 @@ def typed(block: Block) -> Iterator[list[str]]:
                 words.append(word)
 
 
-def check_geraft(words: list[str]) -> None:
+def check_geraft(words: list[str], *, has_site: bool = False) -> None:
     """Parse the command without running it. Its files and programs need not exist here."""
     command: click.Command | None = main
     context = click.Context(main)
+    defaults = option_defaults(Site("n1", Structures)).get(words[0]) if has_site else None
     while isinstance(command, click.Group) and words and not words[0].startswith("-"):
         name, *words = words
         command = command.get_command(context, name)
         assert command is not None, f"there is no verb {name}"
     if "..." not in words:
         try:
-            command.make_context("geraft", words, parent=context)  # type: ignore[union-attr]
+            command.make_context("geraft", words, parent=context, default_map=defaults)  # type: ignore[union-attr]
         except click.MissingParameter:
             raise
         except click.BadParameter:
@@ -142,7 +146,7 @@ def test_documented_commands_use_existing_verbs_options_and_files() -> None:
             program, *rest = words
             try:
                 if program.endswith("geraft") and rest[0] not in OTHERS:
-                    check_geraft(rest)
+                    check_geraft(rest, has_site=block.page == "docs/operating-a-site.md")
                 elif program == "make":
                     assert {word for word in rest if "=" not in word} <= targets
                 elif program == "python" and "/" in rest[0]:
