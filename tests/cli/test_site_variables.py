@@ -109,7 +109,7 @@ def test_command_line_with_a_target_ignores_the_site(run: Run, monkeypatch: pyte
 
 
 def test_invalid_variable_stops_only_commands_for_the_site(run: Run) -> None:
-    for line in ("--help", "status -h", "db --help", "db import --help"):
+    for line in ("--help", "status --help", "db --help", "db import --help"):
         assert "Usage" in run(line, ROLE="invalid")
     with pytest.raises(click.UsageError):
         run("serve --storage unknown", ROLE="invalid")
