@@ -26,6 +26,14 @@ from flask_sqlalchemy import SQLAlchemy
 
 db = SQLAlchemy()
 
+class Hashed(db.TypeDecorator):
+    impl, cache_ok = db.Text, True
+
+    def process_bind_param(self, value, dialect):
+        return f"hash({value})"
+
+db.Table("login", db.Column("password", Hashed))
+
 class Note(db.Model):
     id = db.Column(db.BigInteger, primary_key=True)
     extra = db.Column(db.JSON)
@@ -48,6 +56,8 @@ def create_app():
 OLD_DATABASE = """
 CREATE TABLE note (id INTEGER PRIMARY KEY, extra JSON);
 CREATE TABLE alembic_version (version_num TEXT);
+CREATE TABLE login (password TEXT);
+INSERT INTO login VALUES ('hash(tea)');
 INSERT INTO note VALUES (1, NULL), (2, 'null');
 INSERT INTO alembic_version VALUES ('head');
 """
@@ -100,3 +110,4 @@ def test_site_moves_in_and_out(python: Callable[..., str], tmp_path: Path) -> No
     with closing(sqlite3.connect(tmp_path / "exported.sqlite3")) as exported:
         assert exported.execute("SELECT * FROM note").fetchall() == [(1, None), (2, "null"), (3, "[2]")]
         assert exported.execute("SELECT * FROM alembic_version").fetchall() == [("head",)]
+        assert exported.execute("SELECT * FROM login").fetchall() == [("hash(tea)",)]
