@@ -152,27 +152,35 @@ def readiness(
 ) -> tuple[int, dict[str, Any]]:
     """Return the HTTP status (200 or 503) and the JSON body of a readiness check for a load balancer.
 
-    A node is ready if it can accept writes (docs/admin.md) and all health checks of plugins pass. Blocks until the node
-    has answered, some seconds at most. The body has no file paths and addresses, because anyone may read it.
+    A process is ready if it has just made a current read as its pages do, from the files of the databases too. Its node
+    must also have its vote (docs/admin.md), and all health checks of plugins must pass. Blocks for some seconds at
+    most. The body has no file paths and addresses, because anyone may read it.
 
     node: the node, or a function that opens it. If that function raises, the node counts as not ready.
     log: a function like Logger.warning, which is called with the full reason if the node is not ready.
     """
     try:
-        status = (node() if callable(node) else node).status()
+        node = node() if callable(node) else node
+        status = node.status()
     except GeraftError as error:
         log("the node of this site is not ready: %s", error)
         return 503, {"ready": False, "explanation": without_places(str(error))}
-    # Nodes before 0.3.0 give no reason.
-    ready = bool(status.leader_id) and not status.apply_error and not status.not_ready_reason
-    explanation = status.explanation
-    if ready:
-        for complaint in complaints(status):
-            ready, explanation = False, complaint
-            break
-    if not ready:
-        log("the node of this site is not ready: %s", explanation)
-    return 200 if ready else 503, {"ready": ready, "node": status.id, "explanation": without_places(explanation)}
+    failure = _why_not_ready(node, status)
+    if failure:
+        log("the node of this site is not ready: %s", failure)
+    body = {"ready": not failure, "node": status.id, "explanation": without_places(failure or status.explanation)}
+    return 503 if failure else 200, body
+
+
+def _why_not_ready(node: Node, status: NodeStatus) -> str:
+    from geraft.doctor.page_read import why_pages_fail
+
+    # A known cause needs no read, which would hold a worker during an outage. Nodes before 0.3.0 give no reason.
+    if not status.leader_id or status.apply_error or status.not_ready_reason:
+        return status.explanation or "the node is not ready"
+    return next(complaints(status), "") or why_pages_fail(
+        node._node if isinstance(node, _TrackedNode) else node, status
+    )
 
 
 def without_places(sentence: str) -> str:

@@ -70,6 +70,7 @@ MAY_IMPORT: dict[str, set[str]] = {
     "pages.space_use": {"objects.calls", "pages", "replicated.space_needs"},
     "replicated.unknown_commands": {"common.logs", "errors"},
     "threads.per_process": {"threads"},
+    "calls.readiness_read": {"calls.requests", "errors", "threads"},
     "calls.fresh_reads": {"calls.requests", "errors", "threads"},
     "files": {"common.platform"},
     "common.environment": {"errors"},
@@ -114,6 +115,7 @@ MAY_IMPORT: dict[str, set[str]] = {
     },
     "runtime": {
         "app",
+        "calls.readiness_read",
         "calls.requests",
         "common.moved_modules",
         "common.versions",
@@ -273,6 +275,8 @@ MAY_IMPORT: dict[str, set[str]] = {
         *("calls", "client", "common.logs", "errors", "frameworks", "node", "security", "sites", "structures"),
         *("files", "opening", "storage.outcome_record", "threads", "web"),
     },
+    "doctor.page_read": {"calls", "client", "db.probe", "runtime.reports.status"},
+    "db.probe": {"calls.readiness_read", "db", "errors"},
     "db.decimals": {"names"},
     "db.dialect": {"db", "errors", "sites"},
     "db.url_nodes": {
@@ -354,6 +358,7 @@ MAY_IMPORT: dict[str, set[str]] = {
         "words",
     },
     "web": {
+        "doctor.page_read",
         "calls.requests",
         "common.logs",
         "errors",

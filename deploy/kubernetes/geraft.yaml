@@ -76,6 +76,7 @@ spec:
             timeoutSeconds: 5
           readinessProbe:
             httpGet: {path: /ready, port: geraft, scheme: HTTPS}
+            timeoutSeconds: 5
             periodSeconds: 5
           resources:
             requests: {cpu: 250m, memory: 256Mi}

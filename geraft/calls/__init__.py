@@ -5,4 +5,5 @@ membership.py   membership changes, as RaftNode, OpenedNode and Client offer the
 web_requests.py the scope of a web request: its commits, and its question for the newest version
 pending.py      the calls of `later` for which a stop waits
 fresh_reads.py  reads that may be stale, but only up to a maximum age
+readiness_read.py  the current read of a readiness probe, whose result the probes share
 """

@@ -50,7 +50,14 @@ COLUMNS = {
 @click.option(
     "--check", is_flag=True, help="Exit with 1 unless there is one cluster that accepts writes, without faults."
 )
-def status(seeds: tuple[str, ...], group: str, timeout_seconds: float, as_json: bool, check: bool) -> None:
+@click.option(
+    "--must-survive",
+    is_flag=True,
+    help="Like --check, and also fail unless the cluster survives the loss of a machine.",
+)
+def status(
+    seeds: tuple[str, ...], group: str, timeout_seconds: float, as_json: bool, check: bool, must_survive: bool
+) -> None:
     """Show the state of the nodes at the seeds and of all members that they list, reachable or not.
 
     The line below the table states whether the cluster survives the loss of a machine now.
@@ -64,10 +71,13 @@ def status(seeds: tuple[str, ...], group: str, timeout_seconds: float, as_json: 
       geraft status --seeds 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003
       geraft status --json | jq .nodes[].role
       geraft status --check --timeout 1 > /dev/null || echo "no writes"
+      geraft status --check --must-survive > /dev/null || echo "repair the cluster"
     """
-    nodes, faults = (
-        examine(seeds, timeout_seconds, group) if check else (collect_statuses(seeds, timeout_seconds, group), [])
-    )
+    check = check or must_survive
+    if check:
+        nodes, faults = examine(seeds, timeout_seconds, group, must_survive=must_survive)
+    else:
+        nodes, faults = collect_statuses(seeds, timeout_seconds, group), []
     if as_json:
         click.echo(json.dumps({"nodes": nodes}, indent=2))
     else:
@@ -97,6 +107,8 @@ def status(seeds: tuple[str, ...], group: str, timeout_seconds: float, as_json: 
         raise Failed(one_line(f"{'; '.join(map(str, faults))}. What to do: {'; '.join(advice)}"))
     if check and (difference := max(node.get("state_difference", "") for node in nodes)):
         raise Failed(difference)
+    if must_survive and not (survival := survival_of(nodes, leader_of(nodes))).survives:
+        raise Failed(one_line(survival))
 
 
 def _leads_a_quorum(node: dict[str, Any]) -> bool:
@@ -166,12 +178,16 @@ def collect_statuses(seeds: tuple[str, ...], timeout_seconds: float, group: str 
         return survey_members(lambda address: query_status(client, address, timeout_seconds), seeds)
 
 
-def examine(seeds: tuple[str, ...], timeout_seconds: float, group: str) -> tuple[list[dict[str, Any]], list[Fault]]:
+def examine(
+    seeds: tuple[str, ...], timeout_seconds: float, group: str, *, must_survive: bool = False
+) -> tuple[list[dict[str, Any]], list[Fault]]:
     """Return the statuses like collect_statuses(), and the faults. Asks again if the first answers look unhealthy."""
     with client_of(seeds, timeout_seconds, group) as client:
         survey = partial(survey_members, lambda address: query_status(client, address, timeout_seconds), seeds)
         nodes = survey()
         is_settled = any(map(_leads_a_quorum, nodes)) or all("error" in node for node in nodes)
+        if must_survive and not survival_of(nodes, leader_of(nodes)).survives:
+            is_settled = False
         listed_ids = _listed_by_site(seeds, group)
         if is_settled and not faults_in(nodes, listed_ids):
             return nodes, []

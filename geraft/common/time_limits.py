@@ -27,6 +27,8 @@ class TimeLimits:
     the node by another process, or the commit of a large transaction."""
     call_catch_up_seconds: float = 10.0
     """How long a database's reader waits until the node of its machine has the version that it needs."""
+    call_readiness_seconds: float = 3.0
+    """Time limit of the current read by which a probe finds out whether a process is ready."""
     call_first_level_seconds: float = 5.0
     """How long a database's writer waits for the cluster to leave feature level 1. A new cluster stays at that level
     until its leader has learnt the levels of all members."""
@@ -94,6 +96,8 @@ class TimeLimits:
     delay allows for a reconnect."""
     member_commit_seconds: float = 5.0
     """Time after which a node is not ready if it has uncommitted entries and none of them gets committed."""
+    member_lag_seconds: float = 5.0
+    """Time after its commit by which a member must hold an entry. Otherwise that member does not keep up."""
     member_expiry_seconds: float = 1.0
     """Time that the leader has to remove an expired item of a cache, on all nodes at once. After it, the queries of
     each node leave the item out."""

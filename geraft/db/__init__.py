@@ -18,6 +18,7 @@ slow_writers the warning about a transaction that keeps others waiting
 vfs         the file on which the caller's SQLite works
 overlay     the commits that come with a lease, laid over the page store
 spill       the pages and the journal of a transaction, in memory or on disk
+probe       the statement of a readiness page
 errors      the errors that sqlite3 does not have
 files       import_file and export_file: a whole database from and to a plain SQLite file
 import_space  the check that an import fits on the disks

@@ -226,12 +226,20 @@ class DatabaseLink:
         if (seen := (generation, version, entry_index)) > self._seen:
             self._seen = seen
 
-    def begin_reading(self, file: DatabaseFile, commits: Sequence[bytes] = (), *, has_asked: bool) -> None:
+    def begin_reading(
+        self,
+        file: DatabaseFile,
+        commits: Sequence[bytes] = (),
+        *,
+        has_asked: bool,
+        timeout_seconds: float | None = None,
+    ) -> None:
         """Begin to read the newest version that this process has learnt of, once the node of this machine has it.
 
         commits: those of a Grant, which the node need not have.
         has_asked: False for a stale read. It asks only if the node has no commit, as the node may be new or rebuilding
         its file.
+        timeout_seconds: a time limit for the wait and for each question, if not the usual ones.
         """
         began_at = monotonic()
         if not has_asked and not self.seen_version:
@@ -242,13 +250,13 @@ class DatabaseLink:
         generation, version, entry_index = self._seen
         attempts = 0
         while not file.begin(version, commits):
-            if monotonic() > began_at + time_limits.call_catch_up_seconds:
+            if monotonic() > began_at + (timeout_seconds or time_limits.call_catch_up_seconds):
                 raise self._too_late(version)
             if attempts:
                 Waiter().wait(min(POLL_SECONDS * attempts**2, CATCH_UP_SECONDS / 4))
             if monotonic() > began_at + OUTDATED_SECONDS:  # the cluster may have been restored, and have lower versions
                 with translating_errors():
-                    self._query()
+                    self._query(seconds=timeout_seconds)
                 if self._seen[0] > generation:
                     generation, version, entry_index = self._seen
             attempts += 1

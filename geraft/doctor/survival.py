@@ -40,7 +40,7 @@ def survival_of(nodes: Sequence[Mapping[str, Any]], leader: Mapping[str, Any] | 
 
 def _is_ready(peer: Mapping[str, Any], answer: Mapping[str, Any] | None) -> bool:
     """Whether a voter takes part in writes. peer: the leader's view of it. answer: its own status, if it sent one."""
-    if not peer["connected"] or peer["refusal"]:
+    if not peer["connected"] or peer["refusal"] or peer.get("is_behind"):
         return False
     if answer is not None:
         return not answer["not_ready_reason"]

@@ -3634,6 +3634,7 @@ class PeerStatus(_message.Message):
     CLOCK_AHEAD_SECONDS_FIELD_NUMBER: _builtins.int
     HAS_READ_LEASE_FIELD_NUMBER: _builtins.int
     READ_LEASE_REFUSED_SECONDS_FIELD_NUMBER: _builtins.int
+    IS_BEHIND_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     address: _builtins.str
     connected: _builtins.bool
@@ -3653,6 +3654,8 @@ class PeerStatus(_message.Message):
     """On a leader: whether the peer may hold a read lease, so that commits wait for it."""
     read_lease_refused_seconds: _builtins.float
     """On a leader: for how much longer the peer gets no read lease, because it has held commits up; else 0."""
+    is_behind: _builtins.bool
+    """On a leader: whether the peer needs a snapshot, or lacks an entry that was committed five seconds ago."""
     def __init__(
         self,
         *,
@@ -3668,10 +3671,11 @@ class PeerStatus(_message.Message):
         clock_ahead_seconds: _builtins.float = ...,
         has_read_lease: _builtins.bool = ...,
         read_lease_refused_seconds: _builtins.float = ...,
+        is_behind: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "applied_index", b"applied_index", "carrier", b"carrier", "clock_ahead_seconds", b"clock_ahead_seconds", "connected", b"connected", "has_read_lease", b"has_read_lease", "heard_seconds_ago", b"heard_seconds_ago", "id", b"id", "match_index", b"match_index", "read_lease_refused_seconds", b"read_lease_refused_seconds", "refusal", b"refusal", "voter", b"voter"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "applied_index", b"applied_index", "carrier", b"carrier", "clock_ahead_seconds", b"clock_ahead_seconds", "connected", b"connected", "has_read_lease", b"has_read_lease", "heard_seconds_ago", b"heard_seconds_ago", "id", b"id", "is_behind", b"is_behind", "match_index", b"match_index", "read_lease_refused_seconds", b"read_lease_refused_seconds", "refusal", b"refusal", "voter", b"voter"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

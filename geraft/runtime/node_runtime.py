@@ -11,10 +11,12 @@ import gevent
 
 from geraft import signals
 from geraft.app import RaftApp
+from geraft.calls.readiness_read import SharedRead, why_not_current
+from geraft.calls.requests import Call, CallKind, Consistency
 from geraft.common.logs import Logger
 from geraft.config import Config
 from geraft.core.snapshots import Snapshot
-from geraft.errors import ConfigError, StoreOutdated
+from geraft.errors import ConfigError, ReadTimeout, StoreOutdated
 from geraft.runtime.loop.ticker import CommitNoticeTimer, Ticker
 from geraft.runtime.reads.feeds import NodeFeeds
 from geraft.runtime.reads.inline_reads import InlineReader
@@ -34,7 +36,7 @@ from geraft.storage.base import RaftStorage, StoredState
 from geraft.storage.newcomer_mark import NewcomerMark
 from geraft.threads.backends import NATIVE_THREADS, ThreadBackend, user_code_backend
 from geraft.threads.hub import HubThread, acquire_hub, release_hub
-from geraft.threads.native import native_ident
+from geraft.threads.native import monotonic, native_ident
 from geraft.threads.stalls import WatchedHub, stall_detector
 from geraft.threads.switch_interval import switch_interval
 from geraft.threads.uwsgi import check_threads_enabled
@@ -280,6 +282,8 @@ class NodeRuntime:
         )
         self.tuner.also += [ticker.tune, transport.tune]
         if shared is None:
+            # A group makes no read for a probe, as that would end its quiescence.
+            transport.health.require_read(partial(SharedRead().failure_of, partial(why_not_current, self._ask_index)))
             notices = CommitNoticeTimer(parts.inbox)
             parts.ticks.restart_notice_timer, life.stop_ticks = notices.restart, notices.stop
         else:
@@ -292,6 +296,14 @@ class NodeRuntime:
                 resume=partial(shared.ticker.add, ticker),
                 wake_in=partial(shared.ticker.wake_in, ticker),
             )
+
+    def _ask_index(self, consistency: Consistency, min_index: int, timeout_seconds: float) -> int:
+        """Make one call of a probe's read. It may wait on the hub."""
+        deadline = monotonic() + timeout_seconds
+        call = Call(CallKind.INDEX, b"", deadline=deadline, consistency=consistency, min_index=min_index)
+        self.put(call)
+        index: int = call.result(timeout_seconds, partial(ReadTimeout, "the read was not answered in time"))
+        return index
 
     def _find(self, peers: Mapping[str, str]) -> dict[str, str]:
         """Return the address to use for each peer.

@@ -39,9 +39,9 @@ def make_list(count: int) -> dict[str, str]:
     return {f"n{number}": address for number, address in enumerate(free_addresses(count), 1)}
 
 
-def wait_until_check_gives(node: RaftNode, exit_code: int, *texts: str) -> None:
+def wait_until_check_gives(node: RaftNode, exit_code: int, *texts: str, option: str = "--check") -> None:
     def matches() -> bool:
-        done = CliRunner().invoke(main, ["status", "--check", "--timeout", "10", "--seeds", node.address])
+        done = CliRunner().invoke(main, ["status", option, "--timeout", "10", "--seeds", node.address])
         print(done.output)
         return done.exit_code == exit_code and all(text in done.output for text in texts)
 
@@ -65,7 +65,9 @@ def test_check_fails_until_the_listed_machines_have_joined(start: Start) -> None
     start("n2", members)
     third = start("n3", members)
     wait_until_check_gives(first, 0, "the cluster survives the loss of a machine: 3 of 3 voters are ready")
+    wait_until_check_gives(first, 0, option="--must-survive")
     third.stop()
+    wait_until_check_gives(first, 1, "geraft: the cluster does not survive", option="--must-survive")
     wait_until_check_gives(first, 0, "does not survive the loss of a machine: 2 of 3 voters are ready (not n3)")
 
 

@@ -1,4 +1,4 @@
-"""Readiness means that a write at the node can succeed: in geraft.web, at /ready and in the health service."""
+"""The known causes for which a node is not ready: in geraft.web, at /ready and in the health service."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import threading
 import urllib.request
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
-from dataclasses import replace
+from dataclasses import asdict, replace
 from typing import Any
 
 import grpc
@@ -55,13 +55,15 @@ def wait_for(node: RaftNode, reason: str) -> None:
     """Wait until the node's own route, its health service and geraft.web agree on this reason; "" for a ready node."""
 
     def agree() -> bool:
-        connection = http.client.HTTPConnection(*split_address(node.address), timeout=20)
+        watched = node._runtime.transport.health._not_ready_reason  # what Watch streams of the health service get
+        if reason not in watched or bool(watched) != bool(reason):
+            return False  # without a known cause, a probe would wait for its read
+        connection = http.client.HTTPConnection(*split_address(node.address), timeout=90)
         connection.request("GET", "/ready")
         answer, expected = connection.getresponse(), 503 if reason else 200
         body = answer.read().decode()
         connection.close()
-        watched = node._runtime.transport.health._not_ready_reason  # what Watch streams of the health service get
-        return answer.status == readiness(node)[0] == expected and reason in body and bool(watched) == bool(reason)
+        return answer.status == readiness(node)[0] == expected and reason in body
 
     wait_until(f"{node.id}: {reason or 'ready'}", agree)
 
@@ -153,7 +155,9 @@ def test_leader_without_a_quorum_is_not_ready_before_it_steps_down(start: Start)
     follow_n1(n1, n2)
     wait_for(n1, "")
     n2.stop()
-    wait_for(n1, "no quorum")
+    with using_limits({**asdict(time_limits), "call_readiness_seconds": 0.1, "client_last_attempt_seconds": 0.1}):
+        wait_until("n1 is not ready", lambda: readiness(n1)[0] == 503)
+        assert "the leader has not answered" in readiness(n1)[1]["explanation"]
     assert n1.status().role == "leader"
 
 

@@ -26,6 +26,7 @@ PEER = PeerStatus(
     applied_index=16,
     has_read_lease=True,
     read_lease_refused_seconds=1.5,
+    is_behind=True,
 )
 FEED = FeedStatus(name="search", node_id="n2", store_id="s2", index=7, lag_entries=3)
 DATABASE = DatabaseStatus(name="shop", size_bytes=2**33, commits=9, waiting_writers=2, holder="web1:4711")

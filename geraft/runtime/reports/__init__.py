@@ -1,6 +1,7 @@
 """Status, readiness, signals and measurements of a node.
 
-readiness          whether a write at this node can succeed
+readiness          the known causes for which this node is not ready
+recent_commits     the entries that a member must hold in order to keep up
 report             fills in the status, and explains it
 status             NodeStatus and the other values of a status, and their protobuf records
 node_signals       which signals and log lines a node sends, and when

@@ -29,6 +29,7 @@ from geraft.runtime.log_io import LogWriter
 from geraft.runtime.loop.raft_driver import RaftDriver
 from geraft.runtime.loop.snapshot_handler import SnapshotHandler
 from geraft.runtime.reports.readiness import Readiness
+from geraft.runtime.reports.recent_commits import RecentCommits
 from geraft.runtime.reports.signal_dispatcher import SignalDispatcher
 from geraft.threads.stalls import Stall
 from geraft.threads.worker import Routine
@@ -223,6 +224,7 @@ class ConditionMonitor:
         """
         self.disk_chores: list[Callable[[], None]] = []
         """Callbacks that are called with each measurement of the disk."""
+        self.recent_commits = RecentCommits()
         self._health = ProcessHealth()
         self._behind: set[str] = set()  # followers that lag
         self._refused_until: dict[str, float] = {}  # the end of each holder's last reported refusal
@@ -237,6 +239,7 @@ class ConditionMonitor:
         self._watchdog.watch_app()
         self._watchdog.watch_snapshots()
         self._readiness.check()
+        self.recent_commits.note(self._raft.now, self._raft.commit_index)
         if self._raft.leadership is not None:
             self._check_followers(self._raft.leadership.progress)
             self._check_holders(self._raft.leadership.holders.by_id)

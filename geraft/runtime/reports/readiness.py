@@ -1,4 +1,8 @@
-"""Readiness: whether a write at this node can succeed now. It is derived from the node's state, without test calls.
+"""Readiness: the causes, known from its state, for which a node is not ready.
+
+A probe that finds no such cause makes a current read (calls/readiness_read.py). So a fault that stops reads needs no
+cause here. The causes cover what a read can't show, such as a missing vote, and they serve the status, Watch streams
+and groups, which make no read.
 
 A rolling deploy stops the next member as soon as this one is ready. So a node is ready only after the leader has
 confirmed its store, and only with the vote that it is meant to have (docs/hazards.md, rule 21).
@@ -23,9 +27,6 @@ CHECK_SECONDS = 0.25
 """Shortest interval between two checks."""
 STEP_SECONDS_MAX = 1.0
 """Longest normal gap between two checks. A longer gap counts as a pause of this process."""
-NO_QUORUM_SECONDS = 0.5
-"""Time without connections to a quorum after which a leader is not ready. The leader steps down only later, after an
-election timeout."""
 
 
 class Readiness:
@@ -114,8 +115,6 @@ class Readiness:
 
         A quiescent node gets no ticks, so it would never report that it is ready again.
         """
-        if self._raft.leadership is not None and self._is_cut_off():
-            return False  # quiescence itself requires a quorum
         return bool(self._reported or self._unreachable_seconds)
 
     def leader_changed(self) -> None:
@@ -140,35 +139,29 @@ class Readiness:
         self._report()
 
     def _is_cut_off(self) -> bool:
-        """Whether this node is a leader without connections to a quorum, or a follower without a connection to its
-        leader.
+        """Whether this node is a follower without a connection to its leader.
 
         For this check a follower keeps its own connection to the leader open. Incoming heartbeats do not show that the
         follower can connect, because they arrive on a connection that the leader has opened.
         """
         raft = self._raft
-        if raft.leadership is not None:
-            connected = {raft.id, *raft.peers.connected} - raft.peers.with_lost_data
-            return not is_quorum(connected, raft.configuration.quorum_groups)
-        follows = bool(raft.leader_id) and raft.id in raft.configuration.members and not raft.is_removed
+        follows = raft.leader_id not in ("", raft.id) and raft.id in raft.configuration.members and not raft.is_removed
         return follows and not self._transport.keep_connected(raft.leader_id)
 
     def _could_replace_leader(self) -> bool:
         """Whether this follower is cut off from its leader, and its vote requests would reach a quorum."""
         raft = self._raft
-        if raft.leadership is not None or self._unreachable_seconds < time_limits.member_unreachable_seconds:
+        if self._unreachable_seconds < time_limits.member_unreachable_seconds:
             return False
         others = sorted(raft.configuration.voter_ids - {raft.id, raft.leader_id})
         return is_quorum({raft.id, *filter(self._transport.keep_connected, others)}, raft.configuration.quorum_groups)
 
     def _find_lasting_reason(self) -> str:
         raft = self._raft
-        if raft.leadership is not None:
-            if self._unreachable_seconds >= NO_QUORUM_SECONDS:
-                return "this leader is connected to no quorum"
-        elif raft.watch.detector.suspects(raft.now) and raft.now >= raft.watch.patient_until_seconds:
+        watch = raft.watch
+        if raft.leadership is None and watch.detector.suspects(raft.now) and raft.now >= watch.patient_until_seconds:
             return f"the leader {raft.leader_id} is silent"  # a learner keeps its leader, as it never campaigns
-        elif self._unreachable_seconds >= time_limits.member_unreachable_seconds:
+        if self._unreachable_seconds >= time_limits.member_unreachable_seconds:
             return f"this node can't connect to the leader {raft.leader_id} to forward calls: check its firewall"
         if self._uncommitted_seconds >= time_limits.member_commit_seconds:
             return "entries are not being committed"

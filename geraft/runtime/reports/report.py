@@ -288,8 +288,9 @@ class StatusReporter:
         heard_at, quiescence = self._heard_at, self._parts.quiescence
         if quiescence is not None:
             heard_at = {peer: max(at, quiescence.seen_at(peer)) for peer, at in list(heard_at.items())}
+        due_index = self._parts.monitor.recent_commits.due_index(self._parts.clock())
         return peer_statuses(
-            self._parts.raft, self.configuration, heard_at, self._all_refusals(), self.carriers, monotonic()
+            self._parts.raft, self.configuration, heard_at, self._all_refusals(), self.carriers, monotonic(), due_index
         )
 
 
@@ -308,6 +309,7 @@ def peer_statuses(
     refusals: Mapping[str, str],
     carriers: dict[str, str],
     now_seconds: float,
+    due_index: int = 0,
 ) -> tuple[PeerStatus, ...]:
     leader = raft.leadership
     statuses = []
@@ -333,6 +335,8 @@ def peer_statuses(
                 else 0.0,
                 has_read_lease=holder is not None and raft.now < holder.until_seconds,
                 read_lease_refused_seconds=max(holder.refused_until_seconds - raft.now, 0.0) if holder else 0.0,
+                is_behind=progress is not None
+                and (progress.state is ReplicationState.SNAPSHOT or progress.match_index < due_index),
             )
         )
     return tuple(statuses)

@@ -56,6 +56,8 @@ class HealthService:
 
         A check calls it, because the status that Watch streams get may be one tick old.
         """
+        self.reads: dict[str, Callable[[], str]] = {}
+        """By service name: a function that blocks for a current read, and returns why it has failed, or ""."""
 
     def update(self, changes: Mapping[str, bool | None]) -> None:
         """Set the health of services. None removes a service."""
@@ -74,6 +76,14 @@ class HealthService:
             for outbox, service in self._watches.items():
                 if service in changed:
                     outbox.put(changed[service])
+
+    def check(self, service: str) -> tuple[bool | None, str]:
+        """Answer a probe like `serves` and `reason_of`. A healthy service must also pass its read, which may block."""
+        serves = self.serves(service)
+        if not serves:
+            return serves, self.reason_of(service)
+        failure = self.reads[service]() if service in self.reads else ""
+        return not failure, failure
 
     def serves(self, service: str) -> bool | None:
         """Whether the service is healthy; None if it is unknown."""
@@ -109,7 +119,7 @@ class HealthService:
         return [grpc.method_handlers_generic_handler(HEALTH_SERVICE, {"Check": check, "Watch": watch})]
 
     def _check(self, request: pb.HealthCheckRequest, context: grpc.ServicerContext) -> pb.HealthCheckResponse:
-        serves = self.serves(request.service)
+        serves, _ = self.check(request.service)
         if serves is None:
             services = ", ".join(repr(service) for service in self._statuses)
             context.abort(grpc.StatusCode.NOT_FOUND, f"unknown service: this server has {services}")
@@ -246,6 +256,10 @@ class NodeHealth:
         """Returns whether the node was removed from its cluster, in any thread."""
         health.probes[service] = lambda: self.probe() if self._running else NOT_RUNNING
         self._update()
+
+    def require_read(self, read: Callable[[], str]) -> None:
+        """Let probes succeed only if this function, which may block, returns no failure."""
+        self._health.reads[self._service] = read
 
     def set_running(self, running: bool) -> None:
         """Set whether the node takes part in its cluster. A node sets False when it begins to stop."""

@@ -1,7 +1,7 @@
 """HTTP/1 on a node's port: health, readiness, and the pages of plugins.
 
 GET /health         200 while the node takes part in its cluster, else 503
-GET /ready          200 while it also knows a leader, in every group if there are several
+GET /ready          200 while it is also ready (docs/admin.md), in every group if there are several
 GET /ready/GROUP    the same for one group
 any other path      answered by the plugins' WSGI application, which runs in a thread of its own
 """
@@ -302,18 +302,13 @@ class HttpServer:
         finally:
             asked.slot.release()
 
-    def health_of(self, path: str) -> bool | None:
-        """Result of a health or readiness check; None for any other path."""
+    def health_of(self, path: str) -> tuple[bool | None, str]:
+        """Return the result of a health or readiness check, or None for any other path, and the reason of a failure."""
         if path == "/health":
-            return self._health.serves(OVERALL)
+            return self._health.check(OVERALL)
         if path == READY or path.startswith(READY + "/"):
-            return self._health.serves(f"geraft.Raft{path.removeprefix(READY)}")
-        return None
-
-    def why_not(self, path: str) -> str:
-        """Return the response body for a failed check: "no", followed by the reason if a node is not ready."""
-        reason = self._health.reason_of(f"geraft.Raft{path.removeprefix(READY)}")
-        return f"no: {reason}" if reason else "no"
+            return self._health.check(f"geraft.Raft{path.removeprefix(READY)}")
+        return None, ""
 
 
 class _HttpConnection:
@@ -331,7 +326,7 @@ class _HttpConnection:
 
     def __call__(self, environ: dict[str, Any], start_response: Callable[..., object]) -> Iterable[bytes]:
         path = environ["PATH_INFO"].rstrip("/")
-        is_healthy = self._site.health_of(path)
+        is_healthy, reason = self._site.health_of(path)
         if is_healthy is None:
             if self._encrypted is None and not self._site._authorizer.accepts_plaintext:
                 return _text_response(start_response, "403 Forbidden", TLS_REQUIRED)
@@ -344,7 +339,7 @@ class _HttpConnection:
             )
         if is_healthy:
             return _text_response(start_response, "200 OK", "yes")
-        return _text_response(start_response, "503 Service Unavailable", self._site.why_not(path))
+        return _text_response(start_response, "503 Service Unavailable", f"no: {reason}" if reason else "no")
 
     def _respond_with_page(
         self,

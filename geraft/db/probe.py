@@ -1,0 +1,31 @@
+"""The statement of a readiness page: it reads the newest version of a database from this machine's files."""
+
+from __future__ import annotations
+
+import sqlite3
+from contextlib import closing
+
+from geraft.calls.readiness_read import seconds_until
+from geraft.db.connection import Connection
+from geraft.errors import GeraftError
+
+
+class _ProbeConnection(Connection):
+    """A connection whose reads end at a deadline."""
+
+    deadline = 0.0
+
+    def _lock_to_read(self) -> None:
+        self._link._ask_for_version(seconds=seconds_until(self.deadline))
+        self._link.begin_reading(self._file, has_asked=True, timeout_seconds=seconds_until(self.deadline))
+
+
+def why_unreadable(node: object, name: str, deadline: float) -> str:
+    """Read the first page of the database. Return why that has failed, or ""."""
+    try:
+        with closing(_ProbeConnection(node, name)) as connection:
+            connection.deadline = deadline
+            connection.execute("PRAGMA schema_version").fetchall()
+    except (sqlite3.Error, GeraftError) as error:
+        return f"a query fails: {error}"
+    return ""
