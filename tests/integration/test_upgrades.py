@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import shutil
 import subprocess
+from contextlib import closing
+from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
@@ -70,6 +72,23 @@ def test_earlier_member_gets_no_entries_of_a_higher_level_until_its_upgrade(
         upgrade.replace("n3", ROOT)
     finally:
         upgrade.end()
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("release", RELEASED)
+def test_upgraded_follower_is_ready_under_an_earlier_leader(
+    release: str, released: dict[str, Path], tmp_path: Path
+) -> None:
+    with upgrading(tmp_path, released[release], ROOT, seed=1) as upgrade:
+        upgrade.replace("n1", ROOT)
+        upgrade.lead("n3")
+
+        def is_ready() -> bool:
+            with closing(HTTPConnection(upgrade.members["n1"], timeout=90)) as connection:
+                connection.request("GET", "/ready")
+                return connection.getresponse().status == 200
+
+        wait_until("n1 is ready", is_ready)
 
 
 @pytest.mark.extended
