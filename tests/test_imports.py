@@ -116,9 +116,10 @@ with RaftNode(to_raft_app(KeyValueApp()), log, id="n1", listen="127.0.0.1:0", bo
     node.wait_for_leader()
     with Client(node.address) as client:
         client.commit(b"")
+        client.status(node.address)
 """
     assert not loaded_by(run) & {"grpc", "sqlite_utils"}
-    assert "grpc" in loaded_by(run + "        client.status(node.address)")
+    assert "grpc" in loaded_by(run + "        list(client.backup().pieces)")
 
 
 @pytest.mark.slow

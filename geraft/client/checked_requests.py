@@ -7,7 +7,6 @@ rejects it.
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
 
@@ -74,9 +73,7 @@ class CheckedRequests:
             return self._sender.ask(address, method, request, answer_type, deadline, changes_something, all_metadata)
 
         if of_any_cluster:
-            once = partial(ask, ())
-            attempt = once if changes_something else partial(_repeat_once, once, deadline)
-            return _repeat_while_unresponsive(attempt, deadline)
+            return _repeat_while_unresponsive(partial(ask, ()), deadline)
         return self.ask_checked(address, deadline, ask)
 
     def ask_checked(self, address: str, deadline: float, ask: Callable[[Metadata], T]) -> T:
@@ -111,20 +108,6 @@ class CheckedRequests:
             self._sender.who_leads(address, deadline)
             checked = self._checked.last_check(address)
         return checked.metadata
-
-
-def _repeat_once(ask: Callable[[], T], deadline: float) -> T:
-    """Return ask(), with a second attempt if the server is unreachable. If both fail, raise the first error.
-
-    gRPC 1.71 may notice only at the next request that an idle connection has ended, as after a restart of the server.
-    """
-    try:
-        return ask()
-    except Unreachable as error:
-        if not error.is_unresponsive and monotonic() < deadline:
-            with suppress(Unreachable):
-                return ask()
-        raise
 
 
 def _repeat_while_unresponsive(ask: Callable[[], T], deadline: float, check: Callable[[], None] = lambda: None) -> T:

@@ -32,6 +32,7 @@ from geraft.transport.clients.call_client_frames import (
     OnClusterInfo,
     ask_who_leads,
 )
+from geraft.transport.clients.unary_client import UnaryConnections, UnaryRpc
 from geraft.transport.protocol.dialer import Dialer
 from geraft.transport.protocol.groups import group_metadata
 from geraft.transport.protocol.grpc_mode import GrpcMode, mode_for
@@ -45,7 +46,8 @@ class ServerConnection:
     """The connections to one server.
 
     There is one stream for calls that the server must answer itself, and one for calls that it may forward. The streams
-    use geraft's own frames. gRPC is used for servers that do not support frames, and for requests of admins and tools.
+    and the connections for unary requests use geraft's own frames. gRPC is used for servers that do not support frames,
+    for backups, and for Client.channel.
 
     hub: the hub that runs the connections.
     group: the group on the server that all calls are for.
@@ -65,7 +67,9 @@ class ServerConnection:
         self._mode = mode
         self._lock = native_lock()
         self._streams: dict[bool, CallStream] = {}
+        self._unary = UnaryConnections(hub, dialer, address, group)
         self._grpc_until = 0.0
+        self._unary_over_grpc_until = 0.0
         self._asked_over_grpc_until = 0.0
         self._was_closed_without_answer = False
         self._closed = False
@@ -150,11 +154,28 @@ class ServerConnection:
             ask_who_leads(self._hub, self._dialer, self.address, self._group, timeout_seconds, on_cluster_info)
         return True
 
+    def send_unary(self, rpc: UnaryRpc) -> bool:
+        """Send a unary request in frames. Never blocks.
+
+        Returns False, and does nothing, if the server does not support that. Raises the errors of HubThread.post.
+        """
+        if monotonic() < max(self._grpc_until, self._unary_over_grpc_until):
+            return False
+
+        def answered(answer: bytes, error: GeraftError | None) -> None:
+            if isinstance(error, FramesUnsupported):
+                self._unary_over_grpc_until = monotonic() + GRPC_SECONDS
+            rpc.answered(answer, error)
+
+        self._unary.send(rpc._replace(answered=answered))
+        return True
+
     def close(self) -> None:
         """Close the connections. Call it where gRPC may be used."""
         with self._lock:
             self._closed = True
         self.close_streams()
+        self._unary.close()
         self.channel.close()
         self.patient_channel.close()
 

@@ -21,6 +21,7 @@ from geraft.transport.clients.call_client_frames import (
     FramesUnsupported,
     OnClusterInfo,
 )
+from geraft.transport.clients.unary_client import UnaryRpc
 from geraft.transport.protocol import wire
 from geraft.transport.protocol.unary_call import UnaryCall, error_for_caller
 
@@ -97,23 +98,43 @@ class RequestSender:
         changes_something: bool,
         metadata: Metadata,
     ) -> Any:
-        """Send a unary request, and block until the server answers. See CheckedRequests.ask for the details."""
+        """Send a unary request, and block until the server answers. See CheckedRequests.ask for the details.
+
+        The request travels in frames, or over gRPC if the server does not support that.
+        """
+        silence = OutcomeUnknown if changes_something else Unreachable
+
+        def seconds_left() -> float:
+            return max(deadline - monotonic(), 0.001)
+
+        def result(waiter: Waiter) -> Any:
+            return waiter.result(seconds_left() + 0.1, lambda: silence(f"{address}: no answer in time"))
+
+        binary = {key: value.encode() if isinstance(value, str) else value for key, value in metadata}
+        record = pb.UnaryReq(method=method, message=request.SerializeToString(), metadata=binary)
         waiter = Waiter()
-        remaining = max(deadline - monotonic(), 0.001)
+        rpc = UnaryRpc(record, deadline, changes_something, _complete_waiter(waiter))
+        try:
+            if self._connections.to(address).send_unary(rpc):
+                return wire.parse_answer(answer_type.FromString, result(waiter))
+        except wire.BadMessage as error:
+            raise error_for_caller(error, address, has_secret=self._connections.dialer.has_secret) from None
+        except FramesUnsupported:
+            pass
+        waiter = Waiter()
         self._connections.mode.enter(
             self._send,
             address,
             method,
             request,
             answer_type,
-            remaining,
+            seconds_left(),
             _complete_waiter(waiter),
             changes_something,
             metadata,
             name="geraft question",
         )
-        silence = OutcomeUnknown if changes_something else Unreachable
-        return waiter.result(remaining + 0.1, lambda: silence(f"{address}: no answer in time"))
+        return result(waiter)
 
     def _send(
         self,
@@ -126,8 +147,8 @@ class RequestSender:
         changes_something: bool = False,
         metadata: Metadata = (),
     ) -> None:
-        """Send a unary request without blocking. Call this only where gRPC may be used. `answered` is called once,
-        in any thread."""
+        """Send a unary request over gRPC without blocking. Call this only where gRPC may be used. `answered` is called
+        once, in any thread."""
 
         def failed(error: Exception) -> None:
             has_secret = self._connections.dialer.has_secret

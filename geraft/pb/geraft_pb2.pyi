@@ -120,6 +120,11 @@ class _ItemKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ItemKind.Val
     """
     ITEM_KIND_DIRECT_READ_REP: _ItemKind.ValueType  # 23
     ITEM_KIND_DIRECT_READ_DECLINED: _ItemKind.ValueType  # 24
+    ITEM_KIND_UNARY_REQ: _ItemKind.ValueType  # 25
+    """Only in frames, on a connection that was opened with CallerHelloReq.for_unary: a serialized UnaryReq, and its
+    UnaryRep. The next request follows the answer.
+    """
+    ITEM_KIND_UNARY_REP: _ItemKind.ValueType  # 26
     ITEM_KIND_READ_INDEX_REQ: _ItemKind.ValueType  # 40
     """Only in frames, to a member whose HelloRep permits it: a serialized ReadIndexReq, and its ReadIndexRep."""
     ITEM_KIND_READ_INDEX_REP: _ItemKind.ValueType  # 41
@@ -170,6 +175,11 @@ app's answer, with its error as a FAILURE that does not end the connection, or w
 """
 ITEM_KIND_DIRECT_READ_REP: ItemKind.ValueType  # 23
 ITEM_KIND_DIRECT_READ_DECLINED: ItemKind.ValueType  # 24
+ITEM_KIND_UNARY_REQ: ItemKind.ValueType  # 25
+"""Only in frames, on a connection that was opened with CallerHelloReq.for_unary: a serialized UnaryReq, and its
+UnaryRep. The next request follows the answer.
+"""
+ITEM_KIND_UNARY_REP: ItemKind.ValueType  # 26
 ITEM_KIND_READ_INDEX_REQ: ItemKind.ValueType  # 40
 """Only in frames, to a member whose HelloRep permits it: a serialized ReadIndexReq, and its ReadIndexRep."""
 ITEM_KIND_READ_INDEX_REP: ItemKind.ValueType  # 41
@@ -1633,6 +1643,7 @@ class CallerHelloReq(_message.Message):
     TOKEN_FIELD_NUMBER: _builtins.int
     TAKES_PIECES_FIELD_NUMBER: _builtins.int
     STORE_FIELD_NUMBER: _builtins.int
+    FOR_UNARY_FIELD_NUMBER: _builtins.int
     group: _builtins.str
     """The group for calls that do not specify one; empty for the only or the first group."""
     message_bytes_max: _builtins.int
@@ -1643,6 +1654,10 @@ class CallerHelloReq(_message.Message):
     """Whether the sender of this message accepts large messages in pieces."""
     store: _builtins.bytes
     """The node that the calls are for, as in the metadata geraft-store-bin; empty for any node."""
+    for_unary: _builtins.bool
+    """Only in ITEM_KIND_CLUSTER_INFO_REQ: asks for a connection for unary RPCs, which HELLO_REP grants. Releases before
+    0.6.0 ignore this field and answer with CLUSTER_INFO_REP; the caller then uses gRPC.
+    """
     @_builtins.property
     def header(self) -> Global___Header:
         """Set by a member that forwards calls."""
@@ -1656,14 +1671,95 @@ class CallerHelloReq(_message.Message):
         token: _builtins.str = ...,
         takes_pieces: _builtins.bool = ...,
         store: _builtins.bytes = ...,
+        for_unary: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "header", b"header", "message_bytes_max", b"message_bytes_max", "store", b"store", "takes_pieces", b"takes_pieces", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["for_unary", b"for_unary", "group", b"group", "header", b"header", "message_bytes_max", b"message_bytes_max", "store", b"store", "takes_pieces", b"takes_pieces", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___CallerHelloReq: _TypeAlias = CallerHelloReq  # noqa: Y015
+
+@_typing.final
+class UnaryReq(_message.Message):
+    """A unary RPC of the service Raft in frames: any but those for votes, writes, reads and sessions."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class MetadataEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.bytes
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.bytes = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    METHOD_FIELD_NUMBER: _builtins.int
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    TIMEOUT_MS_FIELD_NUMBER: _builtins.int
+    METADATA_FIELD_NUMBER: _builtins.int
+    method: _builtins.str
+    """The name of the method, such as "Status"."""
+    message: _builtins.bytes
+    """The serialized request of that method."""
+    timeout_ms: _builtins.int
+    """How long the caller waits for the answer."""
+    @_builtins.property
+    def metadata(self) -> _containers.ScalarMap[_builtins.str, _builtins.bytes]:
+        """The binary metadata of the RPC. The group and the token are in the CallerHelloReq."""
+
+    def __init__(
+        self,
+        *,
+        method: _builtins.str = ...,
+        message: _builtins.bytes = ...,
+        timeout_ms: _builtins.int = ...,
+        metadata: _abc.Mapping[_builtins.str, _builtins.bytes] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["message", b"message", "metadata", b"metadata", "method", b"method", "timeout_ms", b"timeout_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UnaryReq: _TypeAlias = UnaryReq  # noqa: Y015
+
+@_typing.final
+class UnaryRep(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    FAILURE_FIELD_NUMBER: _builtins.int
+    message: _builtins.bytes
+    """The serialized answer of the method, unless it has failed."""
+    @_builtins.property
+    def failure(self) -> Global___Failure: ...
+    def __init__(
+        self,
+        *,
+        message: _builtins.bytes = ...,
+        failure: Global___Failure | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["failure", b"failure"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["failure", b"failure", "message", b"message"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UnaryRep: _TypeAlias = UnaryRep  # noqa: Y015
 
 @_typing.final
 class HelloRep(_message.Message):

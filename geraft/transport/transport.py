@@ -20,6 +20,7 @@ from geraft.threads.native import monotonic, native_lock
 from geraft.threads.waiters import sleep
 from geraft.transport.clients.call_server_frames import FramedCallService
 from geraft.transport.clients.direct_reads_server import DirectReadService
+from geraft.transport.clients.unary_server import FramedUnaryService
 from geraft.transport.members.keepalive import ProcessKeepalive
 from geraft.transport.members.liveness import PeerExitDetector
 from geraft.transport.members.multiplexer import GroupServer, Multiplexer
@@ -107,6 +108,7 @@ class Transport:
         self.handlers = RaftHandlers(
             services, self._mode, config, services.group, services_of, server_limits, authorizer
         )
+        self._unary = FramedUnaryService(self.handlers.calls, self.handlers.unary_methods(), self._mode)
         self._frames: FramedPeerService | None = None
         self._neighbours: FrameRouter | None = None
         self._server: RaftServer | HostedServer | GroupServer
@@ -125,7 +127,7 @@ class Transport:
             self._frames = members = FramedPeerService(
                 services, self.handlers.members, self._mode, config, endings.connection_ended
             )
-            callers = FramedCallService(self.handlers.calls)
+            callers = FramedCallService(self.handlers.calls, self._unary)
             for_callers: dict[int, ServeFrames] = {
                 pb.ITEM_KIND_CALLER_HELLO_REQ: callers.serve,
                 pb.ITEM_KIND_CLUSTER_INFO_REQ: callers.answer_cluster_info,
@@ -364,6 +366,7 @@ class Transport:
             self.handlers.close,
             self._frames.close if self._frames is not None else lambda: None,
             self.health.end,
+            lambda: self._unary.stop(min(0.5, timeout_seconds / 4)),
             lambda: self._server.stop(min(0.5, timeout_seconds / 4), timeout_seconds / 2),
         ]
         # Each step runs whatever happened before: above all the port must become free for the next node.

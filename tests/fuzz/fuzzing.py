@@ -66,6 +66,7 @@ from geraft.threads.waiters import finish
 from geraft.transport.clients import call_server, call_server_frames, feed_rpcs
 from geraft.transport.clients.call_server import CallService
 from geraft.transport.clients.call_server_frames import FramedCallService
+from geraft.transport.clients.unary_server import FramedUnaryService
 from geraft.transport.members import multiplexer
 from geraft.transport.members.keepalive import ProcessKeepalive
 from geraft.transport.members.multiplexer import ProcessLink
@@ -327,9 +328,8 @@ def take_frames(data: bytes) -> None:
     members = FramedPeerService(
         node, InboundStreamRegistry(node, PeerInbox(node), ConcurrencyLimit("newcomers", 4)), mode, config
     )
-    callers = FramedCallService(
-        CallService(lambda group: node, mode, config.message_bytes_max, ServerLimits(config), Authorizer())
-    )
+    calls = CallService(lambda group: node, mode, config.message_bytes_max, ServerLimits(config), Authorizer())
+    callers = FramedCallService(calls, FramedUnaryService(calls, {}, mode))
     servers: dict[int, port.ServeFrames] = {
         pb.ITEM_KIND_HELLO_REQ: members.serve,
         pb.ITEM_KIND_CALLER_HELLO_REQ: callers.serve,

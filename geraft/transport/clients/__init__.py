@@ -7,6 +7,8 @@ call_server          server side of writes and reads over gRPC
 call_server_frames   server side in frames
 direct_reads         client side of single reads over the socket in a node's directory
 direct_reads_server  server side of direct reads
+unary_client         client side of all other requests in frames: status, feeds, signals, admin requests
+unary_server         their server side, which calls the same handlers as gRPC
 feed_rpcs            feeds and signals
 admin_requests       admin requests as protobuf
 admin                admin requests and questions about a node, on the server

@@ -42,6 +42,9 @@ ANSWER_BYTES_MAX = 1024 * 1024
 """Size limit for the answer to a request for the leader. That answer contains the names and addresses of all
 members."""
 
+HTTP2_OPENING = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\4\0\0\0\0\0"
+"""The first bytes of a gRPC client: the preface of HTTP/2, and empty settings (RFC 9113, 3.4)."""
+
 OnClusterInfo = Callable[[pb.ClusterInfoRep | None, GeraftError | None], None]
 """Callback that receives a server's cluster information, or the error if there is no answer. Called in any thread; must
 not block."""
@@ -107,6 +110,29 @@ def connection_error(peer: str, failed: Exception) -> GeraftError:
     return Unreachable(f"{peer}: {failed}")
 
 
+def confirm_error(hub: HubThread, dialer: Dialer, address: str, error: GeraftError) -> GeraftError:
+    """Return the error, but a plain Unreachable in place of FramesUnsupported if gRPC would fail too.
+
+    A server without frames may close a connection without an answer. So does a node that is ending, and a proxy whose
+    node is down, and these must not make the process load gRPC. Only the first of them keeps a second connection that
+    begins like one of gRPC. Blocks the calling greenlet of the hub.
+    """
+    if not isinstance(error, FramesUnsupported) or error.sure:
+        return error
+    try:
+        connection = frame_connection(hub, dialer.connect(hub, address, "", time_limits.client_connect_seconds), 0)
+        try:
+            if not dialer.encrypts:  # otherwise the handshake has shown that a server runs
+                connection.send_now(HTTP2_OPENING)
+                with gevent.Timeout(time_limits.client_probe_seconds / 2, False):  # the server may be starting gRPC
+                    connection.receive(PIECE_BYTES_MAX)
+        finally:
+            connection.release()
+    except Exception as failed:
+        return connection_error(address, failed)
+    return error
+
+
 def ask_who_leads(
     hub: HubThread, dialer: Dialer, address: str, group: str, timeout_seconds: float, answered: OnClusterInfo
 ) -> None:
@@ -124,10 +150,10 @@ def _ask(
     hub: HubThread, dialer: Dialer, address: str, group: str, timeout_seconds: float, answered: OnClusterInfo
 ) -> None:
     try:
-        with dialer.turn(hub, address, "question"), _time_limit(timeout_seconds + dialer.handshake_seconds):
+        with dialer.turn(hub, address, "question"), response_limit(timeout_seconds + dialer.handshake_seconds):
             answer = _fetch_cluster_info(hub, dialer, address, group, timeout_seconds)
     except Exception as failed:
-        answered(None, connection_error(address, failed))
+        answered(None, confirm_error(hub, dialer, address, connection_error(address, failed)))
     else:
         answered(answer, None)
 
@@ -136,7 +162,8 @@ class _Unresponsive(TimeoutError):
     """The server has not answered within the time limit."""
 
 
-def _time_limit(seconds: float) -> gevent.Timeout:
+def response_limit(seconds: float) -> gevent.Timeout:
+    """Return a time limit whose expiry connection_error reports as an unresponsive server."""
     return gevent.Timeout(seconds, _Unresponsive(errno.ETIMEDOUT, "it takes connections, but does not respond"))
 
 
@@ -148,7 +175,7 @@ def _fetch_cluster_info(
     )
     try:
         hello = pb.CallerHelloReq(group=group, token=dialer.token).SerializeToString()
-        with _time_limit(timeout_seconds):
+        with response_limit(timeout_seconds):
             _, kind, encoded = exchange_hello(connection, address, pb.ITEM_KIND_CLUSTER_INFO_REQ, hello)
         return _cluster_info_in(kind, encoded)
     finally:
@@ -375,7 +402,7 @@ class FramedCallStream(CallStream):
             connection = frame_connection(self._hub, sock, self._dialer.message_bytes_max, self._frames)
             error, taken = self._exchange_frames(connection)
         except Exception as failed:
-            error = connection_error(self._peer, failed)
+            error = confirm_error(self._hub, self._dialer, self._address, connection_error(self._peer, failed))
         finally:
             self._break(error, taken)
             self._frames.close()
@@ -436,7 +463,7 @@ class FramedCallStream(CallStream):
     def _ask_first(self, frames: Frames) -> pb.ClusterInfoRep:
         """Request the cluster information before any call is sent. Raises the errors of _exchange_frames."""
         self._frames.put((pb.ITEM_KIND_CLUSTER_INFO_REQ, b""))
-        with _time_limit(time_limits.client_hello_seconds):
+        with response_limit(time_limits.client_hello_seconds):
             kind, encoded = next(one for one in frames if one[0] != pb.ITEM_KIND_KEEPALIVE_REP)
         if kind == pb.ITEM_KIND_FAILURE:
             raise self._failure_in(encoded)[0]

@@ -15,6 +15,7 @@ from geraft.errors import GeraftError
 from geraft.pb import geraft_pb2 as pb
 from geraft.threads.native import monotonic, native_lock
 from geraft.transport.clients.call_server import CallService, InboundCallStream
+from geraft.transport.clients.unary_server import FramedUnaryService
 from geraft.transport.protocol import failures, wire
 from geraft.transport.protocol.frames import FrameConnection, FrameOutbox, Frames
 from geraft.transport.protocol.rpcs import store_refusal
@@ -177,7 +178,8 @@ class FramedInboundCallStream(InboundCallStream):
 class FramedCallService:
     """Serves callers' connections, each in a greenlet of the hub."""
 
-    def __init__(self, calls: CallService) -> None:
+    def __init__(self, calls: CallService, unary: FramedUnaryService) -> None:
+        self._unary = unary
         self._calls = calls
 
     def serve(
@@ -249,12 +251,16 @@ class FramedCallService:
     def answer_cluster_info(
         self, connection: FrameConnection, frames: Frames, encoded: bytes, identified: Callable[[], object]
     ) -> None:
-        """Answer a request for the leader on a connection that was opened only for this request.
+        """Answer a request for the leader on a connection that was opened only for this request, or pass on a
+        connection for unary RPCs.
 
         The caller has to close the connection within the time limit for unidentified connections. An error that this
         method raises is reported to the caller.
         """
         hello = wire.parse(pb.CallerHelloReq.FromString, encoded)
+        if hello.for_unary:
+            self._unary.serve(connection, frames, hello, identified)
+            return
         self._calls.authorizer.identity_in_frames(connection.caller, hello.token)  # every role may ask
         connection.send_last(pb.ITEM_KIND_CLUSTER_INFO_REP, _cluster_info(self._calls.services_of(hello.group)))
         self._wait_for_close(frames)

@@ -176,7 +176,7 @@ class Dialer:
         """Maps a node's address to the path of its Unix socket, which processes of the same user may use instead.
         Returns "" if the node has no such socket."""
         self.grpc_beside: Callable[[str], str] | None = None
-        """Like `beside`, for a socket that also serves gRPC."""
+        """Like `beside`, for a socket that also serves gRPC and TLS."""
         self._options = channel_options(int(message_bytes_max), keepalive_ms)
 
     @classmethod
@@ -199,6 +199,11 @@ class Dialer:
         """Return the time that a new connection may take for its TLS handshake, in addition to the timeout of its
         first request; 0 without TLS."""
         return time_limits.connection_handshake_seconds if self.encrypts else 0.0
+
+    @property
+    def credentials(self) -> TlsCredentials | None:
+        """The credentials that a new connection shows; None without TLS."""
+        return self._tls.credentials if self._tls is not None else None
 
     @property
     def token(self) -> str:
@@ -265,18 +270,23 @@ class Dialer:
         finally:
             places.release()
 
-    def connect(self, hub: HubThread, address: str, id: str, timeout_seconds: float) -> native_socket:
+    def connect(
+        self, hub: HubThread, address: str, id: str, timeout_seconds: float, *, shows_identity: bool = False
+    ) -> native_socket:
         """Open a connection for frames to the member with this id, or to any member if the id is empty.
 
         Call this in a greenlet of the hub. Raises OSError (including ssl.SSLError), and AccessDenied if a different
         server answers.
+
+        shows_identity: if True, use TLS on a node's Unix socket too, as gRPC does.
         """
-        path = self.beside(address) if self.beside is not None else ""
-        if path:
+        beside = self.grpc_beside if shows_identity else self.beside
+        local = None
+        if beside is not None and (path := beside(address)):
             with suppress(OSError):  # the node has just ended, or has no such socket
-                return connect_unix(path)
-        sock = connect(address, timeout_seconds)
-        if self._tls is None:
+                local = connect_unix(path)
+        sock = local or connect(address, timeout_seconds)
+        if self._tls is None or (local and not shows_identity):
             return sock
         encrypted = TlsSocket(sock, self._tls.credentials, dialled=True)
         try:

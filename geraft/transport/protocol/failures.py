@@ -99,17 +99,28 @@ EXPECTED = GeraftError, BadMessage, RpcRefused
 """Errors that a handler may raise. Any other exception is a bug, and is logged."""
 
 
+def _error_of_handler(error: BaseException) -> GeraftError:
+    if isinstance(error, RpcRefused):
+        return error.error
+    if isinstance(error, BadMessage):
+        return errors.Rejected(str(error))
+    return error if isinstance(error, GeraftError) else OutcomeUnknown(f"internal error: {error}")
+
+
+def failure_of_handler(error: BaseException) -> pb.Failure:
+    """Return the pb.Failure that the caller gets when a handler raises this exception. Does not load gRPC."""
+    return failure_from_error(_error_of_handler(error))
+
+
 def status_and_failure(error: BaseException) -> tuple[grpc.StatusCode, pb.Failure]:
     """Return the gRPC status and the pb.Failure that the caller gets when a handler raises this exception."""
     if isinstance(error, RpcRefused):
-        status, error = error.status, error.error
-    elif isinstance(error, BadMessage):
-        status, error = grpc.StatusCode.INVALID_ARGUMENT, errors.Rejected(str(error))
-    elif isinstance(error, GeraftError):
-        status = status_from_error(error)
+        status = error.status
+    elif isinstance(error, EXPECTED):
+        status = status_from_error(_error_of_handler(error))
     else:
-        status, error = grpc.StatusCode.INTERNAL, OutcomeUnknown(f"internal error: {error}")
-    return status, failure_from_error(error)
+        status = grpc.StatusCode.INTERNAL
+    return status, failure_of_handler(error)
 
 
 def abort(context: grpc.ServicerContext, error: BaseException, taken: int | None = None) -> None:

@@ -138,6 +138,15 @@ class Authorizer:
         identity: the result of `caller`.
         """
 
+    def check_rpc(self, method: str, context: Context) -> None:
+        """Raise AccessDenied unless the caller has the role that RPC_ROLES requires for the method."""
+        self.check(RPC_ROLES.get(method, SecurityRole.ADMIN), f"call {method.rpartition('/')[2]}", self.caller(context))
+
+    @contextmanager
+    def registered(self, caller: IdentifiedConnection | None) -> Iterator[str]:
+        """Yield the name of the peer by which `caller` finds this connection, within the context."""
+        yield ""
+
     def identity_of(self, caller: IdentifiedConnection, token: str) -> TlsIdentity:
         """Return the identity from the certificate, or else from the token. Raises AccessDenied."""
         raise AccessDenied("callers are not authenticated on this server")
@@ -237,10 +246,7 @@ class TlsAuthorizer(Authorizer):
         return self._identity(caller, lambda: digest_of(token) if token else "")
 
     def guard(self, handler: grpc.GenericRpcHandler) -> grpc.GenericRpcHandler:
-        return _AuthorizedHandler(handler, self._check)
-
-    def _check(self, method: str, context: Context) -> None:
-        self.check(RPC_ROLES.get(method, SecurityRole.ADMIN), f"call {method.rpartition('/')[2]}", self.caller(context))
+        return _AuthorizedHandler(handler, self.check_rpc)
 
     def check(self, needed: SecurityRole, what: str, identity: TlsIdentity | None) -> None:
         if identity is None:

@@ -77,6 +77,9 @@ FEEDS_MAX = 64
 """Maximum number of feed consumers that wait at the node for new entries."""
 SIGNALS_MAX = 64
 """Maximum number of attached processes that receive the node's signals."""
+UNARY_CONNECTIONS_MAX = 512
+"""Maximum number of connections for unary RPCs in frames. It exceeds the sum of the limits for those RPCs, so a new
+connection always finds an idle one to evict."""
 
 
 RESERVED = 8
@@ -322,6 +325,9 @@ class ServerLimits:
         self.feeds = ConcurrencyLimit("feed consumers", FEEDS_MAX, patience_seconds=SMALL_REQUEST_SECONDS)
         self.signals = ConcurrencyLimit("signal receivers", SIGNALS_MAX, patience_seconds=SMALL_REQUEST_SECONDS)
         self.health = ConcurrencyLimit("health checks", HEALTH_MAX, patience_seconds=SMALL_REQUEST_SECONDS)
+        self.unary_connections = ConcurrencyLimit(
+            "connections for unary requests", UNARY_CONNECTIONS_MAX, patience_seconds=UNTAKEN_SECONDS
+        )
         self._all = [limit for limit in vars(self).values() if isinstance(limit, ConcurrencyLimit)]
 
     def share_for(self, identity: TlsIdentity | None) -> BudgetShare:

@@ -7,9 +7,9 @@
 If the node has a certificate, connections begin with TLS. It is terminated here (tls_terminator.py), and the bytes
 inside are recognised in the same way.
 
-Frames carry the messages of members, the calls of Python clients and requests for the leader. gRPC serves tools,
-snapshots, other languages and members without frames. The port relays gRPC connections unchanged. Processes of the same
-machine and user may connect to a socket in the node's directory instead (unix_socket.py), for calls and for gRPC.
+Frames carry the messages of members and the requests of Python clients. gRPC serves snapshots, backups, other tools
+and languages, and members without frames. The port relays gRPC connections unchanged. Processes of the same machine
+and user may connect to a socket in the node's directory instead (unix_socket.py), for frames and for gRPC.
 """
 
 from __future__ import annotations
@@ -305,7 +305,7 @@ class FrameRouter:
         except Exception as error:
             if not isinstance(error, failures.EXPECTED):
                 log.exception("a message in frames could not be processed")
-            connection.send_last(pb.ITEM_KIND_FAILURE, failures.status_and_failure(error)[1].SerializeToString())
+            connection.send_last(pb.ITEM_KIND_FAILURE, failures.failure_of_handler(error).SerializeToString())
         finally:
             connection.release()
 

@@ -16,6 +16,7 @@ from geraft.threads.native import native_lock
 from geraft.transport.clients.admin import AdminRpcs
 from geraft.transport.clients.call_server import CallService, UnaryCallRpcs
 from geraft.transport.clients.feed_rpcs import FeedRpcs
+from geraft.transport.clients.unary_server import UnaryMethods
 from geraft.transport.members.peer_inbound import InboundStreamRegistry, PeerInbox, PeerRpcs
 from geraft.transport.members.snapshots import SnapshotRpcs
 from geraft.transport.protocol import failures
@@ -118,6 +119,15 @@ class RaftHandlers:
             return self._no_such_group(group)
         return store_refusal(dict(metadata or ()).get(STORE_KEY, b""), self.services)
 
+    def unary_methods(self) -> UnaryMethods:
+        """Return the unary RPCs that are served in frames as well as over gRPC."""
+        return {
+            "TakeSnapshot": (self._server_limits.admin_requests, self._snapshots.take_snapshot),
+            "ReadFeed": (self._server_limits.feeds, self._feeds.read_feed),
+            "ReadSignals": (self._server_limits.signals, self._feeds.read_signals),
+            **self._admin.methods(),
+        }
+
     def _every_method(self) -> grpc.GenericRpcHandler:
         server_limits, stream = self._server_limits, grpc.stream_stream_rpc_method_handler
         members, snapshots, calls = self._member_rpcs, self._snapshots, self._unary_calls
@@ -135,15 +145,12 @@ class RaftHandlers:
                 "TimeoutNow": unary(server_limits.votes, members.timeout_now),
                 "GetSnapshot": stream(snapshots.get_snapshot),
                 "Backup": stream(snapshots.backup),
-                "TakeSnapshot": unary(server_limits.admin_requests, snapshots.take_snapshot),
                 "Call": stream(self.calls.serve),
                 "RequestApply": unary(server_limits.calls, calls.request_apply, calls.take_apply),
                 "RequestCommit": unary(server_limits.calls, calls.request_commit, calls.take_commit),
                 "OpenSession": unary(server_limits.calls, calls.open_session),
                 "CloseSession": unary(server_limits.calls, calls.close_session),
-                "ReadFeed": unary(server_limits.feeds, self._feeds.read_feed),
-                "ReadSignals": unary(server_limits.signals, self._feeds.read_signals),
-                **{method: unary(limit, handler) for method, (limit, handler) in self._admin.methods().items()},
+                **{method: unary(limit, handler) for method, (limit, handler) in self.unary_methods().items()},
             },
         )
 
