@@ -243,7 +243,9 @@ class DirectoryRoute(AttachedRoute):
         return cast(bytes, self.ask(CallKind.READ, request, consistency, min_index, seconds, wait_for_leader))
 
     def status(self, timeout_seconds: float) -> NodeStatus:
-        return self._repeat(timeout_seconds, super().status)
+        """Ask until the timeout, which no attempt exceeds, as readiness pages rely on it. 0 allows a short time."""
+        deadline = monotonic() + (timeout_seconds or time_limits.client_last_attempt_seconds)
+        return retry_until(deadline, lambda: self.status_at(self.find_home(), deadline), self.may_retry)
 
     def measurements(self, timeout_seconds: float) -> Measurements:
         return self._repeat(timeout_seconds, lambda left: self.measurements_at(self.find_home(), monotonic() + left))
