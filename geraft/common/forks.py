@@ -5,9 +5,9 @@ hang. gRPC's own fork handlers (GRPC_ENABLE_FORK_SUPPORT=1) give up when the pro
 seconds, and hang children that do not use gRPC at all. So a child that needs gRPC loads the library a second time, from
 a copy of its file. The copy has its own state, and the parent's is never used again.
 
-Frames, which carry reads and writes, need no gRPC. A forked child needs it for the admin calls and backups of a Client,
-for Client.channel, for gRPC services of the user, for members of older releases, and for each hub of a
-monkey-patched process. docs/gevent.md documents this.
+Frames, which carry the requests of clients, need no gRPC. A forked child needs it for the backups of a Client, for
+Client.channel, for gRPC services of the user, for servers without frames, and for a node of its own.
+docs/gevent.md documents this.
 """
 
 from __future__ import annotations

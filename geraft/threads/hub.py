@@ -12,7 +12,7 @@ from gevent import monkey
 from gevent.event import Event as GeventEvent
 
 from geraft import files
-from geraft.common.forks import prepare_grpc, reload_grpc_after_fork
+from geraft.common.forks import import_grpc, prepare_grpc, reload_grpc_after_fork
 from geraft.common.logs import Logger
 from geraft.errors import GeraftError, GrpcHubTaken, NodeForked, NodeStopped
 from geraft.threads.inbox import Inbox
@@ -24,11 +24,13 @@ from geraft.threads.native import (
     native_lock,
     start_native_thread,
 )
-from geraft.threads.user_hub import user_hub_callbacks
+from geraft.threads.user_hub import run_in_user_hub, user_hub_callbacks
 from geraft.threads.uwsgi import check_fork_hooks
 from geraft.threads.waiters import HubCallbacks, Waiter, fail, finish, run_and_answer
 
 log = Logger(__name__)
+
+START_SECONDS = 30.0
 
 
 def _log_uncaught(context: object, kind: type[BaseException], error: object, traceback: object) -> None:
@@ -41,9 +43,12 @@ class HubThread:
 
     patched: whether the process is monkey-patched. gRPC then works in gevent mode on this hub, and every gRPC object
     must be created, used and closed in this hub's greenlets.
+    loads_grpc: whether the start binds that mode to the hub. Otherwise the first channel does, in load_grpc.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, loads_grpc: bool = True) -> None:
+        self._loads_grpc = loads_grpc
+        self.owns_grpc = False
         self.patched = monkey.is_module_patched("threading")
         self.hub: Any = None
         self.users = 0
@@ -58,7 +63,7 @@ class HubThread:
         self._starting: list[Waiter] = []
         self._stopping: list[Waiter] = []
 
-    def start(self, timeout_seconds: float = 30.0) -> None:
+    def start(self, timeout_seconds: float = START_SECONDS) -> None:
         """Start the thread and block until its hub runs. Several threads may call this at once.
 
         Raises NodeStopped if the thread can't be started, and ConfigError if uWSGI does not run Python's fork hooks
@@ -98,8 +103,8 @@ class HubThread:
             # ref=True: a hub without a referenced watcher ends at once.
             self._callbacks = HubCallbacks(self.hub, ref=True)
             self._stop_event = GeventEvent()
-            if self.patched:
-                self._own_grpc()
+            if self.patched and self._loads_grpc:
+                self.own_grpc()
         except BaseException as error:
             failure = error
         self._finish_start(failure)
@@ -125,15 +130,28 @@ class HubThread:
         else:
             finish(starting, [None] * len(starting))
 
-    def _own_grpc(self) -> None:
-        """Bind gRPC's gevent mode, which is process-wide, to this hub. gRPC's calls use its thread pool."""
-        import grpc.experimental.gevent as grpc_gevent
+    def own_grpc(self) -> None:
+        """Bind gRPC's gevent mode, which is process-wide, to this hub. gRPC's calls use its thread pool.
 
+        Runs on the hub. Idempotent. Raises GrpcHubTaken, and the errors of prepare_grpc.
+        """
         prepare_grpc()
+        import grpc.experimental.gevent as grpc_gevent
+        from grpc._cython import cygrpc  # type: ignore[attr-defined]
+
+        if self.owns_grpc:
+            return
+        if cygrpc.g_gevent_activated:  # gRPC exposes this nowhere else
+            raise GrpcHubTaken(
+                "gRPC's gevent mode already belongs to another hub of this process, where geraft's calls would"
+                " hang: start the node before anything calls grpc.experimental.gevent.init_gevent(), or leave that"
+                " call out and let geraft make it"
+            )
         self.hub.threadpool.maxsize = 64
+        grpc_gevent.init_gevent()
+        self.owns_grpc = True
         if NO_THREADS_AT_EXIT:
             self.hub.threadpool.size = RESERVE_THREADS  # each gRPC call blocks one of them
-        grpc_gevent.init_gevent()
 
     @property
     def inside(self) -> bool:
@@ -210,31 +228,38 @@ os.register_at_fork(after_in_child=_renew_lock)
 
 
 def acquire_hub() -> HubThread:
-    """Return a running hub for a node or client: a new hub, or the shared hub in a monkey-patched process.
+    """Return a running hub for a node: a new hub, or the shared hub in a monkey-patched process.
 
     Raises NodeForked if a forked child can't load gRPC again (see reload_grpc_after_fork). Raises GrpcHubTaken if
     gRPC's gevent mode belongs to a hub of the user's program, because geraft's calls would then block for ever.
     """
-    global _shared
     reload_grpc_after_fork()
     if not monkey.is_module_patched("threading"):
         hub = HubThread()
         hub.start()
         return hub
+    import_grpc()  # in the caller's hub, because the import takes the locks of logging
+    hub = _acquire_shared_hub(loads_grpc=True)
+    if not hub.owns_grpc:  # a client has started the hub
+        hub.call(hub.own_grpc, timeout_seconds=START_SECONDS)
+    return hub
 
+
+def load_grpc() -> None:
+    """Make gRPC ready for a new channel. Call this only where gRPC may be used. Raises the errors of acquire_hub."""
+    hub = _shared
+    if hub is not None and hub.inside and not hub.owns_grpc:
+        run_in_user_hub(import_grpc)  # the import takes the locks of logging
+        hub.own_grpc()
+    prepare_grpc()
+
+
+def _acquire_shared_hub(*, loads_grpc: bool) -> HubThread:
+    global _shared
     user_hub_callbacks()
     with _shared_lock:
         if _shared is None or _shared._generation != fork_generation():
-            # gRPC exposes nowhere else whether its gevent mode is active.
-            from grpc._cython import cygrpc  # type: ignore[attr-defined]
-
-            if cygrpc.g_gevent_activated:
-                raise GrpcHubTaken(
-                    "gRPC's gevent mode already belongs to another hub of this process, where geraft's calls would"
-                    " hang: start the node before anything calls grpc.experimental.gevent.init_gevent(), or leave that"
-                    " call out and let geraft make it"
-                )
-            _shared = HubThread()
+            _shared = HubThread(loads_grpc=loads_grpc)
         hub = _shared
         hub.users += 1
     # Outside the lock: waiting inside it would block the thread's other greenlets, and one of them may have to finish
@@ -254,10 +279,10 @@ _callers: HubThread | None = None
 
 
 def acquire_client_hub() -> HubThread:
-    """Return a running hub for one client. All clients of the process share it. Raises the errors of acquire_hub."""
+    """Return a running hub for one client. All clients of the process share it. Does not load gRPC."""
     global _callers
     if monkey.is_module_patched("threading"):
-        return acquire_hub()
+        return _acquire_shared_hub(loads_grpc=False)
     with _shared_lock:
         if _callers is None or _callers._generation != fork_generation():
             _callers = HubThread()

@@ -368,6 +368,8 @@ def test_closing_an_inherited_client_in_a_forked_child_needs_no_grpc() -> None:
 import os, sys
 from geraft import Client
 from geraft.errors import NodeStopped
+from geraft.client.server_connections import ServerConnection
+ServerConnection.send_unary = lambda *_: False  # over gRPC, as to an earlier release
 client = Client("127.0.0.1:9", exactly_once=True)
 for ask in (lambda: client.apply(b"w", 0.1), lambda: client.status("127.0.0.1:9")):  # in frames, and over gRPC
     try:

@@ -11,6 +11,7 @@ import pytest
 
 from geraft import MemoryStorage, RaftNode, to_raft_app
 from geraft.client import Client, checked_requests
+from geraft.client.server_connections import ServerConnection
 from geraft.errors import Unreachable
 from geraft.kv import KeyValueApp
 from geraft.testing.cluster import free_addresses, wait_until
@@ -35,6 +36,7 @@ def leader_and_follower(monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[RaftN
         return list({**dict(channel_options(*arguments)), "grpc.min_reconnect_backoff_ms": 1000}.items())
 
     monkeypatch.setattr("geraft.transport.protocol.dialer.channel_options", connect_impatiently)
+    monkeypatch.setattr(ServerConnection, "send_unary", lambda *_: False)  # as with a node of an earlier release
     monkeypatch.setattr(port, "OWN", True)
     monkeypatch.setattr(grpc_server, "_grpc_server", make_slowly)
     members = dict(zip(("n1", "n2"), free_addresses(2), strict=True))

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 import geraft
+from geraft.client.server_connections import ServerConnection
 from geraft.errors import AccessDenied
 from geraft.kv import KeyValueApp, commands
 from geraft.node.directory_client import directory_client
@@ -35,6 +36,12 @@ def test_commands_and_pages_work_in_a_second_container(tmp_path: Path, ids: str,
     subprocess.run(command, cwd=tmp_path, env={**os.environ, "GERAFT_ROLE": role}, timeout=580, check=True)
 
 
+@pytest.fixture(params=["frames", "grpc"])
+def each_carrier(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    if request.param == "grpc":
+        monkeypatch.setattr(ServerConnection, "send_unary", lambda *_: False)
+
+
 def run_node(directory: Path, address: str, secret: str = "") -> geraft.OpenedNode:
     node = geraft.open(directory, KeyValueApp, id="n1", members={"n1": address}, secret=secret)
     wait_until("the address in the lock file", lambda: holder_of(node.lock_path)[1])
@@ -46,6 +53,7 @@ def client_of(directory: Path, tls: SecretTls | None = None) -> geraft.Client:
     return directory_client(storage, (), exactly_once=False, message_bytes_max=2**24, tls=tls, timeout_seconds=30.0)
 
 
+@pytest.mark.usefixtures("each_carrier")
 def test_admin_requests_need_the_secret_at_the_socket_too(tmp_path: Path) -> None:
     (address,), secret = free_addresses(1), new_secret()
     with run_node(tmp_path, address, secret):
@@ -56,6 +64,7 @@ def test_admin_requests_need_the_secret_at_the_socket_too(tmp_path: Path) -> Non
                 client.take_snapshot(address)
 
 
+@pytest.mark.usefixtures("each_carrier")
 def test_client_follows_a_replaced_directory_and_uses_the_port_if_the_socket_is_dead(tmp_path: Path) -> None:
     (address,), directory = free_addresses(1), tmp_path / "n1"
     with run_node(directory, address) as node, client_of(directory) as client:
@@ -68,6 +77,7 @@ def test_client_follows_a_replaced_directory_and_uses_the_port_if_the_socket_is_
             assert client.status(address).id == "n1"
 
 
+@pytest.mark.usefixtures("each_carrier")
 def test_grpc_uses_the_port_if_the_lock_file_is_of_release_0_4(tmp_path: Path) -> None:
     (address,) = free_addresses(1)
     with run_node(tmp_path, address) as node, client_of(tmp_path) as client:

@@ -39,6 +39,7 @@ def restart_each_under_writes(cluster: Cluster, round_name: str, client_secret: 
                 cluster.start(id)
                 index = client.read_index()
                 for address in cluster.members.values():
+                    client._gateway.connection(address).send_unary = lambda rpc: False
                     wait_until("gRPC answers", lambda at=address, to=index: client.status(at).last_applied >= to)  # type: ignore[misc]
         finally:
             writer.end()

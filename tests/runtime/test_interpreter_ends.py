@@ -104,12 +104,15 @@ from runtime_parts import QUICK, Journal
 
 (address,) = free_addresses(1)
 node = RaftNode(Journal(), MemoryStorage(), id="n1", bootstrap={"n1": address}, config=QUICK).start()
+framed = Client(address)
+framed.status(address)
 clients = [Client(address)]
+clients[0]._gateway.connection(address).send_unary = lambda rpc: False  # as with an earlier release
 clients[0].status(address)  # gRPC has a connection, and ends its thread when nothing is under way
 
 def last():
     wait_until("the interpreter ends", lambda: not threading.main_thread().is_alive() or threading._SHUTTING_DOWN)
-    assert clients[0].status(address, 20.0).id == "n1"
+    assert clients[0].status(address, 20.0).id == framed.status(address, 20.0).id == "n1"
     clients.clear()
     gc.collect()
     print("ended")
@@ -145,6 +148,9 @@ if child:
 (address,) = free_addresses(1)
 node = RaftNode(Journal(), MemoryStorage(), id="n1", bootstrap={"n1": address}, config=QUICK)
 client = Client(address)
+
+from geraft.client.server_connections import ServerConnection
+ServerConnection.send_unary = lambda *_: False  # over gRPC, as to an earlier release
 
 def last():
     try:

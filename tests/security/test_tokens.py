@@ -126,11 +126,12 @@ def test_a_token_has_its_role_until_it_is_withdrawn(tmp_path: Path, monkeypatch:
     with RaftNode(to_raft_app(KeyValueApp()), MemoryStorage(), id="n1", bootstrap={"n1": address}, tls=tls) as node:
         certs(tmp_path, "token", "web")
         certs(tmp_path, "token", "page", "--role", "read")
-        with (
-            Client(address, 20.0, tls=tmp_path / "web") as early,
-            pytest.raises(AccessDenied, match="show a certificate"),
-        ):
-            early.status(address)
+        with Client(address, 20.0, tls=tmp_path / "web") as early:
+            with pytest.raises(AccessDenied, match="does not belong to this cluster"):
+                early.status(address)
+            early._gateway.connection(address).send_unary = lambda rpc: False  # over gRPC
+            with pytest.raises(AccessDenied, match="show a certificate"):
+                early.status(address)
         assert tls.refresh()
         with Client(address, 20.0, tls=tmp_path / "web") as web, Client(address, 20.0, tls=tmp_path / "page") as page:
             web.apply(put("color", b"blue"))

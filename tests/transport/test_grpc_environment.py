@@ -26,6 +26,8 @@ grpc.insecure_channel, grpc.server = map(tell_of, (grpc.insecure_channel, grpc.s
 
 CLIENT = """
 from geraft import Client
+from geraft.client.server_connections import ServerConnection
+ServerConnection.send_unary = lambda *_: False  # over gRPC, as to an earlier release
 Client("127.0.0.1:1").status("127.0.0.1:1")
 """
 NODE = """
@@ -110,3 +112,28 @@ for name in names:
 print(len(names) > 100, {name for name in os.environ if os.environ[name] != before.get(name)})
 """
     assert output_of(program) == "True set()\n"
+
+
+LATE_USE = """
+from gevent import monkey
+monkey.patch_all()
+import sys
+from geraft import Client
+from geraft.threads.hub import acquire_hub
+client = Client("127.0.0.1:1")
+gateway = client._gateway
+assert "grpc" not in sys.modules
+{use}
+from grpc._cython import cygrpc
+print(cygrpc.g_gevent_threadpool.hub is gateway.connections.mode.hub.hub)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "use",
+    ["acquire_hub()", "gateway.connections.mode.call(gateway.connection('127.0.0.1:1').channel.get)"],
+    ids=["node", "channel"],
+)
+def test_hub_of_a_patched_client_gets_grpc_at_its_first_use(use: str) -> None:
+    assert output_of(LATE_USE.format(use=use)) == "True\n"

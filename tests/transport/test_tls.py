@@ -336,9 +336,10 @@ def test_a_certificate_of_an_unknown_authority_is_rejected_with_the_reason(
     with Client(
         node.address, 20.0, tls=certificates.write(tmp_path, ann, by=CertificateAuthority.new("bank"))
     ) as client:
-        for call in (client.cluster_info, lambda: client.apply(b"w")):
+        for call in (client.cluster_info, lambda: client.apply(b"w"), lambda: client.status(node.address)):
             with pytest.raises(AccessDenied, match=r"does not accept the certificate of this process .*unknown ca"):
                 call()
+        client._gateway.connection(node.address).send_unary = lambda rpc: False  # over gRPC
         with pytest.raises(Unreachable, match="its authority is not known there"):
             client.status(node.address)
 

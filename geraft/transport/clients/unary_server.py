@@ -52,7 +52,7 @@ class FramedContext:
 
     def __init__(self, request: pb.UnaryReq, token: str, peer: str, at_end: ExitStack) -> None:
         self._deadline: float = monotonic() + request.timeout_ms / 1000
-        self._metadata = (*request.metadata.items(), ("authorization", f"Bearer {token}"))
+        self._metadata: dict[str, str | bytes] = {**request.metadata, "authorization": f"Bearer {token}"}
         self._peer = peer
         self._at_end = at_end
 
@@ -60,7 +60,7 @@ class FramedContext:
         return max(self._deadline - monotonic(), 0.0)
 
     def invocation_metadata(self) -> tuple[tuple[str, str | bytes], ...]:
-        return self._metadata
+        return tuple(self._metadata.items())
 
     def peer(self) -> str:
         return self._peer

@@ -19,13 +19,13 @@ import gevent.socket
 from gevent import monkey
 from gevent.lock import BoundedSemaphore
 
-from geraft.common.forks import keep_after_fork, prepare_grpc
+from geraft.common.forks import keep_after_fork
 from geraft.common.time_limits import time_limits
 from geraft.config import Config
 from geraft.errors import AccessDenied, NodeStopped
 from geraft.names import split_address
 from geraft.security.tls import Tls, TlsCredentials
-from geraft.threads.hub import HubThread
+from geraft.threads.hub import HubThread, load_grpc
 from geraft.threads.native import interpreter_is_ending, native_lock, start_native_thread
 from geraft.transport.protocol.failures import error_from_secret
 from geraft.transport.protocol.frames import shut
@@ -347,7 +347,7 @@ class LazyChannel:
     def _get(self) -> grpc.Channel:
         if self._channel is not None:
             return self._channel
-        prepare_grpc()
+        load_grpc()
         # Outside the lock, as it may switch greenlets.
         made = keep_after_fork(self._dialled())
         with self._lock:
