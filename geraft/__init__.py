@@ -79,7 +79,14 @@ __all__ = [
 ]
 
 if not TYPE_CHECKING:
+    import sys as _sys
+
     from geraft.common.lazy import lazy_exports
+
+    if "mod_wsgi" in _sys.modules:
+        from geraft.common.mod_wsgi import check_main_interpreter
+
+        check_main_interpreter()
 
     __getattr__, __dir__ = lazy_exports(
         globals(),

@@ -48,6 +48,13 @@ def test_importing_geraft_loads_nothing_else() -> None:
     assert loaded_by("import geraft") <= {"geraft", "geraft.common", "geraft.common.lazy", "__future__"}
 
 
+def test_import_fails_only_in_a_subinterpreter_of_mod_wsgi() -> None:
+    program = "import types; sys.modules['mod_wsgi'] = types.SimpleNamespace(application_group={!r}); import geraft"
+    assert "geraft" in loaded_by(program.format(""))
+    with pytest.raises(AssertionError, match=r"ConfigError: .*WSGIApplicationGroup %\{GLOBAL\}"):
+        loaded_by(program.format("localhost|"))
+
+
 def test_the_core_loads_neither_grpc_nor_gevent_nor_sqlite() -> None:
     loaded = loaded_by("import geraft.core.raft")
     assert "geraft.core.replication" in loaded
@@ -119,7 +126,7 @@ with RaftNode(to_raft_app(KeyValueApp()), log, id="n1", listen="127.0.0.1:0", bo
         client.status(node.address)
 """
     assert not loaded_by(run) & {"grpc", "sqlite_utils"}
-    assert "grpc" in loaded_by(run + "        list(client.backup().pieces)")
+    assert "grpc" in loaded_by(run + "        client.channel()")
 
 
 @pytest.mark.slow

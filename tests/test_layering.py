@@ -25,6 +25,7 @@ MAY_IMPORT: dict[str, set[str]] = {
     "replicated": set(),
     "common.lazy": set(),
     "common.signatures": set(),
+    "common.mod_wsgi": {"errors"},
     "common.this_process": {"names"},
     "errors": set(),
     "names": {"errors"},
