@@ -46,7 +46,12 @@ def over_grpc(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[str]]:
 def held(node: Peer, monkeypatch: pytest.MonkeyPatch) -> Iterator[threading.Event]:
     """Delays the node's status until the event is set."""
     released, status = threading.Event(), node.status()
-    monkeypatch.setattr(node, "status", lambda: released.wait(3600) and status)
+
+    def late_status() -> pb.StatusRep:
+        wait_until(released.is_set)  # in a patched process, an event can't wake another hub
+        return status
+
+    monkeypatch.setattr(node, "status", late_status)
     yield released
     released.set()
 
