@@ -84,9 +84,9 @@ if not TYPE_CHECKING:
     from geraft.common.lazy import lazy_exports
 
     if "mod_wsgi" in _sys.modules:
-        from geraft.common.mod_wsgi import check_main_interpreter
+        from geraft.common.mod_wsgi import warn_in_subinterpreter
 
-        check_main_interpreter()
+        warn_in_subinterpreter()
 
     __getattr__, __dir__ = lazy_exports(
         globals(),

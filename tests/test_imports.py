@@ -48,11 +48,15 @@ def test_importing_geraft_loads_nothing_else() -> None:
     assert loaded_by("import geraft") <= {"geraft", "geraft.common", "geraft.common.lazy", "__future__"}
 
 
-def test_import_fails_only_in_a_subinterpreter_of_mod_wsgi() -> None:
-    program = "import types; sys.modules['mod_wsgi'] = types.SimpleNamespace(application_group={!r}); import geraft"
-    assert "geraft" in loaded_by(program.format(""))
-    with pytest.raises(AssertionError, match=r"ConfigError: .*WSGIApplicationGroup %\{GLOBAL\}"):
-        loaded_by(program.format("localhost|"))
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "use", ["from geraft.common.forks import prepare_grpc; prepare_grpc()", "import geraft.db; geraft.db.connect(None)"]
+)
+def test_subinterpreter_of_mod_wsgi_rejects_only_what_would_hang(use: str) -> None:
+    program = "import types; sys.modules['mod_wsgi'] = types.SimpleNamespace(application_group='site'); import geraft"
+    assert "geraft" in loaded_by(program)
+    with pytest.raises(AssertionError, match=r"(?s)orderly stop.*ConfigError: .*WSGIApplicationGroup %\{GLOBAL\}"):
+        loaded_by(f"{program}; {use}")
 
 
 def test_the_core_loads_neither_grpc_nor_gevent_nor_sqlite() -> None:

@@ -29,7 +29,7 @@ MAY_IMPORT: dict[str, set[str]] = {
     "common.this_process": {"names"},
     "errors": set(),
     "names": {"errors"},
-    "common.forks": {"common.platform", "errors"},
+    "common.forks": {"common.mod_wsgi", "common.platform", "errors"},
     "common.platform": {"errors"},
     "app": set(),
     "common.logs": {"names"},
@@ -257,6 +257,7 @@ MAY_IMPORT: dict[str, set[str]] = {
         "threads",
     },
     "db": {
+        "common.mod_wsgi",
         "calls.web_requests",
         "storage.lease_file",
         *("db", "errors", "files", "node", "objects", "pages", "storage.node_files", "structures", "threads"),

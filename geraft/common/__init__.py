@@ -4,7 +4,7 @@ lazy.py               names of a package that are imported at their first use
 environment.py        reading values from environment variables and command lines
 forks.py              a forked child closes its parent's sockets, and loads its own copy of gRPC
 logs.py               loggers that work on every thread, and the audit log
-mod_wsgi.py           rejects the subinterpreters of mod_wsgi
+mod_wsgi.py           rejects what would hang in a subinterpreter of mod_wsgi
 moved_modules.py      the earlier import paths of modules that have moved
 platform.py           differences between Linux and macOS
 scratch_directory.py  a temporary directory that a forked child does not delete

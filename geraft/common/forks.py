@@ -27,6 +27,7 @@ from typing import Any, TypeVar
 
 from gevent import monkey
 
+from geraft.common.mod_wsgi import check_main_interpreter
 from geraft.common.platform import copy_file, unshared_file
 from geraft.errors import NodeForked
 
@@ -211,6 +212,7 @@ os.register_at_fork(
 def import_grpc() -> ModuleType:
     """Import grpc and return the module. A concurrent fork waits until the import is done. Otherwise the child would
     wait for ever for the importing thread, which does not exist there."""
+    check_main_interpreter("gRPC")
     with _import_lock:
         import grpc
     return grpc

@@ -35,6 +35,7 @@ import apsw
 from gevent import monkey
 
 from geraft.common.forks import never_free
+from geraft.common.mod_wsgi import check_main_interpreter
 from geraft.db import vfs
 from geraft.db.adapter import LEGACY_TRANSACTION_CONTROL, SqliteConnection, callbacks
 from geraft.db.errors import ClusterError, CommitUnknown, Locked, TransactionAborted, Unavailable
@@ -132,6 +133,7 @@ class Connection(SqliteConnection):
             raise ConfigError(f"timeout must be a number of seconds, 0 or more, not {timeout!r}")
         if idle_seconds is not None and not (_is_seconds(idle_seconds) and idle_seconds):
             raise ConfigError(f"idle_seconds must be a positive number, or None for no limit, not {idle_seconds!r}")
+        check_main_interpreter("a query")
         self._link = DatabaseLink.of(store, check_name(name))
         self._file = DatabaseFile(self._link.directory, name, self)
         self._spill_directory = self._file.spill_directory
