@@ -175,6 +175,15 @@ def is_loopback(host: str) -> bool:
     return host == "localhost" or host.endswith(".localhost")
 
 
+def has_host_name(address: str) -> bool:
+    """Whether the address is a valid "host:port" whose host is a name, and not an IP address."""
+    try:
+        host, _ = split_address(address)
+    except ConfigError:
+        return False
+    return not (_is_ipv4(host) or _is_ipv6(host))
+
+
 def _is_ipv6(host: str) -> bool:
     try:
         ipaddress.IPv6Address(host)

@@ -118,7 +118,7 @@ def _request_backup(
             raise error_from_rpc(error, address, has_secret=gateway.dialer.has_secret) from None
 
     def begin() -> Any:
-        method: Any = channel.get().unary_stream("/geraft.Raft/Backup")
+        method: Any = channel.get(timeout_seconds).unary_stream("/geraft.Raft/Backup")
         return method(
             asked.SerializeToString(), timeout=timeout_seconds, metadata=(*gateway.connections.metadata, *metadata)
         )

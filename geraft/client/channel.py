@@ -119,15 +119,21 @@ class LeaderChannel(grpc.Channel):
         if host is not None and method.kind.startswith("stream"):
             request = _RequestsFromUserHub(request, host)
 
+        def seconds_left() -> float | None:
+            return None if deadline is None else max(deadline - monotonic(), 0)
+
         def begin() -> Any:
             try:
                 connection = gateway.connection(address)
-                channel = (connection.patient_channel if method.uploads(request) else connection.channel).get()
+                chosen = connection.patient_channel if method.uploads(request) else connection.channel
+                channel = chosen.get(seconds_left())
             except (NodeStopped, ValueError):
                 return FailedCall(grpc.StatusCode.CANCELLED, "the client was closed")
-            remaining = None if deadline is None else max(deadline - monotonic(), 0)
+            except grpc.RpcError as error:  # the leader's name has no address
+                gateway.view.note_unreachable(address)
+                return FailedCall(grpc.StatusCode.UNAVAILABLE, str(error))
             # Never wait_for_ready: it would wait for this server, even when another one leads.
-            call = method.on(channel)(request, remaining, metadata, credentials, False, compression)
+            call = method.on(channel)(request, seconds_left(), metadata, credentials, False, compression)
             made = ref(call, self._forget)
             self._calls[made] = gateway
             if not call.add_callback(partial(self._ended, gateway, address, made)):

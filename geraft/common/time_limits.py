@@ -110,6 +110,8 @@ class TimeLimits:
     """Time without a sign of life after which a connection of frames is closed."""
     connection_ping_seconds: float = 1.0
     """Time limit for the answer to a ping of gRPC, and for gRPC to connect."""
+    connection_lookup_seconds: float = 30.0
+    """Time limit for resolving a host name, for a call of gRPC without a timeout."""
     connection_handshake_seconds: float = 3.0
     """Time limit for a TLS handshake. It needs CPU time at both ends, which may be scarce on a busy machine."""
     connection_first_bytes_seconds: float = 5.0

@@ -9,8 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from geraft.transport.protocol.dialer import channel_options
-
 ROOT = Path(__file__).resolve().parents[2]
 SCRIPT = """
 import subprocess, sys
@@ -52,8 +50,3 @@ def test_changed_host_name_is_resolved_again(tmp_path: Path) -> None:
         check=False,
     )
     assert done.returncode == 0, done.stderr
-
-
-def test_grpc_resolves_a_host_name_again_after_a_second() -> None:
-    """By default it caches a name for 30 s."""
-    assert dict(channel_options(1024))["grpc.dns_min_time_between_resolutions_ms"] == 1000

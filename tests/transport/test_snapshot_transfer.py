@@ -24,7 +24,7 @@ from geraft.pb import geraft_pb2 as pb
 from geraft.pb.geraft_pb2_grpc import RaftStub
 from geraft.runtime.snapshots.snapshot_catalogue import measure
 from geraft.runtime.snapshots.snapshot_fetch import FetchCancelled, FetchFailed, SnapshotFetch
-from geraft.testing.cluster import wait_until
+from geraft.testing.cluster import free_addresses, wait_until
 from geraft.threads.native import start_native_thread
 from geraft.threads.waiters import Waiter, finish
 from geraft.transport.members.snapshots import PIECE_BYTES, pieces_of
@@ -301,3 +301,21 @@ def test_the_configuration_in_a_snapshot_record_survives_the_wire() -> None:
         record.MergeFrom(pb.Snapshot(**damage)) if "last_entry" not in damage else record.ClearField("last_entry")
         with pytest.raises(BadRecord):
             decode_snapshot(record)
+
+
+def test_transfer_that_can_not_connect_warns_once_with_the_reason(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("geraft.transport.members.snapshots.monotonic", lambda: 0.0)
+    caplog.set_level("INFO", "geraft")
+
+    def attempts() -> list[Any]:
+        return [record for record in caplog.records if "the stream of a snapshot" in record.getMessage()]
+
+    with Peer("n2") as peer:
+        peer.transport.set_peers({"n1": free_addresses(1)[0]})
+        fetch = fetch_from(peer)
+        wait_until("two attempts", lambda: len(attempts()) >= 2)
+        fetch.cancel()
+    assert [record.levelname for record in attempts()[:2]] == ["WARNING", "INFO"]
+    assert "Connection refused" in attempts()[0].getMessage()

@@ -362,10 +362,11 @@ class GrpcPeerStream(ReconnectingStream):
     def _run_stream(self, outbox: Any) -> str:
         link = self._link
         try:
-            # Waits for the connection without a time limit; requests wait in the outbox.
+            # If possible, the stream waits for the connection without a time limit; requests wait in the outbox.
+            waits = not self._channel.is_replaceable
             open_stream: Any = self._channel.get().stream_stream(self._what)
             metadata = ((HEADER_KEY, self._header()),) if self._header is not None else ()
-            rpc = self._rpc = open_stream(self._requests(outbox), metadata=metadata, wait_for_ready=True)
+            rpc = self._rpc = open_stream(self._requests(outbox), metadata=metadata, wait_for_ready=waits)
             if self._closed:
                 rpc.cancel()
             if bytes_max := wait_until_accepted(rpc):

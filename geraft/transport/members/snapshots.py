@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import math
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import Any, NamedTuple, Protocol
@@ -44,6 +45,8 @@ PAUSE_SECONDS = 0.005
 """Interval at which a full queue is checked."""
 TIMEOUT_SECONDS = 60.0
 """Timeout of a request that does not specify one."""
+WARNING_SECONDS = 60.0
+"""Minimum interval between two warnings about interrupted transfers from one member."""
 BROKEN_CODES = ("UNAVAILABLE", "CANCELLED", "UNKNOWN")
 """gRPC status codes which indicate that the network or the other process has failed. A transfer is resumed after
 these."""
@@ -269,6 +272,7 @@ class SnapshotFetcher:
         self._lock = native_lock()
         self._channels: set[LazyChannel] = set()
         self._closed = False
+        self._warned_at = -math.inf
 
     def start(self, sink: SnapshotSink) -> None:
         """Start to fetch a snapshot's data into `sink`. Safe in any thread; never blocks.
@@ -292,10 +296,8 @@ class SnapshotFetcher:
             self._channels.add(channel)
         try:
             sessions = bytearray()
-            pause, broken = RETRY_SECONDS, False
+            pause = RETRY_SECONDS
             while not sink.ended:
-                if broken:
-                    log.info("the stream of a snapshot from %s broke after %d bytes", peer, sink.offset)
                 before = sink.offset + len(sessions)
                 failure = self._pull(channel, sink, sessions)
                 if sink.complete:
@@ -304,7 +306,6 @@ class SnapshotFetcher:
                 if failure or self._closed:
                     sink.fail(failure or f"{peer} is not a peer any more")
                     return
-                broken = True
                 pause = RETRY_SECONDS if sink.offset + len(sessions) > before else min(2 * pause, RETRY_SECONDS_MAX)
                 sleep(pause)
         finally:
@@ -359,12 +360,26 @@ class SnapshotFetcher:
                 sink.put(chunk)
         except grpc.RpcError as error:
             source.failed(error)
-            return "" if error.code().name in BROKEN_CODES else failures.reason_of(error)
+            if error.code().name not in BROKEN_CODES:
+                return failures.reason_of(error)
+            self._log_interruption(sink, failures.reason_of(error))
         except BadMessage as error:
             return str(error)
         except ValueError:
             return f"the channel to {source.peer} was closed"
+        else:
+            self._log_interruption(sink, "the member ended the stream early")
         finally:
             if rpc is not None:
                 rpc.cancel()
         return ""
+
+    def _log_interruption(self, sink: SnapshotSink, reason: str) -> None:
+        """Log why a stream has ended, if the transfer will be resumed. The applier logs transfers that fail."""
+        if sink.complete or sink.ended or self._closed:
+            return
+        write = log.info
+        if monotonic() - self._warned_at >= WARNING_SECONDS:
+            write, self._warned_at = log.warning, monotonic()
+        message = "the stream of a snapshot from %s broke after %d bytes, and is requested again from %s: %s"
+        write(message, self._source.peer, sink.offset, self._source.address, reason)

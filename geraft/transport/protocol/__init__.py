@@ -5,6 +5,7 @@ frames           messages in frames on a socket
 blocking_frames  frames for a thread that reads its socket itself
 tls_socket       a socket with TLS
 dialer           outgoing connections
+resolver         resolves host names, for frames and for gRPC
 unary_call       a unary gRPC call that does not block
 failures         errors over the wire
 groups           names of groups in RPCs

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import os
-import socket
 import ssl
 from _socket import socket as native_socket
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -16,21 +15,21 @@ from urllib.parse import quote
 from weakref import WeakSet, WeakValueDictionary
 
 import gevent.socket
-from gevent import monkey
 from gevent.lock import BoundedSemaphore
 
 from geraft.common.forks import keep_after_fork
 from geraft.common.time_limits import time_limits
 from geraft.config import Config
-from geraft.errors import AccessDenied, NodeStopped
-from geraft.names import split_address
+from geraft.errors import AccessDenied
+from geraft.names import has_host_name, split_address
 from geraft.security.tls import Tls, TlsCredentials
 from geraft.threads.hub import HubThread, load_grpc
-from geraft.threads.native import interpreter_is_ending, native_lock, start_native_thread
+from geraft.threads.native import interpreter_is_ending, native_lock
 from geraft.transport.protocol.failures import error_from_secret
 from geraft.transport.protocol.frames import shut
-from geraft.transport.protocol.grpc_mode import run_task
+from geraft.transport.protocol.grpc_mode import submit_beside
 from geraft.transport.protocol.lazy_grpc import grpc
+from geraft.transport.protocol.resolver import IDLE_SECONDS, NameLookup, resolve
 from geraft.transport.protocol.tls_socket import TlsSocket
 from geraft.transport.serving.unix_socket import connect_unix, reachable
 
@@ -60,13 +59,9 @@ def _dial(address: str, options: Sequence[tuple[str, Any]], credentials: TlsCred
 
 def connect(address: str, timeout_seconds: float) -> native_socket:
     """Open a TCP connection for frames. Call this in a greenlet of a hub. Raises OSError."""
-    host, port = split_address(address)
-    try:
-        found: Any = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
-    except socket.gaierror:  # a name, which needs a DNS query; only gevent's resolver leaves the hub running
-        found = gevent.socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    host, _ = split_address(address)
     failed = nowhere = OSError(errno.EADDRNOTAVAIL, f"{host} has no address")
-    for family, kind, protocol, _, where in found:
+    for family, kind, protocol, _, where in resolve(address):
         dialled = gevent.socket.socket(family, kind, protocol)
         dialled.settimeout(timeout_seconds)
         try:
@@ -92,10 +87,6 @@ def is_refused(address: str, timeout_seconds: float) -> bool:
     except OSError:
         pass
     return False
-
-
-IDLE_MS = 10_000
-"""Time without calls after which gRPC closes a connection. The next call opens a new one."""
 
 
 def channel_options(bytes_max: int, keepalive_ms: int = 500) -> list[tuple[str, int]]:
@@ -126,11 +117,9 @@ def channel_options(bytes_max: int, keepalive_ms: int = 500) -> list[tuple[str, 
         # Also the connect timeout: a stopped process accepts connections without responding.
         ("grpc.min_reconnect_backoff_ms", ping_ms),
         ("grpc.max_reconnect_backoff_ms", 200),
-        # By default a changed name is resolved again only after 30 s.
-        ("grpc.dns_min_time_between_resolutions_ms", 1000),
         ("grpc.enable_http_proxy", 0),  # members connect directly, whatever the environment sets for the web
         ("grpc.enable_retries", 0),
-        ("grpc.client_idle_timeout_ms", IDLE_MS),  # otherwise two processes would ping each other for ever
+        ("grpc.client_idle_timeout_ms", int(IDLE_SECONDS * 1000)),  # or two processes would ping each other for ever
     ]
 
 
@@ -235,9 +224,17 @@ class Dialer:
 
     def _made(self, address: str, id: str, options: Sequence[tuple[str, Any]]) -> LazyChannel:
         channel_to = partial(self._channel_to, id=id, options=options)
+        reached_at = self.reached_at(address)
+        to_port: LazyChannel
+        if has_host_name(reached_at):
+            # A proxy may route by the authority. With TLS, the authority is the name in the certificate.
+            named = options if self.encrypts else [*options, ("grpc.default_authority", reached_at)]
+            to_port = NamedChannel(reached_at, options, partial(channel_to, options=named))
+        else:
+            to_port = channel_to(reached_at)
         if self.grpc_beside is None:
-            return channel_to(self.reached_at(address))
-        return SocketOrPortChannel(self.reached_at(address), options, partial(self.grpc_beside, address), channel_to)
+            return to_port
+        return SocketOrPortChannel(to_port, options, partial(self.grpc_beside, address), channel_to)
 
     def _channel_to(self, target: str, id: str, options: Sequence[tuple[str, Any]]) -> LazyChannel:
         if self._tls is None:
@@ -323,6 +320,10 @@ class LazyChannel:
     """A gRPC channel that is created at its first use. Code that runs where gRPC may not be used can still create
     and hold this object."""
 
+    is_replaceable = False
+    """Whether `get` may return another gRPC channel later. A call must then not wait for a connection without a time
+    limit, because its channel may have outdated addresses or credentials."""
+
     def __init__(self, address: str, options: Sequence[tuple[str, Any]]) -> None:
         self.address = address
         self._options = options
@@ -335,8 +336,15 @@ class LazyChannel:
         """Largest message that may arrive over the channel."""
         return int(dict(self._options).get("grpc.max_receive_message_length", GRPC_BYTES_MAX))
 
-    def get(self) -> grpc.Channel:
+    @property
+    def needs_lookup(self) -> bool:
+        """Whether `get` may block to resolve a host name."""
+        return False
+
+    def get(self, timeout_seconds: float | None = None) -> grpc.Channel:
         """Return the gRPC channel. Call this only where gRPC may be used.
+
+        Blocks for at most timeout_seconds to resolve a host name, and raises grpc.RpcError if it has no address.
 
         Raises ValueError once the channel is closed, as gRPC's own calls do. If the interpreter is shutting down and
         can't start threads, the returned channel supports only unary calls.
@@ -401,16 +409,7 @@ class ShutdownCall:
 
     def future(self, request: Any, **options: Any) -> futures.Future[Any]:
         """Start the call and return its future. Raises ValueError if no thread can run the call."""
-        future: futures.Future[Any] = futures.Future()
-        run = partial(run_task, future, self._call, (request,), options)
-        if monkey.is_module_patched("threading"):
-            gevent.spawn(run)
-            return future
-        try:
-            start_native_thread(run, name="geraft last call")
-        except NodeStopped as error:
-            raise ValueError(str(error)) from None
-        return future
+        return submit_beside(partial(self._call, request, **options), name="geraft last call")
 
 
 class SecureChannel(LazyChannel):
@@ -445,6 +444,59 @@ class SecureChannel(LazyChannel):
             self._outdated.close()
 
 
+TARGETS_MAX = 16
+"""Number of a name's most recent sets of addresses whose channels stay open."""
+
+
+class NamedChannel(LazyChannel):
+    """A gRPC channel that follows the addresses of a host name.
+
+    Each set of addresses has a channel of its own. Calls in progress continue on an earlier channel, whose connection
+    gRPC closes once it is idle.
+
+    channel_to: a function that creates the channel to a target of gRPC.
+    """
+
+    is_replaceable = True
+
+    def __init__(
+        self, address: str, options: Sequence[tuple[str, Any]], channel_to: Callable[[str], LazyChannel]
+    ) -> None:
+        super().__init__(address, options)
+        self._lookup = NameLookup(address)
+        self._channel_to = channel_to
+        self._by_target: dict[str, LazyChannel] = {}  # in the order of their last use
+
+    @property
+    def needs_lookup(self) -> bool:
+        return not self._closed and self._lookup.is_needed
+
+    def get(self, timeout_seconds: float | None = None) -> grpc.Channel:
+        self._check_open()
+        prepare_grpc()  # the error of a lookup is one of gRPC's
+        if timeout_seconds is None:
+            timeout_seconds = time_limits.connection_lookup_seconds
+        target = self._lookup.target(timeout_seconds)
+        channels = self._by_target
+        made = channels.get(target) or self._channel_to(target)
+        with self._lock:
+            self._check_open()
+            chosen = channels[target] = channels.pop(target, made)
+            oldest = channels.pop(next(iter(channels))) if len(channels) > TARGETS_MAX else None
+        if oldest is not None:
+            oldest.close()
+        return chosen.get()
+
+    def _check_open(self) -> None:
+        if self._closed:
+            raise ValueError("the channel was closed")
+
+    def close(self) -> None:
+        super().close()
+        for channel in self._by_target.values():
+            channel.close()
+
+
 class SocketOrPortChannel(LazyChannel):
     """A gRPC channel that uses a node's Unix socket if that accepts connections, and else the node's port.
 
@@ -454,28 +506,34 @@ class SocketOrPortChannel(LazyChannel):
     channel_to: a function that creates the channel to a target of gRPC.
     """
 
+    is_replaceable = True
+
     def __init__(
         self,
-        address: str,
+        to_port: LazyChannel,
         options: Sequence[tuple[str, Any]],
         find_socket: Callable[[], str],
         channel_to: Callable[[str], LazyChannel],
     ) -> None:
-        super().__init__(address, options)
+        super().__init__(to_port.address, options)
         self._find_socket = find_socket
         self._channel_to = channel_to
-        self._to_port = channel_to(address)
+        self._to_port = to_port
         self._to_socket: dict[int, LazyChannel] = {}
         """Channels by the inode of the socket's directory. A short path does not follow a replaced directory."""
         self._opened = keep_after_fork(ExitStack())
 
-    def _get(self) -> grpc.Channel:
+    @property
+    def needs_lookup(self) -> bool:
+        return self._to_port.needs_lookup
+
+    def get(self, timeout_seconds: float | None = None) -> grpc.Channel:
         chosen = self._to_port
         if path := self._find_socket():
             with suppress(OSError):  # the node has just ended, or this process may not use the socket
                 connect_unix(path).close()
                 chosen = self._channel_to_socket(path)
-        return chosen._get()
+        return chosen.get(timeout_seconds)
 
     def _channel_to_socket(self, path: str) -> LazyChannel:
         inode = os.stat(os.path.dirname(path)).st_ino

@@ -30,6 +30,8 @@ random.
 TAKEN_KEY = "geraft-taken"
 """Trailing metadata key for the number of calls that the server received. Sent when the server ends a Call stream."""
 
+NEVER_CONNECTED = "failed to connect to all addresses"
+"""Start of gRPC's message for a call that was not sent."""
 _REJECTED_BY_PORT = re.compile(r"GOAWAY received; Error code: 12; Debug Text: (.*?)\)*$")
 """Pattern of gRPC's error text for a connection that the node's port has rejected (tls_terminator.rejection)."""
 
@@ -220,7 +222,7 @@ def taken_of(error: Any) -> int | None:
 
 def never_connected(error: Any) -> bool:
     """Whether the RPC failed before anything was sent."""
-    return str(error.details()).startswith("failed to connect to all addresses")
+    return str(error.details()).startswith(NEVER_CONNECTED)
 
 
 def reason_of(error: Any) -> str:
@@ -239,7 +241,7 @@ def _reason_of(error: Any) -> str:
         return "no answer in time"
     if "TSI_DATA_CORRUPTED" in str(details):  # gRPC's text when the server rejects our certificate
         return "it ended TLS: the certificate of this process has expired, or its authority is not known there"
-    if str(details).startswith("failed to connect to all addresses"):
+    if str(details).startswith(NEVER_CONNECTED):
         if is_unresponsive(error):
             return "it takes connections, but does not respond"  # a stopped process does that
         if "handshake failed" in str(details):

@@ -12,6 +12,7 @@ from concurrent import futures
 from typing import Any, Protocol, TypeVar
 
 import gevent
+from gevent import monkey
 
 from geraft.common.logs import Logger
 from geraft.errors import GeraftError, NodeStopped
@@ -142,6 +143,26 @@ class GreenletExecutor(futures.Executor):
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         pass
+
+
+def spawn_beside(run: Callable[[], None], *, name: str) -> None:
+    """Like GrpcMode.spawn, for code that already runs where gRPC may be used. Raises NodeStopped if no thread can be
+    started."""
+    if monkey.is_module_patched("threading"):
+        gevent.spawn(run)
+    else:
+        start_native_thread(run, name=name)
+
+
+def submit_beside(run: Callable[[], T], *, name: str) -> futures.Future[T]:
+    """Run a blocking call with spawn_beside, and return its future. Raises ValueError, as a closed channel does, if no
+    thread can be started."""
+    future: futures.Future[T] = futures.Future()
+    try:
+        spawn_beside(lambda: run_task(future, run, (), {}), name=name)
+    except NodeStopped as error:
+        raise ValueError(str(error)) from None
+    return future
 
 
 def run_task(future: futures.Future[Any], fn: Callable[..., Any], args: Any, kwargs: Any) -> None:

@@ -6,8 +6,11 @@ from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 
 from geraft.errors import GeraftError, Unreachable
+from geraft.threads.hub import load_grpc
+from geraft.threads.native import monotonic
 from geraft.transport.protocol import failures
 from geraft.transport.protocol.dialer import LazyChannel
+from geraft.transport.protocol.grpc_mode import submit_beside
 from geraft.transport.protocol.lazy_grpc import grpc
 from geraft.transport.protocol.wire import BadMessage
 
@@ -31,8 +34,24 @@ class UnaryCall:
         metadata: Sequence[tuple[str, str | bytes]] = (),
         wait_for_ready: bool | None = None,
     ) -> None:
-        rpc: Any = channel.get().unary_unary(f"/geraft.Raft/{method}")
-        self._future = rpc.future(request, timeout=timeout_seconds, metadata=metadata, wait_for_ready=wait_for_ready)
+        deadline = monotonic() + timeout_seconds
+
+        def send(ready: grpc.Channel, seconds: float) -> Any:
+            rpc: Any = ready.unary_unary(f"/geraft.Raft/{method}")
+            return rpc.future(request, timeout=seconds, metadata=metadata, wait_for_ready=wait_for_ready)
+
+        def call_after_lookup() -> Any:
+            try:
+                sent = send(channel.get(timeout_seconds), max(deadline - monotonic(), 0.0))
+            except ValueError:  # the channel was closed meanwhile
+                raise grpc.FutureCancelledError from None
+            return sent.result()
+
+        if channel.needs_lookup:
+            load_grpc()  # here, so that its errors reach the sender
+            self._future = submit_beside(call_after_lookup, name="geraft question")
+        else:
+            self._future = send(channel.get(0.0), timeout_seconds)
 
     def wait(self) -> None:
         """Block until the call has ended. Raises grpc.RpcError and grpc.FutureCancelledError."""
