@@ -172,6 +172,38 @@ def test_rule_16_shared_streams_are_checked_against_the_certificate(certificates
             wait_until(lambda: sender.transport.send("n1", sender.heartbeat(1)) or sender.got(HeartbeatReply))  # noqa: B023
 
 
+@pytest.mark.parametrize("renewed", ["n1", "n2"])
+@pytest.mark.parametrize("has_groups", [False, True])
+def test_members_connect_without_a_pause_after_either_has_renewed_its_certificate(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, renewed: str, has_groups: bool
+) -> None:
+    monkeypatch.setattr(port, "OWN", True)
+    monkeypatch.setattr("geraft.transport.members.peer.monotonic", lambda: 1.0)  # no pause ever ends
+    certificates = Certificates(tmp_path)
+    tls = {id: certificates.tls(id) for id in ("n1", "n2")}
+    identity, directory = tls[renewed].credentials.identity, Path(certificates.member(renewed))
+    certificates.write(directory, identity, days=-0.02)
+    expired = Tls(directory).credentials
+    vars(expired)["identity"] = identity  # as if it had been loaded while it was valid
+    tls[renewed]._seen, tls[renewed]._credentials = tls[renewed]._read(), expired
+    ended: list[Any] = []
+    monkeypatch.setattr(tls_terminator.HandshakeLimiter, "left", lambda *arguments: ended.append(arguments))
+
+    def start(id: str) -> Any:
+        return Process("a", node_id=id, tls=tls[id]) if has_groups else Peer(id, tls=tls[id])
+
+    with start("n1") as one, start("n2") as two:
+        sender = two.peers["a"] if has_groups else two
+        sender.transport.set_peers({"n1": one.address})
+        wait_until(lambda: sender.transport.send("n1", sender.heartbeat(1)) or len(ended + refusals(sender)) >= 4)
+        assert not sender.got(HeartbeatReply)
+        certificates.write(directory, identity)
+        tls[renewed].refresh()
+        for _ in range(2):  # the first heartbeat may have waited for the connection
+            sender.delivered.clear()
+            wait_until(lambda: sender.transport.send("n1", sender.heartbeat(1)) or sender.got(HeartbeatReply))
+
+
 def refusals(peer: Peer) -> list[str]:
     return [event[2] for event in peer.events if event[0] == "refused"]
 

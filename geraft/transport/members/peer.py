@@ -395,6 +395,15 @@ class PeerLink:
             log.info("%s has no free slot for this node at present: %s", self.peer, error)
         return str(error)
 
+    def handshake_failed(self, reason: str, *, passing: bool = False) -> None:
+        """Report that one end did not accept the certificate of the other.
+
+        Messages are not paused. Either end may get new credentials at any time, and only a further attempt detects
+        those of the peer.
+        """
+        if not self._closed:
+            self._services.peer_refused(self.peer, reason, passing=passing)
+
     def sender_rejected(self, reason: str, *, passing: bool = False) -> None:
         """Pause appends and heartbeats, because the peer or its process rejected a message.
 

@@ -114,6 +114,8 @@ class PeerConnectionOwner(Protocol):
     def connection_rejected(self, failure: pb.Failure) -> str:
         """Handle the failure with which the member ended a stream. Returns the text of the failure."""
 
+    def handshake_failed(self, reason: str, *, passing: bool = False) -> None: ...
+
     def sender_rejected(self, reason: str, *, passing: bool = False) -> None: ...
 
     def accepts(self, header: pb.Header) -> bool:

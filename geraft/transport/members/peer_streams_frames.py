@@ -284,11 +284,11 @@ class FramedPeerStream(ReconnectingStream):
             connection = frame_connection(self._hub, sock, REPLY_BYTES_MAX, outbox)
             return self._exchange_frames(connection, outbox)
         except AccessDenied as error:
-            self._streams.link.sender_rejected(str(error))
+            self._streams.link.handshake_failed(str(error))
             return str(error)
         except ssl.SSLError as error:
             reason = f"no TLS with {self._streams.peer} at {self._streams.address}: {tls_error_reason(error)}"
-            self._streams.link.sender_rejected(reason, passing=not isinstance(error, ssl.SSLCertVerificationError))
+            self._streams.link.handshake_failed(reason, passing=not isinstance(error, ssl.SSLCertVerificationError))
             return reason
         except OSError as error:
             if connection is None:

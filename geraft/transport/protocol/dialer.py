@@ -419,6 +419,8 @@ class SecureChannel(LazyChannel):
     the old channel, which is closed at the next change.
     """
 
+    is_replaceable = True
+
     def __init__(self, address: str, options: Sequence[tuple[str, Any]], tls: Tls) -> None:
         super().__init__(address, options)
         self._tls = tls

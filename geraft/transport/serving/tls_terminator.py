@@ -29,6 +29,8 @@ HTTP2_BYTE = b"P"
 """First byte of every HTTP/2 connection."""
 UNKNOWN_AUTHORITY = "TLSV1_ALERT_UNKNOWN_CA"
 """OpenSSL's code for the alert that a caller sends when it does not trust this node's certificate authority."""
+WARNING_SECONDS = 60.0
+"""Minimum interval between two warnings about a machine with another secret, which connects several times a second."""
 OUTDATED_SECONDS = 1.0
 """Interval at which open connections are checked for expired certificates."""
 HTTP = (b"G", b"H", b"D", b"O", b"PO", b"PU", b"PA")
@@ -89,6 +91,7 @@ class TlsTerminator:
         self.authorizer = authorizer
         self._open: set[TlsSocket] = set()
         self._handshake_limiter = HandshakeLimiter()
+        self._warned_at: dict[str, float] = {}  # by the host of the caller
 
     @property
     def accepts_plaintext(self) -> bool:
@@ -113,9 +116,7 @@ class TlsTerminator:
             sock.shake_hands(self._hub)
         except ssl.SSLError as error:
             if self._tls.is_from_secret and error.reason == UNKNOWN_AUTHORITY:
-                log.warning(
-                    "a caller at %s does not trust this node: the secrets differ, or it has none", sock.remote_host
-                )
+                self._warn_of_other_secret(sock.remote_host)
             shut(sock, SHUT_WR)  # the TLS alert had the reason
             self._wait_for_close(sock)
             raise
@@ -132,6 +133,13 @@ class TlsTerminator:
             return b""
         self._open.add(sock)
         return first
+
+    def _warn_of_other_secret(self, host: str) -> None:
+        now = monotonic()
+        self._warned_at = {each: at for each, at in self._warned_at.items() if now - at < WARNING_SECONDS}
+        if host not in self._warned_at and len(self._warned_at) < ADDRESSES_MAX:
+            self._warned_at[host] = now
+            log.warning("a caller at %s does not trust this node: the secrets differ, or it has none", host)
 
     def admit_plaintext(self, sock: socket, first: bytes) -> bool:
         """Return whether to serve a connection without TLS. If it is rejected, send the reason to the client.
