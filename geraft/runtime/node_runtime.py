@@ -191,6 +191,7 @@ class NodeRuntime:
         )
         assert state.identity is not None
         parts.entry.is_undecided = is_undecided(spec, state)
+        admission.has_earlier_log = found.last_entry.index > 0
         self._mark = NewcomerMark(parts.storage, state.identity.store_id)
         if admission.must_request_admission:
             writer.run(self._mark.set, start.left(), too_long)

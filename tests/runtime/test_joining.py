@@ -5,13 +5,14 @@ from __future__ import annotations
 import math
 import sys
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 from runtime_parts import Journal, wait_until
 
-from geraft import Config, MemoryStorage, RaftNode, RaftStorage, SqliteStorage
+from geraft import Config, MemoryRepository, MemoryStorage, RaftNode, RaftStorage, SqliteStorage, kv, to_raft_app
 from geraft.calls.requests import MembershipRequest
 from geraft.core.membership import AddServer
 from geraft.core.state import RaftState
@@ -23,6 +24,7 @@ from geraft.storage.newcomer_mark import NewcomerMark
 from geraft.testing.cluster import free_addresses
 from geraft.threads.waiters import sleep
 from geraft.transport.clients.seeds import SeedClient
+from geraft.transport.transport import Transport
 
 BRISK = Config(heartbeat_interval_seconds=0.05, election_timeout_seconds=0.5, acceptable_pause_seconds=2.0)
 
@@ -195,6 +197,100 @@ def test_node_that_was_removed_while_it_was_down_stays_removed_at_a_new_address(
         wait_until(lambda: len(ended_joins) == 2)
         assert members(founder) == {"n1"}
         wait_until(lambda: "'n2' was removed from the cluster" in caplog.text)
+
+
+COMPACTING = replace(BRISK, trailing_entries=1)
+
+
+def compact(founder: RaftNode, member: RaftNode) -> None:
+    """Write until the member's log has none of the present entries."""
+    index = founder.commit(kv.put("k", b"last"))
+
+    def is_compacted() -> bool:
+        founder.apply(kv.put("k", b"more"))
+        member.take_snapshot()
+        return member.status().log_base_index >= index
+
+    wait_until(is_compacted)
+
+
+class Rejoiner:
+    """Starts the node n2 repeatedly, with the same settings and data."""
+
+    def __init__(self, founder: RaftNode, directory: Path | None) -> None:
+        self._settings: Any = {"listen": free_addresses(1)[0], "join": [founder.address], "config": COMPACTING}
+        self._directory, self._memory, self._snapshots = directory, MemoryStorage(), MemoryRepository()
+
+    def __call__(self) -> RaftNode:
+        storage = SqliteStorage(self._directory / "log.db") if self._directory else self._memory
+        return RaftNode(to_raft_app(kv.KeyValueApp(), self._snapshots), storage, id="n2", **self._settings)
+
+
+@pytest.fixture
+def leader() -> Iterator[RaftNode]:
+    """A founder whose app makes snapshots."""
+    app, members = to_raft_app(kv.KeyValueApp(), MemoryRepository()), {"n1": free_addresses(1)[0]}
+    with RaftNode(app, MemoryStorage(), id="n1", bootstrap=members, config=COMPACTING) as leader:
+        leader.wait_for_leader()
+        yield leader
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_path", [True, False])
+def test_demoted_node_stays_a_ready_learner_after_a_restart_with_a_compacted_log(
+    leader: RaftNode, ended_joins: list[ClusterJoin], tmp_path: Path, has_path: bool
+) -> None:
+    start = Rejoiner(leader, tmp_path if has_path else None)
+    with start() as n2:
+        wait_until(lambda: ended_joins and voters(leader) == {"n1", "n2"})
+        leader.demote("n2")
+        compact(leader, n2)
+    with start() as n2:
+        wait_until(lambda: len(ended_joins) == 2)
+        assert voters(leader) == {"n1"}
+        wait_until(lambda: not n2._runtime.parts.readiness.not_ready_reason)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_path", [True, False])
+def test_interrupted_join_ends_with_a_vote(leader: RaftNode, tmp_path: Path, has_path: bool) -> None:
+    start = Rejoiner(leader, tmp_path if has_path else None)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(ClusterJoin, "complete_membership", lambda join, mark: None)
+        with start() as n2:
+            wait_until(lambda: n2.status().membership == "learner")
+            if has_path:
+                compact(leader, n2)
+    with start():
+        wait_until(lambda: voters(leader) == {"n1", "n2"})
+
+
+@pytest.mark.slow
+def test_node_that_has_missed_its_promotion_and_demotion_stays_a_learner(
+    leader: RaftNode, ended_joins: list[ClusterJoin], tmp_path: Path
+) -> None:
+    """The node has its newcomer's mark, and a snapshot in which it is a learner."""
+    start = Rejoiner(leader, tmp_path)
+    app = to_raft_app(kv.KeyValueApp(), MemoryRepository())
+    with RaftNode(app, MemoryStorage(), id="n3", listen=free_addresses(1)[0], join=[leader.address], config=BRISK):
+        wait_until(lambda: ended_joins and voters(leader) == {"n1", "n3"})
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(ClusterJoin, "complete_membership", lambda join, mark: None)
+            with start() as n2:
+                compact(leader, n2)
+                send = Transport.send
+
+                def send_without_promotion(transport: Transport, to: str, message: Any) -> None:
+                    if to != "n2" or "n2" not in leader._runtime.parts.raft.configuration.voter_ids:
+                        send(transport, to, message)
+
+                patch.setattr(Transport, "send", send_without_promotion)
+                leader.promote("n2")
+        leader.demote("n2")
+        with start() as n2:
+            wait_until(lambda: len(ended_joins) == 2)
+            assert voters(leader) == {"n1", "n3"}
+            wait_until(lambda: not n2._runtime.parts.readiness.not_ready_reason)
 
 
 def test_start_without_an_answering_seed_reports_that(monkeypatch: pytest.MonkeyPatch) -> None:

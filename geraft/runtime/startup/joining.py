@@ -6,7 +6,7 @@ import itertools
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
-from geraft.calls.requests import MembershipRequest
+from geraft.calls.requests import Call, CallKind, MembershipRequest
 from geraft.common.logs import Logger
 from geraft.common.time_limits import time_limits
 from geraft.core.effects import Role
@@ -18,6 +18,7 @@ from geraft.errors import (
     JoinRefused,
     MembershipRefused,
     OutcomeUnknown,
+    ReadTimeout,
     Unreachable,
     WrongCluster,
 )
@@ -54,6 +55,7 @@ class ClusterJoin:
 
     seeds: a function that creates the client that queries other servers.
     must_request_admission: whether the node is not yet a member of the cluster.
+    has_earlier_log: whether the log had entries at the start, so that the node may have missed changes of its role.
     addresses: the members' addresses as the seeds reported them. They are used until the log has addresses.
     other_addresses: further addresses at which members may be reachable.
     """
@@ -65,6 +67,8 @@ class ClusterJoin:
         self._life = life
         self._seeds = seeds
         self.must_request_admission = False
+        self.has_earlier_log = False
+        self._joins_in_this_run = False
         self.addresses: dict[str, str] = {}
         self.other_addresses: Sequence[str] = ()
 
@@ -115,6 +119,7 @@ class ClusterJoin:
                 f"the id {self._id!r} is taken by another store, the server at {member.address}: join under another"
                 f" id, or remove {self._id!r} first if its store is lost"
             )
+        self._joins_in_this_run = True
         return clusters[0]
 
     def _refuse_foreign_seeds(self, identity: Identity, seeds: SeedClient) -> None:
@@ -165,11 +170,13 @@ class ClusterJoin:
         the node as a newcomer. It requests nothing while the node is removed from the cluster.
         """
         said, patience_ends = "", monotonic() + UNSETTLED_SECONDS
+        may_be_outdated = self.has_earlier_log
+        promoted_after: int | None = None  # the index of the configuration that preceded a granted promotion
+        needed_index = 0  # the log shows the node's role once it is committed up to here
         while self._life.phase is Phase.RUNNING and self._life.hub is not None:
             raft = self._parts.raft
             member = raft.configuration.members.get(self._id)
             try:
-                was_voter = raft.was_promoted_by(raft.log.last_entry.index)  # a demoted voter stays a learner
                 is_current = raft.commit_index >= max(raft.log.configuration_index, raft.standing.catch_up_index)
                 if raft.standing.is_newcomer and not (raft.was_member and is_current):
                     sleep(CATCH_UP_POLL_SECONDS)
@@ -177,7 +184,15 @@ class ClusterJoin:
                     sleep(SETTLE_PAUSE_SECONDS)
                 elif member is not None and self._spec.advertise not in ("", member.address):
                     self._report_address(member)
-                elif (self._spec.join or raft.standing.is_newcomer) and not self._spec.learner and not was_voter:
+                elif raft.commit_index < needed_index:
+                    sleep(CATCH_UP_POLL_SECONDS)
+                elif promoted_after == raft.log.configuration_index and self._id not in raft.configuration.voter_ids:
+                    sleep(CATCH_UP_POLL_SECONDS)
+                elif promoted_after is None and self._awaits_first_vote():
+                    if may_be_outdated:
+                        needed_index, may_be_outdated = self._ask_current_index(), False
+                        continue
+                    asked_at = raft.log.configuration_index
                     address = member.address if member is not None else self._spec.advertise or self._life.address
                     change = self._own_change(address, learner=False)
                     admin_request = MembershipRequest(change, monotonic() + SETTLE_SECONDS)
@@ -185,7 +200,9 @@ class ClusterJoin:
                     admin_request.result(
                         SETTLE_SECONDS + 1.0, lambda: OutcomeUnknown("no answer of the leader in time")
                     )
+                    promoted_after = asked_at
                 else:
+                    self._parts.readiness.is_meant_to_vote = False
                     if raft.standing.is_newcomer:
                         self._parts.log_writer.queue.put(mark.clear)
                     return
@@ -197,6 +214,31 @@ class ClusterJoin:
                     said = str(error)
                     log.warning("%s is not a full member of the cluster yet: %s", self._spec.label, error)
                 sleep(SETTLE_PAUSE_SECONDS)
+
+    def _awaits_first_vote(self) -> bool:
+        """Whether this node is meant to be a voter, and is known not to have been one since it was added.
+
+        A compacted log looks the same before a promotion and after a demotion, so the setting `join` is no evidence. A
+        store without the newcomer's mark, such as one without a path, needs the entry that added the node.
+        """
+        raft = self._parts.raft
+        if self._spec.learner or raft.was_promoted_by(raft.log.last_entry.index):
+            return False
+        if raft.standing.is_newcomer or self._joins_in_this_run:
+            return True
+        for _, configuration in reversed(list(raft.log.configurations)):
+            if self._id in configuration.voter_ids:
+                return False
+            if self._id not in configuration.members:
+                return bool(self._spec.join)
+        return False
+
+    def _ask_current_index(self) -> int:
+        """Return an index that covers every committed change of members. Blocks for a linearizable read."""
+        call = Call(CallKind.INDEX, b"", deadline=monotonic() + ADD_SECONDS)
+        self._life.put(call)
+        index: int = call.result(ADD_SECONDS + 1.0, lambda: ReadTimeout("it has not caught up with the leader"))
+        return index
 
     def _own_change(self, address: str, *, learner: bool) -> AddServer:
         """Return a change of this member's address or role. It never undoes a removal, of which this node may learn
