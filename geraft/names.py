@@ -184,6 +184,11 @@ def has_host_name(address: str) -> bool:
     return not (_is_ipv4(host) or _is_ipv6(host))
 
 
+def may_hide_loopback(address: str) -> bool:
+    """Whether the address has a host name that is not meant to be loopback, as localhost is."""
+    return has_host_name(address) and not is_loopback(split_address(address)[0])
+
+
 def _is_ipv6(host: str) -> bool:
     try:
         ipaddress.IPv6Address(host)

@@ -75,5 +75,5 @@ def test_copy_of_a_directory_gets_the_id_of_its_address_machine_or_name(
     assert own_id(tmp_path / "n4", {"n1": "127.0.0.1:7001", **HERE}) == "n4"
     assert own_id(tmp_path / "n4", {"n1": "127.0.0.1:7001", "n4": ELSEWHERE["n2"]}) == "n1"
     assert own_id(tmp_path / "n4", ELSEWHERE) == "n1"
-    monkeypatch.setattr("geraft.node.own_id._is_of_this_machine", lambda host: host == "203.0.113.2")
+    monkeypatch.setattr("geraft.node.own_id.is_of_this_machine", lambda host: host == "203.0.113.2")
     assert own_id(tmp_path / "n4", ELSEWHERE) == "n2"

@@ -136,14 +136,16 @@ def _collect_findings(
         yield from certificate.check(tls, time.time())
     if module:
         yield from application.check(application.probe(module))
+    listen = site.listen if site is not None else ""
     if members:
-        yield from addresses.check(members, addresses.probe(members))
+        yield from addresses.check(members, addresses.probe(members), listen)
     if seeds:
         nodes, faults = examine(seeds, timeout_seconds, group)
         with client_of(seeds, timeout_seconds, group) as client, ThreadPoolExecutor(max_workers=16) as threads:
             found = list(threads.map(lambda node: _ask_one(client, node), nodes))
         known = {member.id: member.status["address"] for member in found}
-        yield from addresses.check(known, addresses.probe(known))
+        reached = {peer["id"] for member in found for peer in member.status.get("peers", ()) if peer["connected"]}
+        yield from addresses.check(known, addresses.probe(known), listen, reached)
         yield from cluster.check(found, faults)
     yield from machine.check_sqlite()
     yield from machine.check(machine.probe(clock))

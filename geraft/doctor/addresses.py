@@ -7,12 +7,12 @@ import ipaddress
 import socket
 import time
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
 
 from geraft.doctor.findings import Finding, with_unit
-from geraft.names import split_address
+from geraft.names import is_loopback, may_hide_loopback, split_address
 
 SLOW_SECONDS = 1.0
 CONNECT_SECONDS = 3.0
@@ -75,11 +75,15 @@ def _resolve(address: str) -> ResolvedAddress:
     return ResolvedAddress(port, ips, "", time.perf_counter() - began)
 
 
-def check(members: Mapping[str, str], resolved: Mapping[str, ResolvedAddress]) -> Iterator[Finding]:
+def check(
+    members: Mapping[str, str], resolved: Mapping[str, ResolvedAddress], listen: str = "", reached: Collection[str] = ()
+) -> Iterator[Finding]:
     """Yield the problems of the members' addresses.
 
     members: the address of each member, by id.
     resolved: the result of probe() for these members.
+    listen: the setting `listen` of the node on this machine, if it is known.
+    reached: the ids of the members to which another member is connected.
     """
     for id, found in resolved.items():
         if found.error:
@@ -101,22 +105,30 @@ def check(members: Mapping[str, str], resolved: Mapping[str, ResolvedAddress]) -
                 f"{members[id]} does not answer, not even by refusing the connection: {found.connect_error}",
                 "open the port in the firewalls between this machine and that one, in both directions",
             )
-    yield from _loopback(members, resolved)
+    yield from _loopback(members, resolved, listen, reached)
     yield from _swapped_names(members, resolved)
     yield from _shared(members, resolved)
 
 
-def _loopback(members: Mapping[str, str], resolved: Mapping[str, ResolvedAddress]) -> Iterator[Finding]:
+def _loopback(
+    members: Mapping[str, str], resolved: Mapping[str, ResolvedAddress], listen: str, reached: Collection[str]
+) -> Iterator[Finding]:
     """Find loopback addresses in a cluster of several machines: other members can't reach a node there."""
     here = {id for id, found in resolved.items() if found.ips and all(map(_is_loopback, found.ips))}
     if len(here) == len(resolved):
         return  # the whole cluster runs on this machine, for a trial
+    listens_elsewhere = bool(listen) and listen not in members.values() and not is_loopback(split_address(listen)[0])
     for id in sorted(here):
+        advice = "give the address that the others can reach"
+        if may_hide_loopback(members[id]):  # the name may have its real address on the other machines
+            if listens_elsewhere or id in reached:
+                continue
+            advice = f"give the name its real address in /etc/hosts, or set listen to 0.0.0.0:{resolved[id].port}"
         yield Finding(
             id,
             f"{members[id]} resolves to {', '.join(sorted(resolved[id].ips))}, which is the local address of every"
             " machine: the other members can't reach it there",
-            "give the address that the others can reach; the cause may be a line in /etc/hosts",
+            advice,
         )
 
 

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import os
-import socket
 from collections.abc import Mapping
 
 from geraft.errors import ConfigError
 from geraft.names import checked_address, checked_members, is_loopback, split_address
 from geraft.storage import LOG_NAMES, SqliteStorage
+from geraft.transport.serving.listening_sockets import is_of_this_machine
 
 
 def own_id(
@@ -34,13 +34,13 @@ def own_id(
         raise ConfigError(f"this node has no id yet, and there is no list of members to look it up in: set {setting}")
     members = checked_members(members, "members")
     found = [id for id, listed in members.items() if address and listed == checked_address(address)]
-    if stored and not found and _is_of_this_machine(split_address(members[stored])[0]):
+    if stored and not found and is_of_this_machine(split_address(members[stored])[0]):
         name = os.path.basename(os.path.abspath(directory or ""))  # several nodes of one machine are named so
-        return name if name in members and _is_of_this_machine(split_address(members[name])[0]) else stored
+        return name if name in members and is_of_this_machine(split_address(members[name])[0]) else stored
     hosts = {id: split_address(listed)[0] for id, listed in members.items()}
     if stored and not found:  # a loopback address may be the end of a tunnel, which every machine has
         hosts = {id: host for id, host in hosts.items() if not is_loopback(host)}
-    found = found or [id for id, host in hosts.items() if _is_of_this_machine(host)]
+    found = found or [id for id, host in hosts.items() if is_of_this_machine(host)]
     if stored and len(found) != 1:
         return stored
     if len(found) == 1:
@@ -51,19 +51,3 @@ def own_id(
         )
     listed = ", ".join(f"{id}={listed}" for id, listed in members.items())
     raise ConfigError(f"no member has an address of this machine ({listed}): correct the list, or set {setting}")
-
-
-def _is_of_this_machine(host: str) -> bool:
-    """Whether the host name or address belongs to this machine. Tests this by binding a socket, and sends nothing."""
-    try:
-        found = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)
-    except OSError:
-        return False  # an orchestrator may publish the name of another member only when that member starts
-    for family, kind, protocol, _, where in found:
-        try:
-            with socket.socket(family, kind, protocol) as probe:
-                probe.bind(where)
-        except OSError:
-            continue
-        return True
-    return False

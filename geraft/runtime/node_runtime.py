@@ -26,6 +26,7 @@ from geraft.runtime.services import NodeServices
 from geraft.runtime.startup.joining import ClusterJoin
 from geraft.runtime.startup.lifecycle import Lifecycle, StartDeadline
 from geraft.runtime.startup.listed_entry import ListedEntry
+from geraft.runtime.startup.loopback_watch import wait_for_loopback_error
 from geraft.runtime.startup.member_list import MovedMembers, check_member_list, is_undecided, prepare_store
 from geraft.runtime.startup.node_components import NodeComponents
 from geraft.runtime.startup.replay import replay_recorded_entries
@@ -332,6 +333,21 @@ class NodeRuntime:
         elif error is not None:
             self.failed(error)
 
+    def _watch_loopback(self) -> None:
+        """Report if the node's host name keeps other members from reaching it. Runs in its own greenlet."""
+        spec, parts, shared = self.spec, self.parts, self._shared
+
+        def members() -> list[str]:
+            listed = [address for id, address in (spec.bootstrap or {}).items() if id != spec.id]
+            return [spec.dial.get(each, each) for each in (*listed, *spec.join, *parts.raft.peers.addresses.values())]
+
+        if error := wait_for_loopback_error(self.life.address, members):
+            parts.entry.loopback_error = error
+            if shared is None or not shared.has_logged_loopback:
+                log.warning("%s: %s", spec.label, error)
+            if shared is not None:
+                shared.has_logged_loopback = True
+
     def _seek_moved(self) -> None:
         """Look for members that have moved. Runs in its own greenlet."""
         raft, transport = self.parts.raft, self.transport
@@ -351,6 +367,9 @@ class NodeRuntime:
             entry = ListedEntry(self.spec, parts, self._mark, self._seeds(), self._set_addresses)
             workers.append(partial(self._enter, entry))
         workers.append(self._watch_standing)
+        has_own_server = self._hosted_handler is None if self._shared is None else self._shared.has_own_server
+        if has_own_server:  # otherwise the user's program has chosen where its server listens
+            workers.append(self._watch_loopback)
         if self._moved.addresses:
             workers.append(self._seek_moved)
         for run in workers:

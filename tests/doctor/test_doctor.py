@@ -346,3 +346,11 @@ def test_json_has_the_keys_of_released_versions(monkeypatch: pytest.MonkeyPatch)
     assert json.loads(printed) == {
         "findings": [{"about": "disk", "sentence": "it is full", "advice": "delete files", "serious": False}]
     }
+
+
+def test_own_name_on_loopback_is_no_finding_if_the_node_listens_elsewhere_or_is_reached() -> None:
+    found = resolved(n1={"ips": frozenset({"127.0.1.1"})})
+    assert not list(addresses.check(MEMBERS, found, "0.0.0.0:7001"))
+    assert not list(addresses.check(MEMBERS, found, reached={"n1"}))
+    (finding,) = addresses.check(MEMBERS, found, "a:7001", reached={"n2"})
+    assert finding.advice == "give the name its real address in /etc/hosts, or set listen to 0.0.0.0:7001"

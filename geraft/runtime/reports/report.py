@@ -103,9 +103,10 @@ class StatusReporter:
         return {**self.refusals, **excluded} if excluded else self.refusals
 
     def why_no_leader(self) -> str:
-        if (wait := self._parts.entry.wait) is not None:
-            return f"no leader: {wait.reason}"
-        return explain_no_leader(self._parts.raft, self._peers())
+        entry = self._parts.entry
+        wait = entry.wait
+        reason = f"no leader: {wait.reason}" if wait is not None else explain_no_leader(self._parts.raft, self._peers())
+        return f"{reason}; {entry.loopback_error}" if entry.loopback_error else reason
 
     @property
     def configuration(self) -> Configuration:
@@ -195,6 +196,8 @@ class StatusReporter:
         )
         if parts.entry.wait is not None and not raft.leader_id:
             explanation = self.why_no_leader()
+        elif parts.entry.loopback_error:
+            explanation += f"; {parts.entry.loopback_error}"
         is_quiescent = parts.quiescence is not None and parts.quiescence.quiescent
         if is_quiescent:
             explanation += "; is quiescent until there is something to do"

@@ -9,6 +9,7 @@ entry_state      whether the node has entered a cluster, and why it still waits
 joining          joins a cluster by addresses of seeds, and promotes a new member
 listed_entry     asks the listed members on behalf of a node with an empty log, which then founds, joins or replaces
 standing_watch   asks the other servers whether a node with data may run: its store may be outdated, or have a rival
+loopback_watch   detects that the name of a node resolves to loopback, while other members are elsewhere
 settings         identity and settings of a node, and how settings change while it runs
 shared_runtime   the hub, threads and connections that the nodes of a RaftHost share
 """

@@ -13,7 +13,9 @@ class EntryState:
 
     is_undecided: whether the node has an empty log, and has neither founded nor joined a cluster (core/founding.py).
     wait: the reason why a node with an empty or an outdated store has not entered a cluster yet.
+    loopback_error: why other machines can't reach the node (loopback_watch.py); "" if no such cause is known.
     """
 
     is_undecided: bool = False
     wait: Wait | None = None
+    loopback_error: str = ""

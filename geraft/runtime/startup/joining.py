@@ -22,6 +22,7 @@ from geraft.errors import (
     Unreachable,
     WrongCluster,
 )
+from geraft.names import may_hide_loopback
 from geraft.replicated.encoding import decode_configuration
 from geraft.runtime.startup.lifecycle import Lifecycle, Phase
 from geraft.runtime.startup.node_components import NodeComponents
@@ -93,6 +94,10 @@ class ClusterJoin:
             final = bool(reasons) and all(isinstance(reason, AccessDenied) for reason in reasons)
             if final or self._life.stop_wanted or monotonic() + SEED_PAUSE_SECONDS > deadline:
                 why = "; ".join(map(str, reasons)) or "the servers that answer are members of no cluster themselves"
+                if any(map(may_hide_loopback, self._spec.join)) and any(
+                    isinstance(one, Unreachable) for one in reasons
+                ):
+                    why += "; if a seed runs, check that /etc/hosts on its machine gives its name no loopback address"
                 raise JoinRefused(f"no seed of {', '.join(self._spec.join)} answered as a member of a cluster: {why}")
             sleep(SEED_PAUSE_SECONDS)
         clusters = sorted({answer.cluster_id for answer in known})
@@ -156,6 +161,8 @@ class ClusterJoin:
                 sleep(SEED_PAUSE_SECONDS)
         while not self._parts.raft.leader_id and not self._life.stop_wanted:
             if monotonic() > deadline or self._life.phase is not Phase.RUNNING:
+                if cause := self._parts.entry.loopback_error:
+                    raise JoinRefused(f"{self._id} was added as a learner, but {cause}")
                 raise JoinRefused(
                     f"{self._id} was added as a learner, but the leader does not reach it at {address}: correct"
                     f" the setting advertise or listen, remove {self._id!r} from the cluster, and start this node"
@@ -178,15 +185,15 @@ class ClusterJoin:
             member = raft.configuration.members.get(self._id)
             try:
                 is_current = raft.commit_index >= max(raft.log.configuration_index, raft.standing.catch_up_index)
+                is_voter = self._id in raft.configuration.voter_ids
+                lacks_granted_vote = promoted_after == raft.log.configuration_index and not is_voter
                 if raft.standing.is_newcomer and not (raft.was_member and is_current):
                     sleep(CATCH_UP_POLL_SECONDS)
                 elif raft.is_removed:  # a later entry, which the node has yet to receive, may add it again
                     sleep(SETTLE_PAUSE_SECONDS)
                 elif member is not None and self._spec.advertise not in ("", member.address):
                     self._report_address(member)
-                elif raft.commit_index < needed_index:
-                    sleep(CATCH_UP_POLL_SECONDS)
-                elif promoted_after == raft.log.configuration_index and self._id not in raft.configuration.voter_ids:
+                elif raft.commit_index < needed_index or lacks_granted_vote:
                     sleep(CATCH_UP_POLL_SECONDS)
                 elif promoted_after is None and self._awaits_first_vote():
                     if may_be_outdated:

@@ -59,6 +59,7 @@ class SharedRuntime:
         self.threads: ThreadBackend = NATIVE_THREADS  # on which user code runs
         self._listen = listen
         self._hosted_handler = hosted_handler
+        self.has_own_server = hosted_handler is None
         self._pages = pages
         self._lock = native_rlock()
         self._generation = fork_generation()
@@ -66,6 +67,8 @@ class SharedRuntime:
         self._multiplexer: Multiplexer | None = None
         self._server: RaftServer | HostedServer | None = None
         self.ticker = SharedTicker(config.heartbeat_interval_seconds / 2)
+        self.has_logged_loopback = False
+        """Whether a node has logged that the host listens only on loopback."""
         self.stall_listeners: set[Callable[[Stall], None]] = set()
         """Callbacks of the running nodes for stalls of the hub or the process."""
         self._greenlets: list[gevent.Greenlet[[], None]] = []

@@ -116,3 +116,19 @@ def _bound(address: str, backlog: int) -> list[native_socket]:
         for each in bound:
             each.close()
         raise
+
+
+def is_of_this_machine(host: str) -> bool:
+    """Whether the host name or address belongs to this machine. Tests this by binding a socket, and sends nothing."""
+    try:
+        found = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)
+    except OSError:
+        return False  # an orchestrator may publish the name of another member only when that member starts
+    for family, kind, protocol, _, where in found:
+        try:
+            with socket.socket(family, kind, protocol) as probe:
+                probe.bind(where)
+        except OSError:
+            continue
+        return True
+    return False
