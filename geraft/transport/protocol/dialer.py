@@ -475,7 +475,7 @@ class NamedChannel(LazyChannel):
 
     def get(self, timeout_seconds: float | None = None) -> grpc.Channel:
         self._check_open()
-        prepare_grpc()  # the error of a lookup is one of gRPC's
+        load_grpc()  # the error of a lookup is one of gRPC's
         if timeout_seconds is None:
             timeout_seconds = time_limits.connection_lookup_seconds
         target = self._lookup.target(timeout_seconds)
