@@ -34,7 +34,7 @@ from geraft.runtime.startup.settings import NodeSpec, SettingsTuner, component_s
 from geraft.runtime.startup.shared_runtime import SharedRuntime
 from geraft.runtime.startup.standing_watch import StandingWatch
 from geraft.storage.base import RaftStorage, StoredState
-from geraft.storage.newcomer_mark import NewcomerMark
+from geraft.storage.newcomer_mark import LearnerMark, NewcomerMark
 from geraft.threads.backends import NATIVE_THREADS, ThreadBackend, user_code_backend
 from geraft.threads.hub import HubThread, acquire_hub, release_hub
 from geraft.threads.native import monotonic, native_ident
@@ -199,6 +199,9 @@ class NodeRuntime:
         self._is_newcomer = admission.must_request_admission or writer.run(self._mark.is_set, start.left(), too_long)
         if state.configurations and not self._is_newcomer:  # the members in a newcomer's log may be long gone
             check_member_list(spec, state)
+        if spec.join:
+            mark = LearnerMark(parts.storage, state.identity.store_id)
+            writer.run(partial(admission.note_learner_setting, mark), start.left(), too_long)
         return state
 
     def _look_for_moved(self, state: StoredState) -> None:

@@ -1,4 +1,4 @@
-"""NewcomerMark: records that a node has asked a running cluster to add it, and is not a full member yet."""
+"""Marker files of a node that has asked a running cluster to add it, and has not got its vote yet."""
 
 from __future__ import annotations
 
@@ -20,8 +20,10 @@ class NewcomerMark:
     that was demoted.
     """
 
+    _suffix = ".joining"
+
     def __init__(self, storage: RaftStorage, store_id: str) -> None:
-        self._path = storage.path and f"{os.path.abspath(storage.path)}.joining"
+        self._path = storage.path and f"{os.path.abspath(storage.path)}{self._suffix}"
         self._content = store_id.encode()
 
     def is_set(self) -> bool:
@@ -48,3 +50,9 @@ class NewcomerMark:
         with suppress(OSError):
             os.unlink(self._path)
             sync(os.path.dirname(self._path))
+
+
+class LearnerMark(NewcomerMark):
+    """Records that the node has run with the setting `learner`. A start without that setting then requests the vote."""
+
+    _suffix = ".learner"

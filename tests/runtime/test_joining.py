@@ -221,9 +221,9 @@ class Rejoiner:
         self._settings: Any = {"listen": free_addresses(1)[0], "join": [founder.address], "config": COMPACTING}
         self._directory, self._memory, self._snapshots = directory, MemoryStorage(), MemoryRepository()
 
-    def __call__(self) -> RaftNode:
+    def __call__(self, **options: Any) -> RaftNode:
         storage = SqliteStorage(self._directory / "log.db") if self._directory else self._memory
-        return RaftNode(to_raft_app(kv.KeyValueApp(), self._snapshots), storage, id="n2", **self._settings)
+        return RaftNode(to_raft_app(kv.KeyValueApp(), self._snapshots), storage, id="n2", **self._settings, **options)
 
 
 @pytest.fixture
@@ -263,6 +263,23 @@ def test_interrupted_join_ends_with_a_vote(leader: RaftNode, tmp_path: Path, has
                 compact(leader, n2)
     with start():
         wait_until(lambda: voters(leader) == {"n1", "n2"})
+
+
+@pytest.mark.slow
+def test_learner_gets_its_vote_once_after_a_start_without_that_setting(
+    leader: RaftNode, ended_joins: list[ClusterJoin], tmp_path: Path
+) -> None:
+    start = Rejoiner(leader, tmp_path)
+    with start(learner=True) as n2:
+        wait_until(lambda: ended_joins)
+        compact(leader, n2)
+    with start() as n2:
+        wait_until(lambda: len(ended_joins) == 2 and voters(leader) == {"n1", "n2"})
+        leader.demote("n2")
+        compact(leader, n2)
+    with start():
+        wait_until(lambda: len(ended_joins) == 3)
+        assert voters(leader) == {"n1"}
 
 
 @pytest.mark.slow

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 
 from geraft.calls.requests import Call, CallKind, MembershipRequest
@@ -19,6 +20,7 @@ from geraft.errors import (
     MembershipRefused,
     OutcomeUnknown,
     ReadTimeout,
+    StorageFailed,
     Unreachable,
     WrongCluster,
 )
@@ -28,7 +30,7 @@ from geraft.runtime.startup.lifecycle import Lifecycle, Phase
 from geraft.runtime.startup.node_components import NodeComponents
 from geraft.runtime.startup.settings import NodeSpec
 from geraft.storage.base import Identity, StoredState
-from geraft.storage.newcomer_mark import NewcomerMark
+from geraft.storage.newcomer_mark import LearnerMark, NewcomerMark
 from geraft.threads.native import monotonic
 from geraft.threads.waiters import sleep
 from geraft.transport.clients.seeds import SeedClient
@@ -70,6 +72,7 @@ class ClusterJoin:
         self.must_request_admission = False
         self.has_earlier_log = False
         self._joins_in_this_run = False
+        self._outdated_mark: LearnerMark | None = None
         self.addresses: dict[str, str] = {}
         self.other_addresses: Sequence[str] = ()
 
@@ -212,6 +215,8 @@ class ClusterJoin:
                     self._parts.readiness.is_meant_to_vote = False
                     if raft.standing.is_newcomer:
                         self._parts.log_writer.queue.put(mark.clear)
+                    if self._outdated_mark is not None:
+                        self._parts.log_writer.queue.put(self._outdated_mark.clear)
                     return
             except MembershipRefused as error:
                 log.error("%s: %s", self._spec.label, error)
@@ -222,6 +227,14 @@ class ClusterJoin:
                     log.warning("%s is not a full member of the cluster yet: %s", self._spec.label, error)
                 sleep(SETTLE_PAUSE_SECONDS)
 
+    def note_learner_setting(self, mark: LearnerMark) -> None:
+        """Record the setting `learner`, or find out that it was dropped since an earlier start. Blocks."""
+        if not self._spec.learner:
+            self._outdated_mark = mark if mark.is_set() else None
+        elif not mark.is_set():
+            with suppress(StorageFailed):  # a full disk must not prevent the start
+                mark.set()
+
     def _awaits_first_vote(self) -> bool:
         """Whether this node is meant to be a voter, and is known not to have been one since it was added.
 
@@ -231,7 +244,7 @@ class ClusterJoin:
         raft = self._parts.raft
         if self._spec.learner or raft.was_promoted_by(raft.log.last_entry.index):
             return False
-        if raft.standing.is_newcomer or self._joins_in_this_run:
+        if raft.standing.is_newcomer or self._joins_in_this_run or self._outdated_mark is not None:
             return True
         for _, configuration in reversed(list(raft.log.configurations)):
             if self._id in configuration.voter_ids:
