@@ -14,7 +14,16 @@ import pytest
 ROOT = Path(__file__).resolve().parent.parent
 
 CORE_TYPES = {"core.entries", "core.membership", "core.messages", "core.snapshots"}
-PLAIN = {"errors", "names", "config", "replicated.encoding", "pb", "common.logs", "common.platform"}
+PLAIN = {
+    "errors",
+    "names",
+    "config",
+    "replicated.encoding",
+    "pb",
+    "common.logs",
+    "common.platform",
+    "common.private_names",
+}
 
 # Parts of geraft that each part may import. The longest name that matches a module applies. "*" is everything, "" the
 # public names of geraft itself. Each part except the core may also import common.time_limits.
@@ -23,7 +32,7 @@ MAY_IMPORT: dict[str, set[str]] = {
     "common": set(),
     "calls": set(),
     "replicated": set(),
-    "common.lazy": set(),
+    "common.private_names": {"common.logs"},
     "common.signatures": set(),
     "common.mod_wsgi": {"errors"},
     "common.this_process": {"names"},
@@ -36,7 +45,8 @@ MAY_IMPORT: dict[str, set[str]] = {
     "pb": {"pb"},
     "signals": set(),
     "plugins": {"common.lazy", "common.logs", "errors", "threads.signal_handlers"},
-    "threads": {"common.forks", "common.logs", "common.platform", "errors", "files", "threads"},  # below everything
+    # The package threads is below everything.
+    "threads": {"common.forks", "common.logs", "common.platform", "common.private_names", "errors", "files", "threads"},
     "security": {"common.logs", "common.platform", "errors", "files", "names", "security", "simple", "threads.native"},
     "calls.requests": {"errors", "threads.waiters", *CORE_TYPES},
     "calls.pending": {"threads"},

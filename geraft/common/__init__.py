@@ -7,6 +7,7 @@ logs.py               loggers that work on every thread, and the audit log
 mod_wsgi.py           rejects what would hang in a subinterpreter of mod_wsgi
 moved_modules.py      the earlier import paths of modules that have moved
 platform.py           differences between Linux and macOS
+private_names.py      one warning for each missing private name of gevent, gunicorn or uvicorn
 scratch_directory.py  a temporary directory that a forked child does not delete
 signatures.py         signatures of functions whose annotations contain undefined names
 table_connection.py   one transaction around several writes of sqlite-utils

@@ -107,7 +107,7 @@ class Launcher:
 
 def _may_be_reloaded() -> bool:
     """Return whether this process is a worker of a server that may end all workers before it starts new ones."""
-    if "uvicorn.server" in sys.modules and any(word.startswith(RECYCLING_OPTIONS) for word in (*sys.argv, *os.environ)):
+    if "uvicorn" in sys.modules and any(word.startswith(RECYCLING_OPTIONS) for word in (*sys.argv, *os.environ)):
         return True
     return is_gunicorn_worker() or any(name in sys.modules for name in RELOADING_SERVERS)
 

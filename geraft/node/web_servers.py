@@ -18,7 +18,7 @@ from types import FrameType
 from typing import Any
 
 from geraft.common.logs import Logger
-from geraft.node.gunicorn_master import find_worker
+from geraft.node.gunicorn_master import NO_EARLY_START, find_worker, worker_has
 
 log = Logger(__name__)
 
@@ -32,7 +32,7 @@ _unfinished_loads: list[Callable[[], object]] = []
 
 def open_with_web_server(open_node: Callable[[], object], load_rest: Callable[[], object] = lambda: None) -> None:
     """If a web server is loading the caller's site, call `open_node` in the background in each of its workers, until
-    it succeeds. Otherwise do nothing. Never blocks.
+    it succeeds. Otherwise open nothing. Never waits for the node.
 
     load_rest: a function that imports what the first request would import. It runs before `open_node`, in the thread
     that has loaded the site, as modules may bind things to their thread. Without a hook in the server, it runs only if
@@ -67,7 +67,7 @@ def _start_with_gunicorn_worker(start: Callable[[], None]) -> bool:
         start()
 
     worker = find_worker()
-    if worker is not None:
+    if worker_has(worker, "run", effect=NO_EARLY_START):
         worker.run = _in_turn(finish_loading_site, worker.run)
     return worker is not None
 

@@ -18,7 +18,12 @@ def _fork() -> int:
 
     gevent handles SIGCHLD only after its first fork has returned. If the child ends before that, os.waitpid hangs.
     """
-    get_hub().loop.install_sigchld()
+    if install_sigchld := getattr(get_hub().loop, "install_sigchld", None):
+        install_sigchld()
+    else:
+        from geraft.common.private_names import report_missing  # after the patch, as it imports logging
+
+        report_missing("gevent.Hub.loop.install_sigchld", "a test's wait for its first child process may hang")
     return _fork_of_gevent()
 
 

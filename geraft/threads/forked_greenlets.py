@@ -25,6 +25,7 @@ import gevent
 from greenlet import GreenletExit, getcurrent, greenlet
 
 from geraft.common.forks import never_free
+from geraft.common.private_names import find_private
 from geraft.threads.native import fork_generation, native_ident
 from geraft.threads.signal_handlers import forwards_exit
 
@@ -158,5 +159,9 @@ def _suspend_for_ever(following: greenlet) -> NoReturn:
         following = gevent.get_hub()
 
 
-gevent.Greenlet.add_spawn_callback(_bind_descendant)
+for _module in WAITING_MODULES:
+    if _module.startswith("gevent._"):
+        find_private(f"{_module}:", "the waits of geraft's greenlets may keep the hub of a forked child busy")
+if find_private("gevent:Greenlet._run", "greenlets that an app or a receiver starts continue in a forked child"):
+    gevent.Greenlet.add_spawn_callback(_bind_descendant)
 os.register_at_fork(after_in_child=_park_all)

@@ -8,6 +8,8 @@ from traceback import walk_stack
 
 import gevent.queue
 
+from geraft.common.private_names import report_missing
+
 
 def keep_hub_of_master_running() -> None:
     """If gunicorn's master is loading the caller's site, make the master wait for signals without blocking its hub.
@@ -21,5 +23,10 @@ def keep_hub_of_master_running() -> None:
     for frame, _ in walk_stack(sys._getframe()):
         if frame.f_code.co_qualname == "Arbiter.__init__":
             master = frame.f_locals.get("self")
-            if master is not None and isinstance(getattr(master, "SIG_QUEUE", None), SimpleQueue):
+            if master is None or not hasattr(master, "SIG_QUEUE"):
+                report_missing(
+                    "gunicorn.arbiter.Arbiter.SIG_QUEUE",
+                    "a node in the master may apply no entries, unless gunicorn.conf.py does the monkey-patching",
+                )
+            elif isinstance(master.SIG_QUEUE, SimpleQueue):
                 master.SIG_QUEUE = gevent.queue.SimpleQueue()

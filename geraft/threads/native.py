@@ -9,12 +9,13 @@ from _queue import SimpleQueue  # gevent replaces queue.SimpleQueue
 from collections.abc import Callable
 from typing import Any
 
-from gevent import monkey
-from gevent._hub_local import get_hub_if_exists
+from gevent import get_hub, getcurrent, monkey
+from gevent.hub import Hub
 
 from geraft.common import platform
 from geraft.common.logs import Logger
 from geraft.common.platform import LISTS_THREADS, thread_exists
+from geraft.common.private_names import find_private
 from geraft.common.time_limits import time_limits
 from geraft.errors import NodeStopped
 
@@ -34,7 +35,24 @@ native_ident = monkey.get_original("_thread", "get_ident")
 native_thread_id = monkey.get_original("_thread", "get_native_id")
 """The operating system's id of the calling thread. On Linux the main thread's id is the process id."""
 
-existing_hub: Callable[[], Any] = get_hub_if_exists
+
+def _evident_hub() -> Any:
+    """Return the hub that runs the calling greenlet, or that of a monkey-patched main thread; otherwise None."""
+    current: Any = getcurrent()
+    while current is not None and not isinstance(current, Hub):
+        current = current.parent
+    if current is None and monkey.is_module_patched("threading") and native_thread_id() == os.getpid():
+        return get_hub()
+    return current
+
+
+existing_hub: Callable[[], Any] = (
+    find_private(
+        "gevent._hub_local:get_hub_if_exists",
+        "a call from the main greenlet of a thread may block the other greenlets of that thread",
+    )
+    or _evident_hub
+)
 """Return the gevent hub of the calling thread, or None. The public `gevent.get_hub()` would create one."""
 
 monotonic = platform.monotonic

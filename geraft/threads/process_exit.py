@@ -18,6 +18,7 @@ from typing import Any
 
 import geraft.threads.hub  # noqa: F401  # its exit handler stops the hubs, so it must be registered before ours
 from geraft.common.logs import Logger
+from geraft.common.private_names import report_missing
 from geraft.common.time_limits import time_limits
 from geraft.threads.log_queue import flush_logs
 from geraft.threads.native import fork_generation
@@ -122,7 +123,10 @@ def _prepare_uvicorn() -> None:
 
 def _adapt_uvicorn() -> bool:
     server: Any = sys.modules.get("uvicorn.server")
-    if getattr(server, "signal", None) is not signal:
-        return False
-    server.signal = _SignalsOfUvicorn()
-    return True
+    if getattr(server, "signal", None) is signal:
+        server.signal = _SignalsOfUvicorn()
+        return True
+    is_imported = hasattr(sys.modules.get("uvicorn"), "Server")
+    if is_imported and not hasattr(getattr(server, "signal", None), "raise_signal"):
+        report_missing("uvicorn.server.signal", "SIGTERM may end this process without an orderly stop of its node")
+    return False

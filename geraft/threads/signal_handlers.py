@@ -32,6 +32,7 @@ from typing import Any, ParamSpec
 import gevent
 from gevent import monkey
 
+from geraft.common.private_names import find_private
 from geraft.threads.native import existing_hub, on_main_thread
 
 P = ParamSpec("P")
@@ -39,12 +40,16 @@ P = ParamSpec("P")
 CHAIN_MAX = 10
 """Maximum number of chained exceptions (`__cause__`, `__context__`) that are searched."""
 _SIGNALS = tuple(map(int, signal.valid_signals()))
+_HANDLE_OF_GEVENT = find_private(
+    "gevent:signal_handler.handle", "an exception of a gevent.signal_handler may count as an error of the app"
+)
 
 
 def interrupt_in(error: BaseException | None) -> BaseException | None:
     """Return the exception or its cause if a signal handler has raised that one; otherwise None."""
     handlers = {_code_of(handler) for handler in filter(callable, map(_signal.getsignal, _SIGNALS))}
-    handlers.add(gevent.signal_handler.handle.__code__)
+    if _HANDLE_OF_GEVENT is not None:
+        handlers.add(_code_of(_HANDLE_OF_GEVENT))
     for link in _chain_of(error):
         for frame, _ in walk_tb(link.__traceback__):
             if frame.f_code in handlers or (isinstance(link, SystemExit) and _is_called_as_handler(frame)):

@@ -14,12 +14,15 @@ from typing import Any
 import gevent
 from gevent import monkey
 
-# The only mark of a greenlet in gevent's thread pool.
-from gevent.threadpool import _WorkerGreenlet as _PoolWorker  # type: ignore[attr-defined]
-
+from geraft.common.private_names import find_private
 from geraft.threads.forked_greenlets import bound_to_process
 from geraft.threads.native import existing_hub, native_thread_id, on_own_thread, start_native_thread
 from geraft.threads.waiters import HubCallbacks, Waiter, callbacks_of, run_and_answer
+
+_PoolWorker = (
+    find_private("gevent.threadpool:_WorkerGreenlet", "a node that is started in gevent's thread pool may hang") or ()
+)
+"""The only mark of a greenlet in gevent's thread pool."""
 
 _user_hub: HubCallbacks | None = None
 """The HubCallbacks of the user hub, in a monkey-patched process. If geraft is called from several hubs, the main

@@ -15,9 +15,8 @@ from typing import Any, TypeVar, cast
 
 import gevent
 from gevent import getcurrent
-from gevent._hub_local import get_hub_if_exists
 
-from geraft.threads.native import fork_generation
+from geraft.threads.native import existing_hub, fork_generation
 
 # The greenlet that uses a connection, then those that wait for it, each with the fork generation of its arrival.
 Turns = dict[object, int]
@@ -65,7 +64,7 @@ def call_if_idle(turns: Turns, function: Callable[[], object]) -> None:
 
 
 def _wait_until_first(turns: Turns, caller: object) -> None:
-    sleep = time.sleep if get_hub_if_exists() is None else gevent.sleep
+    sleep = time.sleep if existing_hub() is None else gevent.sleep
     deadline = time.monotonic() + MAX_WAIT_SECONDS
     while not _is_first(turns, caller):
         if time.monotonic() > deadline:

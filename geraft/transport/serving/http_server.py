@@ -21,6 +21,7 @@ from gevent.lock import BoundedSemaphore
 
 from geraft.common.forks import unregister_private_descriptor
 from geraft.common.logs import Logger
+from geraft.common.private_names import find_private
 from geraft.errors import AccessDenied, NodeFull
 from geraft.threads.native import monotonic
 from geraft.threads.waiters import Waiter, finish
@@ -417,6 +418,8 @@ class _HttpConnection:
 def _handler() -> Any:
     """Return the class of the HTTP handler. It is loaded at its first use, because most nodes never need it."""
     from gevent.pywsgi import WSGIHandler
+
+    find_private("gevent.pywsgi:WSGIHandler._write", "a node's answers to HEAD requests have a body")
 
     class Handler(WSGIHandler):
         """An HTTP handler that logs no error when a client stops receiving a response."""
