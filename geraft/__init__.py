@@ -81,13 +81,14 @@ __all__ = [
 if not TYPE_CHECKING:
     import sys as _sys
 
-    from geraft.common.lazy import lazy_exports
+    from geraft.common.lazy import keep_release_in_children, lazy_exports
 
     if "mod_wsgi" in _sys.modules:
         from geraft.common.mod_wsgi import warn_in_subinterpreter
 
         warn_in_subinterpreter()
 
+    keep_release_in_children()
     __getattr__, __dir__ = lazy_exports(
         globals(),
         {

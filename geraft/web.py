@@ -260,7 +260,7 @@ class SiteNames:
         return found
 
     def _find(self, name: str, lasting: bool) -> str:
-        from geraft.structures.base.handle import with_repeated_writes
+        from geraft.structures.base.repeated_writes import with_repeated_writes
 
         sites = with_repeated_writes(self.store).with_options(consistency="linearizable").dict(SITES)
         if not self._identity:

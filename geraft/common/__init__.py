@@ -3,11 +3,13 @@
 lazy.py               names of a package that are imported at their first use
 environment.py        reading values from environment variables and command lines
 forks.py              a forked child closes its parent's sockets, and loads its own copy of gRPC
+kept_sources.py       a running process keeps its release while another one is installed
 logs.py               loggers that work on every thread, and the audit log
 mod_wsgi.py           rejects what would hang in a subinterpreter of mod_wsgi
 moved_modules.py      the earlier import paths of modules that have moved
 platform.py           differences between Linux and macOS
 private_names.py      one warning for each missing private name of gevent, gunicorn or uvicorn
+same_release.py       prevents a node that consists of the modules of two releases
 scratch_directory.py  a temporary directory that a forked child does not delete
 signatures.py         signatures of functions whose annotations contain undefined names
 table_connection.py   one transaction around several writes of sqlite-utils

@@ -59,6 +59,18 @@ class DelayedInterrupt:
                 raise KeyboardInterrupt
 
 
+def keep_release_in_children() -> None:
+    """Let the later imports of all forked children get the release that is installed at the first fork."""
+    import os
+
+    def before_fork() -> None:
+        from geraft.common.kept_sources import keep_sources
+
+        keep_sources()
+
+    os.register_at_fork(before=before_fork)
+
+
 def lazy_exports(
     package: dict[str, object], names: Mapping[str, Sequence[str]]
 ) -> tuple[Callable[[str], object], Callable[[], list[str]]]:

@@ -20,6 +20,7 @@ from geraft.db.errors import CommitUnknown, Full, Locked, TransactionAborted, Un
 from geraft.db.keeper import Keeper
 from geraft.db.kept_lease import KeptLease
 from geraft.db.leased_version import LeasedVersion
+from geraft.db.other_release import check_format
 from geraft.db.vfs import DatabaseFile
 from geraft.db.write_lease import (
     ENDED,
@@ -66,7 +67,7 @@ from geraft.pages.commands import (
     turn_topic,
 )
 from geraft.pages.deltas import PAGE_BYTES, encode_whole
-from geraft.pages.files.names import databases_path, has_earlier_format
+from geraft.pages.files.names import databases_path
 from geraft.pages.state import Head
 from geraft.pb import geraft_pb2 as pb
 from geraft.structures.store import Structures
@@ -250,8 +251,10 @@ class DatabaseLink:
         generation, version, entry_index = self._seen
         attempts = 0
         while not file.begin(version, commits):
+            if monotonic() > began_at + OUTDATED_SECONDS:
+                check_format(self.node, self.directory, self.name)
             if monotonic() > began_at + (timeout_seconds or time_limits.call_catch_up_seconds):
-                raise self._too_late(version)
+                raise Unavailable(f"the node of this machine has not reached version {version} of the database in time")
             if attempts:
                 Waiter().wait(min(POLL_SECONDS * attempts**2, CATCH_UP_SECONDS / 4))
             if monotonic() > began_at + OUTDATED_SECONDS:  # the cluster may have been restored, and have lower versions
@@ -262,14 +265,6 @@ class DatabaseLink:
             attempts += 1
             with translating_errors(), contextlib.suppress(ReadTimeout):
                 self._query(seconds=CATCH_UP_SECONDS, consistency="stale", min_index=entry_index)
-
-    def _too_late(self, version: int) -> Unavailable:
-        if has_earlier_format(self.directory, self.name):
-            return Unavailable(
-                "the node of this machine runs a release before 0.5.0, whose files this release can't read: restart the"
-                " process that runs the node"
-            )
-        return Unavailable(f"the node of this machine has not reached version {version} of the database in time")
 
     # Writing
 

@@ -10,7 +10,7 @@ from geraft.common.logs import Logger
 from geraft.errors import CommandTooLarge, GeraftError
 from geraft.security.signed_pickles import begin_of
 from geraft.structures import Cache, Structures
-from geraft.structures.base.handle import with_repeated_writes
+from geraft.structures.base.repeated_writes import with_repeated_writes
 
 log = Logger(__name__)
 

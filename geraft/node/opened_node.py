@@ -13,11 +13,13 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Self, cast
 
+import geraft.common.same_release  # noqa: F401
 from geraft.backups.settings import ContinuousBackup
 from geraft.calls.pending import send_before_stop
 from geraft.client.client import Client
 from geraft.client.cluster_methods import Session
 from geraft.client.route import RouteSlot
+from geraft.common.kept_sources import keep_sources
 from geraft.common.logs import Logger
 from geraft.common.time_limits import time_limits
 from geraft.core.events import ProcessStopping
@@ -288,6 +290,7 @@ class OpenedNode(NodeMethods):
     def _open(self) -> _NodeAccess:
         """Run the node if no other process does, else attach to that process."""
         self._check_not_stopped()
+        keep_sources()
         prepare_exit()
         deadline = monotonic() + self.timeout_seconds
         storage = self._storage

@@ -7,11 +7,13 @@ import weakref
 from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Self
 
+import geraft.common.same_release  # noqa: F401
 from geraft.app import RaftApp
 from geraft.calls.pending import send_before_stop
 from geraft.client.client import Client
 from geraft.client.cluster_methods import Session
 from geraft.client.route import Route, RouteSlot
+from geraft.common.kept_sources import keep_sources
 from geraft.common.logs import Logger
 from geraft.common.time_limits import CALL_SECONDS, call_limit
 from geraft.config import Config
@@ -209,6 +211,7 @@ class RaftNode(NodeMethods):
         hub has no other work.
         """
         check_timeout(timeout_seconds)
+        keep_sources()
         load_plugins_once()
         try:
             self._runtime.start(timeout_seconds)

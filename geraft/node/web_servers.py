@@ -17,6 +17,7 @@ from traceback import walk_stack
 from types import FrameType
 from typing import Any
 
+from geraft.common.kept_sources import keep_sources
 from geraft.common.logs import Logger
 from geraft.node.gunicorn_master import NO_EARLY_START, find_worker, worker_has
 
@@ -38,6 +39,7 @@ def open_with_web_server(open_node: Callable[[], object], load_rest: Callable[[]
     that has loaded the site, as modules may bind things to their thread. Without a hook in the server, it runs only if
     the site calls finish_loading().
     """
+    keep_sources()  # any process of a site may first open its node after an upgrade
     frames = _callers()
     packages = {_package_of(frame) for frame in frames}
     start = _in_turn(load_rest, partial(_start, open_node))

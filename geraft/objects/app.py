@@ -10,6 +10,7 @@ import threading
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
+import geraft.common.same_release  # noqa: F401
 from geraft.app import LogTime
 from geraft.common.logs import Logger
 from geraft.errors import Refused

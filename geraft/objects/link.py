@@ -212,11 +212,6 @@ class ClusterLink:
         return None if find is None else find()
 
     @property
-    def reaches_node(self) -> bool:
-        """Whether the calls go through a node, and not through a client."""
-        return is_node(self._shared.cluster)
-
-    @property
     def reads_stale(self) -> bool:
         """Whether queries may miss writes that were answered before."""
         return self._consistency == "stale"

@@ -3,7 +3,9 @@ beside those of 0.5.0."""
 
 from __future__ import annotations
 
+import math
 import pickle
+import shutil
 import sqlite3
 import sys
 from collections.abc import Iterator
@@ -22,6 +24,7 @@ from released import Export, environment_of, run
 
 import geraft.db
 from geraft.common.versions import FEATURE_LEVEL, REFERENCES_LEVEL
+from geraft.db.other_release import check_format
 from geraft.pages.files.names import FileKind, find_files
 from geraft.pages.snapshots.references import open_stored_snapshot, split_reference
 from geraft.pages.snapshots.stream import decode_snapshot
@@ -289,6 +292,14 @@ def test_stream_of_a_reference_has_the_bytes_that_0_4_0_writes(site: Site, monke
 # Workers
 
 
+def advice_beside(release: str) -> str:
+    return (
+        f"Unavailable: the node of this machine runs geraft {release}, whose database files this process can't read"
+        f" with geraft {geraft.__version__}: restart all processes of the site on this machine, including its task"
+        " workers"
+    )
+
+
 def is_unavailable(result: Any) -> bool:
     return isinstance(result, str) and result.startswith("Unavailable: ")
 
@@ -333,14 +344,31 @@ def test_present_worker_beside_a_node_of_0_4_0_asks_for_its_restart(
     worker = site.attach(PRESENT)
     calls = [(SELECT, "default", consistency) for consistency in (*CONSISTENCIES["0.4.0"], "lease")]
     calls.append(("UPDATE t SET v = v RETURNING v", "default", "linearizable"))
-    with monkeypatch.context() as patch:
-        patch.setattr(time_limits, "call_catch_up_seconds", 0.0)
-        assert {worker.execute(*call) for call in calls} == {
-            "Unavailable: the node of this machine runs a release before 0.5.0, whose files this release can't read:"
-            " restart the process that runs the node"
-        }
+    monkeypatch.setattr(time_limits, "call_catch_up_seconds", math.inf)
+    assert {worker.execute(*call) for call in calls} == {advice_beside("0.4.0")}
     site.start(PRESENT, "n1")
     assert [worker.execute(*call) for call in calls] == [[("old",)]] * len(calls)
+
+
+def test_present_worker_names_a_node_with_a_later_format(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    later = shutil.copytree(Path(geraft.__file__).parent, site.directory / "later" / "geraft")
+    changes = {"common/versions.py": "__version__ = '9.0.0'", "pages/files/roots.py": "MAGIC = b'geraft pages 99'"}
+    for path, line in changes.items():
+        (later / path).write_text((later / path).read_text() + line)
+    monkeypatch.setattr(time_limits, "call_catch_up_seconds", math.inf)
+    with released_user(environment_of(later.parent)) as node:
+        node.open(site.directory / "n1", {}, members={"n1": site.members["n1"]})
+        assert node.execute("CREATE TABLE t (v)") == []
+        assert site.attach(PRESENT).execute(SELECT) == advice_beside("9.0.0")
+
+
+def test_files_that_a_present_node_has_yet_to_replace_cause_no_error(site: Site, tmp_path: Path) -> None:
+    site.members = {"n1": site.members["n1"]}
+    site.start(PRESENT, "n1")
+    (tmp_path / "earlier.1.pages").touch()
+    (tmp_path / "later.0.pages").write_bytes(bytes(8) + b"geraft pages 99")
+    for name in ("earlier", "later"):
+        check_format(site.nodes["n1"].store.node, str(tmp_path), name)
 
 
 @pytest.mark.parametrize(("of_node", "of_worker"), [(PRESENT, "0.5.0"), ("0.5.0", PRESENT)])

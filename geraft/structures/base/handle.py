@@ -60,14 +60,6 @@ def without_stale_reads(store: Store) -> Store:
     return store
 
 
-def with_repeated_writes(store: Store) -> Store:
-    """Return the store with the option exactly_once. A store over a Client keeps the option of that client."""
-    link = store._geraft_link_or_none()
-    if link is not None and link.reaches_node:
-        return store.with_options(exactly_once=True)
-    return store
-
-
 def is_unknown_query(query: object) -> bool:
     """Return whether the node that answers reads runs a release that lacks this query. Sends a read request to find
     out."""

@@ -1,0 +1,148 @@
+"""Processes that go on running while another release replaces their files."""
+
+from __future__ import annotations
+
+import shutil
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+pytest.importorskip("apsw", reason="the extra db installs it")
+
+from database_user import DatabaseUser, released_user
+from released import Export, environment_of, run
+
+from geraft.common.kept_sources import PLUGINS
+from geraft.common.versions import FEATURE_LEVEL
+from geraft.testing.cluster import free_addresses, wait_until
+
+pytestmark = pytest.mark.slow
+
+ROOT = Path(__file__).resolve().parent.parent.parent
+
+BEGIN = """
+import os, sys
+directory, new, address = sys.argv[1:]
+os.chdir(directory)
+sys.path[:0] = [f"{directory}/installed/plugins/geraft-{name}" for name in ("django", "flask", "jobs")]
+
+def install():
+    os.remove("installed")
+    os.symlink(new, "installed")
+"""
+DJANGO = """
+import django
+from django.conf import settings
+settings.configure(
+    SECRET_KEY="key",
+    INSTALLED_APPS=["geraft_django"],
+    DATABASES={"default": {"ENGINE": "geraft_django.db"}},
+    CACHES={"default": {"BACKEND": "geraft_django.cache.GeraftCache"}},
+    STORAGES={"default": {"BACKEND": "geraft_django.storage.GeraftStorage"}},
+    GERAFT={"DIRECTORY": f"{directory}/n1", "MEMBERS": {"n1": address}},
+)
+django.setup()
+from geraft_django import store
+"""
+FLASK = """
+import flask, geraft_flask
+app = flask.Flask("site")
+app.config.update(SECRET_KEY="key", GERAFT_DIRECTORY=f"{directory}/n1", GERAFT_MEMBERS={"n1": address})
+extension = geraft_flask.Geraft(app)
+store = lambda: extension.object
+"""
+FIRST_USES = """
+import geraft, geraft_django.signals, geraft_django.urls, geraft_jobs.tasks
+from django.core.cache import cache
+from django.core.files.base import ContentFile
+from django.core.files.storage import default_storage
+from geraft_django.sessions import SessionStore
+cache.set("key", "value")
+assert cache.get("key") == "value"
+SessionStore().create()
+assert default_storage.open(default_storage.save("name", ContentFile(b"content"))).read() == b"content"
+with geraft.Client(address) as client:
+    print(client.status(address, 60).release)
+"""
+
+
+@pytest.fixture
+def release_050(export: Export) -> Path:
+    return export("5eb6709", "geraft", "plugins")
+
+
+def run_upgraded(program: str, directory: Path, old: Path, new: Path) -> str:
+    """Run a program with the old sources, which its call of install() replaces. Return its output."""
+    (directory / "installed").symlink_to(old)
+    return run(directory / "installed", "-c", BEGIN + program, directory, new, *free_addresses(1)).decode().strip()
+
+
+def test_site_of_0_5_0_works_with_the_modules_that_it_imports_late(release_050: Path, tmp_path: Path) -> None:
+    program = f"{DJANGO}store().node.wait_for_leader(60)\ninstall(){FIRST_USES}"
+    assert run_upgraded(program, tmp_path, release_050, ROOT) == "0.5.0"
+
+
+@pytest.mark.extended
+def test_flask_site_of_0_5_0_first_uses_a_database_after_the_upgrade(release_050: Path, tmp_path: Path) -> None:
+    program = f"""{FLASK}
+store().node.wait_for_leader(60)
+install()
+import geraft.db, geraft.db.dialect, geraft.db.uploads
+connection = geraft.db.connect(store())
+connection.execute("CREATE TABLE t AS SELECT 7")
+print(connection.execute("SELECT * FROM t").fetchall())
+"""
+    assert run_upgraded(program, tmp_path, release_050, ROOT) == "[(7,)]"
+
+
+@pytest.mark.parametrize("site", [DJANGO, pytest.param(FLASK, marks=pytest.mark.extended)], ids=["Django", "Flask"])
+def test_process_of_0_5_0_opens_no_node_of_two_releases(site: str, release_050: Path, tmp_path: Path) -> None:
+    with pytest.raises(AssertionError, match=r"NodeStopped: this process has loaded geraft 0\.5\.0.*: restart"):
+        run_upgraded(f"{site}install()\nstore()", tmp_path, release_050, ROOT)
+
+
+def test_task_worker_of_0_5_0_starts_a_present_node_and_works_at_its_level(release_050: Path, tmp_path: Path) -> None:
+    installed = tmp_path / "installed"
+    installed.symlink_to(release_050)
+    options = {"members": {"n1": free_addresses(1)[0]}, "timeout_seconds": 60}
+    with released_user(environment_of(installed)) as old_web, released_user(environment_of(installed)) as tasks:
+        old_web.open(tmp_path / "n1", {}, **options)
+        tasks.open(tmp_path / "n1", {}, role="spawn", **options)
+        assert tasks.execute("CREATE TABLE t (a)") == []
+        installed.unlink()
+        installed.symlink_to(ROOT)
+        with closing(DatabaseUser()) as new:
+            new.open(tmp_path / "n1", {}, role="attach", **options)
+            assert new.execute("ALTER TABLE t ADD b DEFAULT 2") == []
+            old_web.close()
+            wait_until(
+                "the level rises", lambda: not new.failure() and new.status("feature_level") == FEATURE_LEVEL, 60
+            )
+            assert tasks.execute("INSERT INTO t (a) VALUES (1)") == []
+            assert new.execute("SELECT * FROM t") == tasks.execute("SELECT * FROM t") == [(1, 2)]
+        tasks.close()
+
+
+def test_present_site_opens_its_node_while_no_files_are_installed(tmp_path: Path) -> None:
+    assert run_upgraded(f"{DJANGO}install()\nstore().node.wait_for_leader(60){FIRST_USES}", tmp_path, ROOT, tmp_path)
+
+
+def test_later_worker_of_a_master_imports_no_changed_file(tmp_path: Path) -> None:
+    later = shutil.copytree(ROOT / "geraft" / "common", tmp_path / "later" / "geraft" / "common")
+    (later / "versions.py").write_text("__version__ = 'later'")
+    program = """
+import geraft
+for _ in range(2):
+    if not os.fork():
+        print(geraft.__version__, flush=True)
+        os._exit(0)
+    os.wait()
+    install()
+"""
+    first, second = run_upgraded(program, tmp_path, ROOT, tmp_path / "later").split()
+    assert second == first
+
+
+def test_sources_of_all_plugins_are_kept() -> None:
+    assert {f"geraft-{name}" for name in PLUGINS} == {path.parent.name for path in ROOT.glob("plugins/*/setup.cfg")}
