@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import Any, Literal, TypeVar, overload
 
+import geraft.common.same_release  # noqa: F401
 from geraft.app import AppHandle, RaftApp, handle_class
 from geraft.backups.settings import ContinuousBackup
 from geraft.config import Config

@@ -351,6 +351,7 @@ MAY_IMPORT: dict[str, set[str]] = {
         "watches",
     },
     "opening": {
+        "common.same_release",
         *("app", "node", "objects", "plugins", "security", "simple", "storage", "threads.native"),
         *("backups.settings", "transport.serving.listening_sockets", *PLAIN),
     },
