@@ -17,7 +17,7 @@ from types import CodeType
 
 PLUGINS = ("audit", "django", "flask", "jobs", "otel", "prometheus", "web")
 """The plugins that are released together with geraft, and use its internal modules."""
-TOOLS = ("geraft.cli", "geraft.doctor", "geraft.testing")
+TOOLS = ("geraft.cli", "geraft.testing")
 """The packages that no running server begins to use. Their copies would take another megabyte."""
 
 
