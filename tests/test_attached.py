@@ -7,13 +7,14 @@ from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 from weakref import ref
 
 import pytest
 
 import geraft
 from geraft import signals
-from geraft.errors import ConfigError, OutcomeUnknown, StorageForeign
+from geraft.errors import ConfigError, OutcomeUnknown, ReadTimeout, StorageForeign, Unreachable
 from geraft.node.signal_listener import ERROR_PAUSE_SECONDS, PAUSE_SECONDS, SignalListener
 from geraft.pb import geraft_pb2 as pb
 from geraft.testing.cluster import free_addresses, wait_until
@@ -94,6 +95,19 @@ def test_attached_process_gets_the_same_answers_and_errors(banks: tuple[Bank, Ba
     own, attached = ([outcome(call, bank) for call in calls] for bank in banks)
     assert dict(zip(calls, attached, strict=True)) == dict(zip(calls, own, strict=True))
     assert len({str(one) for one in own}) > 9
+
+
+@pytest.mark.slow
+def test_read_that_has_timed_out_at_its_node_does_not_blame_the_last_attempt(
+    banks: tuple[Bank, Bank], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """That attempt has too little time to find another member."""
+    attached = banks[1]
+    route = attached.node._slot().route
+    monkeypatch.setattr(route, "_ask_home", Mock(side_effect=ReadTimeout("the node lacks the entry")))
+    monkeypatch.setattr(route, "ask", Mock(side_effect=Unreachable("no answer in time")))
+    with pytest.raises(ReadTimeout, match="lacks the entry"):
+        attached.node.read(b"", min_index=10**9, timeout_seconds=0)
 
 
 def test_attached_process_gets_the_signals_of_the_node(banks: tuple[Bank, Bank]) -> None:

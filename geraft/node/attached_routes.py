@@ -11,7 +11,7 @@ from geraft.calls.requests import LOCAL_CONSISTENCIES, AdminRequest, Call, CallK
 from geraft.client.client import Client
 from geraft.client.outages import ELECTION_SECONDS
 from geraft.client.remote_route import RemoteRoute
-from geraft.client.retry import RETRY_SECONDS, AttemptTime, retry_until
+from geraft.client.retry import RETRY_SECONDS, RETRY_SECONDS_MAX, AttemptTime, retry_until
 from geraft.common.time_limits import time_limits
 from geraft.errors import GeraftError, NodeFull, NodeStopped, NothingHappened, OutcomeUnknown, ReadTimeout, Unreachable
 from geraft.node.candidates import why_none_runs
@@ -228,9 +228,15 @@ class DirectoryRoute(AttachedRoute):
             and home_seconds > 0
             and (self._home or holder_of(self._storage.lock_path)[1])
         ):
-            with suppress(NothingHappened):
+            try:
                 seconds = min(_seconds_until(deadline), home_seconds)
                 return cast(bytes, self._ask_home(CallKind.READ, request, consistency, min_index, seconds))
+            except NothingHappened:
+                if monotonic() >= deadline - RETRY_SECONDS_MAX:  # so short an attempt may fail for lack of time alone
+                    with suppress(Unreachable):
+                        seconds = _seconds_until(deadline)
+                        return cast(bytes, self.ask(CallKind.READ, request, consistency, min_index, seconds))
+                    raise
         if consistency is Consistency.LEASE and home_seconds > 0 and self._lease_file.read() is not None:
             with suppress(NothingHappened):
                 until = monotonic() + min(_seconds_until(deadline) / 2, home_seconds)
