@@ -273,6 +273,9 @@ def test_learner_gets_its_vote_once_after_a_start_without_that_setting(
     with start(learner=True) as n2:
         wait_until(lambda: ended_joins)
         compact(leader, n2)
+        leader.promote("n2")
+        leader.demote("n2")
+        n2.wait_until_applied(leader.read_index())
     with start() as n2:
         wait_until(lambda: len(ended_joins) == 2 and voters(leader) == {"n1", "n2"})
         leader.demote("n2")

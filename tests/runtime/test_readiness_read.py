@@ -104,6 +104,20 @@ def test_follower_that_gets_heartbeats_but_no_entries(nodes: list[RaftNode]) -> 
 
 
 @pytest.mark.slow
+def test_new_leader_does_not_count_a_voter_without_its_first_entry(
+    nodes: list[RaftNode], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first, second, third = nodes
+    withhold_entries(monkeypatch, "n3")
+    term = first.status().term
+    first.transfer_leadership("n2")
+    second.transfer_leadership("n1")
+    first.apply(put("a", b"1"))
+    wait_until("n3 follows", lambda: (status := third.status()).term > term and status.leader_id == "n1")
+    assert {peer.id: peer.is_behind for peer in first.status().peers} == {"n2": False, "n3": True}
+
+
+@pytest.mark.slow
 def test_voter_that_never_gets_its_snapshot_does_not_count(nodes: list[RaftNode]) -> None:
     leader = nodes[0]
     raft = leader._runtime.parts.raft

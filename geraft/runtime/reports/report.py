@@ -315,6 +315,8 @@ def peer_statuses(
     due_index: int = 0,
 ) -> tuple[PeerStatus, ...]:
     leader = raft.leadership
+    if leader is not None:  # a leader that has just started does not have the times of earlier commits
+        due_index = max(due_index, leader.noop_index)
     statuses = []
     for id, member in sorted(configuration.members.items()):
         if id == raft.id:

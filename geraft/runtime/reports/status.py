@@ -39,7 +39,8 @@ class PeerStatus:
     read_lease_refused_seconds: float = 0.0
     """On a leader, for how much longer the member gets no read lease because it has held commits up; otherwise 0."""
     is_behind: bool = False
-    """On a leader, whether the member needs a snapshot, or lacks an entry that was committed five seconds ago."""
+    """On a leader, whether the member needs a snapshot, or lacks the leader's first entry or one that was committed
+    five seconds ago."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -242,9 +242,11 @@ class ClusterJoin:
         store without the newcomer's mark, such as one without a path, needs the entry that added the node.
         """
         raft = self._parts.raft
+        if self._outdated_mark is not None:  # the operator has dropped the setting `learner`
+            return self._id not in raft.configuration.voter_ids
         if self._spec.learner or raft.was_promoted_by(raft.log.last_entry.index):
             return False
-        if raft.standing.is_newcomer or self._joins_in_this_run or self._outdated_mark is not None:
+        if raft.standing.is_newcomer or self._joins_in_this_run:
             return True
         for _, configuration in reversed(list(raft.log.configurations)):
             if self._id in configuration.voter_ids:
