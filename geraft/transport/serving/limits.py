@@ -337,8 +337,8 @@ class ServerLimits:
 
     @property
     def slots_max(self) -> int:
-        """Total number of slots."""
-        return sum(limit.slots_max for limit in self._all)
+        """Total number of slots for RPCs, each of which may need a thread."""
+        return sum(limit.slots_max for limit in self._all if limit is not self.unary_connections)
 
     def end_idle(self) -> None:
         """End idle RPCs. Called every WATCH_SECONDS, where gRPC may be used; must not block."""
