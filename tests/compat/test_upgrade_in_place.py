@@ -102,6 +102,14 @@ def test_process_of_0_5_0_opens_no_node_of_two_releases(site: str, release_050: 
         run_upgraded(f"{site}install()\nstore()", tmp_path, release_050, ROOT)
 
 
+@pytest.mark.parametrize("plugin", ["geraft_django", "geraft_flask"])
+def test_process_of_0_5_0_loads_no_site_of_two_releases(plugin: str, release_050: Path, tmp_path: Path) -> None:
+    with pytest.raises(AssertionError, match=r"NodeStopped: this process has loaded geraft 0\.5\.0.*: restart"):
+        run_upgraded(
+            f"import geraft.opening, geraft.objects.app\ninstall()\nimport {plugin}", tmp_path, release_050, ROOT
+        )
+
+
 def test_task_worker_of_0_5_0_starts_a_present_node_and_works_at_its_level(release_050: Path, tmp_path: Path) -> None:
     installed = tmp_path / "installed"
     installed.symlink_to(release_050)

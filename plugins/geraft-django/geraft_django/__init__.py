@@ -24,6 +24,7 @@ test        GeraftTestMixin: a cluster in memory, rolled back after each test
 management  manage.py geraft, manage.py geraft_worker, manage.py geraft_import_media, manage.py geraft_export_media
 """
 
+import geraft.common.same_release as _same_release  # noqa: F401
 from geraft_django.opened import store
 
 __all__ = ["store"]

@@ -27,6 +27,7 @@ rate_limits   for Flask-Limiter
 from contextlib import suppress
 from importlib import import_module
 
+import geraft.common.same_release as _same_release  # noqa: F401
 from geraft_flask.extension import Geraft, current_geraft
 from geraft_flask.pages import pages
 
