@@ -159,28 +159,27 @@ def readiness(
     node: the node, or a function that opens it. If that function raises, the node counts as not ready.
     log: a function like Logger.warning, which is called with the full reason if the node is not ready.
     """
+    from geraft.doctor.page_read import shared_status, why_pages_fail
+
     try:
-        node = node() if callable(node) else node
-        status = node.status()
+        opened = node() if callable(node) else node
+        opened = opened._node if isinstance(opened, _TrackedNode) else opened
+        status = shared_status(opened)
     except GeraftError as error:
         log("the node of this site is not ready: %s", error)
         return 503, {"ready": False, "explanation": without_places(str(error))}
-    failure = _why_not_ready(node, status)
+    failure = _known_cause(status) or why_pages_fail(opened, status)
     if failure:
         log("the node of this site is not ready: %s", failure)
     body = {"ready": not failure, "node": status.id, "explanation": without_places(failure or status.explanation)}
     return 503 if failure else 200, body
 
 
-def _why_not_ready(node: Node, status: NodeStatus) -> str:
-    from geraft.doctor.page_read import why_pages_fail
-
-    # A known cause needs no read, which would hold a worker during an outage. Nodes before 0.3.0 give no reason.
-    if not status.leader_id or status.apply_error or status.not_ready_reason:
+def _known_cause(status: NodeStatus) -> str:
+    """Return why the status alone rules readiness out, or "". A read would hold a worker during an outage."""
+    if not status.leader_id or status.apply_error or status.not_ready_reason:  # nodes before 0.3.0 give no reason
         return status.explanation or "the node is not ready"
-    return next(complaints(status), "") or why_pages_fail(
-        node._node if isinstance(node, _TrackedNode) else node, status
-    )
+    return next(complaints(status), "")
 
 
 def without_places(sentence: str) -> str:

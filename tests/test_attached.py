@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -14,10 +15,12 @@ import pytest
 
 import geraft
 from geraft import signals
+from geraft.doctor.page_read import _Probes
 from geraft.errors import ConfigError, OutcomeUnknown, ReadTimeout, StorageForeign, Unreachable
 from geraft.node.signal_listener import ERROR_PAUSE_SECONDS, PAUSE_SECONDS, SignalListener
 from geraft.pb import geraft_pb2 as pb
 from geraft.testing.cluster import free_addresses, wait_until
+from geraft.web import readiness
 
 pytestmark = pytest.mark.interpreter
 
@@ -108,6 +111,25 @@ def test_read_that_has_timed_out_at_its_node_does_not_blame_the_last_attempt(
     monkeypatch.setattr(route, "ask", Mock(side_effect=Unreachable("no answer in time")))
     with pytest.raises(ReadTimeout, match="lacks the entry"):
         attached.node.read(b"", min_index=10**9, timeout_seconds=0)
+
+
+@pytest.mark.slow
+def test_concurrent_probes_share_one_status_and_ask_only_their_own_node(
+    banks: tuple[Bank, Bank], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    banks[0].deposit(1)
+    node = banks[1].node
+    route, flight, status = node._slot().route, _Probes.of(node)._flight, node.status()
+
+    def answer_late(timeout_seconds: float) -> Any:
+        wait_until("the other probes wait", lambda: len(flight._flight[1]) == 2)
+        return status
+
+    monkeypatch.setattr(route, "status", Mock(side_effect=answer_late))
+    monkeypatch.setattr(route, "ask", Mock(side_effect=Unreachable("the network is unreachable")))
+    with ThreadPoolExecutor(3) as pool:
+        assert [code for code, _ in pool.map(readiness, [node] * 3)] == [200] * 3
+    assert route.status.call_count == 1
 
 
 def test_attached_process_gets_the_signals_of_the_node(banks: tuple[Bank, Bank]) -> None:

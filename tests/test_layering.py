@@ -291,7 +291,7 @@ MAY_IMPORT: dict[str, set[str]] = {
         *("calls", "client", "common.logs", "errors", "frameworks", "node", "security", "sites", "structures"),
         *("files", "opening", "storage.outcome_record", "threads", "web"),
     },
-    "doctor.page_read": {"calls", "client", "db.probe", "runtime.reports.status"},
+    "doctor.page_read": {"calls", "client", "db.probe", "errors", "runtime.reports.status", "threads"},
     "db.probe": {"calls.readiness_read", "db", "errors"},
     "db.other_release": {"common.versions", "db", "errors", "node", "pages", "threads"},
     "db.decimals": {"names"},

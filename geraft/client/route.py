@@ -111,6 +111,10 @@ class Route(ABC):
         """Wait until the node has applied enough entries to answer a read of this consistency, and return its last
         applied index."""
 
+    def ask_index_at_home(self, consistency: Consistency, min_index: int, timeout_seconds: float) -> int:
+        """Like `ask_index`, but through the node of this machine if there is one, as queries go."""
+        return self.ask_index(consistency, min_index, timeout_seconds)
+
     @abstractmethod
     def ask_feed(self, ask: FeedRequest) -> FeedPage: ...
 

@@ -71,6 +71,10 @@ class AttachedRoute(RemoteRoute):
         index: int = ask(CallKind.INDEX, b"", consistency, min_index, timeout_seconds)
         return index
 
+    def ask_index_at_home(self, consistency: Consistency, min_index: int, timeout_seconds: float) -> int:
+        index: int = self._ask_home(CallKind.INDEX, b"", consistency, min_index, timeout_seconds)
+        return index
+
     def _ask_home(
         self, kind: CallKind, request: bytes, consistency: Consistency, min_index: int, timeout_seconds: float
     ) -> Any:
@@ -80,11 +84,23 @@ class AttachedRoute(RemoteRoute):
         """
         deadline = monotonic() + timeout_seconds
         time = AttemptTime(deadline)
+        may_forward = consistency not in LOCAL_CONSISTENCIES
 
         def attempt() -> Any:
             home = self._home or self.find_home()
             try:
-                answer = self.attempt(kind, request, None, time.next(), consistency, min_index, home, False, deadline)
+                answer = self.attempt(
+                    kind,
+                    request,
+                    None,
+                    time.next(),
+                    consistency,
+                    min_index,
+                    home,
+                    False,
+                    deadline,
+                    may_forward=may_forward,
+                )
             except NothingHappened:
                 self._home = ""
                 raise
