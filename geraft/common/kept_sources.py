@@ -1,6 +1,6 @@
 """Keeps a running process and its forked children on their release while another release is installed.
 
-geraft imports many modules at their first use, which may come during or after a `pip install`. Importing them all in
+geraft imports many modules at their first use, which may come during or after an upgrade. Importing them all in
 advance would be slow, and would need optional packages. So a process only reads their sources, and imports a module
 from that copy if its file has changed or is gone.
 """
