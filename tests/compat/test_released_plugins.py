@@ -12,6 +12,8 @@ from pathlib import Path
 
 import pytest
 
+from geraft.common.time_limits import VARIABLE
+
 pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).resolve().parent.parent.parent
@@ -55,6 +57,8 @@ def test_a_released_plugin_passes_its_tests(released: Path, name: str) -> None:
     environment["PYTHONPATH"] = os.pathsep.join([*plugins, str(ROOT)])
     if name == "audit":  # its tests connect it, and a second connection lasts until the garbage collector runs
         environment["GERAFT_PLUGINS_OFF"] = "all"
+    if name == "jobs":  # one of its tests passes as much time as a call has by default
+        environment.pop(VARIABLE, None)
     module = f"import geraft, geraft_{name} as plugin; print(geraft.__file__, plugin.__file__)"
     found = subprocess.run(
         [sys.executable, "-c", module], cwd=released, env=environment, capture_output=True, text=True, check=False
