@@ -304,7 +304,7 @@ class Shop:
     def visit(self) -> None:
         self.Visit.objects.create()
 
-    def update_randomly(self, least_seconds: float, least_rows: int) -> int:
+    def update_randomly(self, least_seconds: float, least_rows: int, rows_per_update: int = ROWS_PER_UPDATE) -> int:
         """Change random rows until both limits are reached, and return the number of changes.
 
         The rows of a transaction are on different pages, and all pages of both tables have the same chance.
@@ -316,7 +316,7 @@ class Shop:
         count = 0
         while count < least_rows or time.monotonic() < deadline:
             (table,) = random.choices(tables, last_keys)
-            chosen = random.sample(keys[table], ROWS_PER_UPDATE)
+            chosen = random.sample(keys[table], rows_per_update)
             count += table.objects.filter(pk__in=chosen).update(edits=models.F("edits") + 1)
         return count
 

@@ -42,6 +42,12 @@ def cpu_seconds(pids: Iterable[int]) -> float:
     return ticks / os.sysconf("SC_CLK_TCK")
 
 
+def written_bytes(pid: int) -> int:
+    """Return the bytes that a process has written to files on disks, in whole pages of the system's cache."""
+    figures = dict(line.split(": ") for line in Path(f"/proc/{pid}/io").read_text().splitlines())
+    return int(figures["write_bytes"])
+
+
 def wait_until_idle(pids: Collection[int], seconds: float) -> None:
     """Block until the processes have been idle for this long. Prints a note and returns if they stay busy."""
     deadline = time.monotonic() + IDLE_WAIT_SECONDS_MAX

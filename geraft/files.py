@@ -195,6 +195,9 @@ def sync_through_library(path: str) -> None:
         sync(os.path.dirname(path))
 
 
+CACHE_PAGE_BYTES = 4096
+
+
 def lengthen(path: str, more_bytes: int, bytes_max: int) -> None:
     """Append more_bytes zeros to a file, all or none. Does not sync.
 
@@ -206,7 +209,9 @@ def lengthen(path: str, more_bytes: int, bytes_max: int) -> None:
         end = os.lseek(descriptor, 0, os.SEEK_END)
         if 0 < end < bytes_max:
             try:
-                write_all(descriptor, [bytes(more_bytes)], end)
+                # Linux caches one large write as one unit, all of which each later small write would make dirty.
+                for start in range(0, more_bytes, CACHE_PAGE_BYTES):
+                    write_all(descriptor, [bytes(min(CACHE_PAGE_BYTES, more_bytes - start))], end + start)
             except OSError:
                 os.ftruncate(descriptor, end)
                 raise

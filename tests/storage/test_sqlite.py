@@ -155,6 +155,15 @@ def test_wal_does_not_grow_with_each_restart_after_an_early_kill(tmp_path: Path)
     assert len(left["n1.db-wal"]) < sqlite_store.WAL_BYTES_MAX + sqlite_store.AHEAD_BYTES
 
 
+def test_space_of_the_wal_is_written_page_by_page(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """After one large write, Linux would count all its bytes as changed by each small commit."""
+    sizes: list[int] = []
+    monkeypatch.setattr(files_module, "write_all", lambda _, pieces, offset: sizes.append(sum(map(len, pieces))))
+    (tmp_path / "wal").write_bytes(b"header")
+    files_module.lengthen(str(tmp_path / "wal"), 10_000, 10**6)
+    assert sizes == [4096, 4096, 1808]
+
+
 def test_emptied_wal_gets_no_space_before_it_has_a_header(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A crash at that moment would leave a WAL that looks damaged."""
     storage = written(tmp_path / "n1.db")
