@@ -217,7 +217,8 @@ class Config:
     disk_reserve_bytes: int = _tunable(0, may_be_zero=True)
     """Free space on the node's disk below which writes that add data raise DiskFull.
 
-    With 0 it is a tenth of the disk, from 64 to 256 MiB, but at most a third of the disk.
+    With 0 it is a tenth of the disk, from 64 to 256 MiB, but at most a third of the disk. Unless you set a smaller
+    value, a node adds the room that its databases need to free space (docs/storage.md).
     """
     stop_timeout_seconds: float = _tunable(10.0)
     """Longest duration of a stop, including the transfer of leadership. Pending calls of `later` come first."""

@@ -60,7 +60,7 @@ MAY_IMPORT: dict[str, set[str]] = {
     "replicated.state_hash": {"replicated.layered_dict"},
     "replicated.costly_commands": set(),
     "replicated.user_class": set(),
-    "replicated.app_databases": {"errors"},
+    "replicated.app_databases": {"errors", "replicated.space_needs"},
     "replicated.app_extras": {
         "app",
         "replicated.app_databases",
@@ -248,6 +248,7 @@ MAY_IMPORT: dict[str, set[str]] = {
             "objects.app",
             "pages",
             "replicated.app_databases",
+            "replicated.space_needs",
             "runtime.reports.status",
             "storage.snapshot_repositories",
         ),
@@ -257,6 +258,7 @@ MAY_IMPORT: dict[str, set[str]] = {
         *("app", "errors", "names", "objects.app", "pages", "runtime.loop.lease_handler", "runtime.reports.status"),
         *("common.versions", "files", "replicated.app_databases", "replicated.app_extras", "simple"),
         "replicated.query_time",
+        "replicated.space_needs",
         "watches.notifications",
     },
     "pages.leases": {

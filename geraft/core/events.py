@@ -263,14 +263,13 @@ class ProcessHealth:
     component must be notified before that guarantee ends.
     unreachable_leader: the id of the leader, if this process can connect to a quorum of other members but not to the
     leader, and so can't forward calls.
-    disk_space: the free bytes of the disk and its reserve; zeros if they are unknown. The core only passes them to the
-    leader.
+    disk_space: the figures of a DiskReport (runtime/disk_reserve.py). The core only passes them to the leader.
     """
 
     starved: bool = False
     needs_exclusive_lease: bool = False
     unreachable_leader: str = ""
-    disk_space: tuple[int, int] = (0, 0)
+    disk_space: tuple[int, int, int, int] = (0, 0, 0, 0)
 
 
 @frozen_dataclass

@@ -20,8 +20,8 @@ from geraft.errors import GeraftError
 from geraft.files import DiskSpace, disk_space
 
 COPIES = 2
-"""How often a node stores a new page until the commit: in its log, and in its page store. Full snapshots take up
-to two more copies. They do not count, because an import may end before one is due."""
+"""How often a node stores a new page until the commit: in its log, and in its page store. The room for full
+snapshots does not count, because the status does not show whether a node will keep them on this disk."""
 GROWING_SHARE = 15 / 16
 """The part of a voter's reserve that the leader keeps free of a transaction that makes a database larger."""
 LEAST_SHARE = 3 / 16
@@ -51,6 +51,9 @@ class _Disk(NamedTuple):
         is_known = self.space.reserve_bytes > 0
         return is_known and self.space.free_bytes < self.needed_bytes
 
+    def with_reserve_up_to(self, size_bytes: int) -> _Disk:
+        return self._replace(space=DiskSpace(self.space.free_bytes, min(self.space.reserve_bytes, size_bytes)))
+
     def __str__(self) -> str:
         needed, free = math.ceil(self.needed_bytes / 1e6), self.space.free_bytes // 10**6
         return f"{needed} MB {self.place}, where {free} MB are free"
@@ -78,6 +81,8 @@ def check_space(link: DatabaseLink, directory: str, old_bytes: int, *, copy_byte
         local = _Disk(f"in {directory}", disk_space(directory), local_bytes, TEMPORARY_SHARE)
         share = GROWING_SHARE if new_bytes > old_bytes else LEAST_SHARE
         voters = _disks_of_voters(link, local, stored_bytes, share)
+        if new_bytes <= old_bytes:  # it may use the room for upkeep, which is part of the reported reserves
+            voters = [disk.with_reserve_up_to(local.space.reserve_bytes) for disk in voters]
         too_small = [disk for disk in voters if disk.is_too_small]
         if too_small and 2 * len(too_small) >= len(voters):
             raise _full(too_small, advice)

@@ -7,7 +7,8 @@ state        DatabaseState: the replicated state of one database, without its pa
 leases/      the queues of writers, which are in the memory of the nodes
 directory    PageStores: the files of all databases of a node, at its start and when it installs a snapshot
 files/       the page store of one database: append-only files, which all processes of the machine read
-upkeep       FileUpkeep: verifies cold pages, and decides when a snapshot frees space
+upkeep       FileUpkeep: verifies cold pages, and decides when cleaning and snapshots free space
+room         the free space that they need for that
 snapshots/   full snapshots, and those that refer to the files
 space_use    which commands add data, for a leader whose cluster has little disk space
 """

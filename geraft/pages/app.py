@@ -47,6 +47,7 @@ from geraft.pages.upkeep import FileUpkeep
 from geraft.replicated.app_databases import FileNeeds
 from geraft.replicated.app_extras import AppExtras, extras_of
 from geraft.replicated.query_time import last_entry_age
+from geraft.replicated.space_needs import UpkeepRoom
 from geraft.runtime.reports.status import DatabaseStatus
 from geraft.simple import SnapshotRepository, TimedAppAdapter
 from geraft.watches.notifications import notify
@@ -122,7 +123,7 @@ class DatabasesApp(TimedAppAdapter):
     def _use_directory(self, path: str) -> None:
         self._snapshots = KeptSnapshots(lambda: self.repository, lambda: self._files.path)
         self._files: PageStores = PageStores(path, self._snapshots.needed_paths)
-        self._upkeep = FileUpkeep(self._files, self._snapshots)
+        self._upkeep = FileUpkeep(self._files, self._snapshots, self._beside)
 
     @property
     def databases_directory(self) -> str:
@@ -145,10 +146,13 @@ class DatabasesApp(TimedAppAdapter):
         if of_node is self:
             self._count_voters = count_voters
 
-    def _geraft_look_after_files(self, *, is_disk_low: bool) -> FileNeeds:
+    def _geraft_look_after_files(self, *, reserve_bytes: int, log_bytes: float) -> FileNeeds:
+        wait_for_disk(partial(self._upkeep.plan, may_refer=self._may_refer(), reserve_bytes=reserve_bytes))
         wait_for_disk(self._upkeep.tidy)
-        wants_snapshot = self._upkeep.wants_snapshot(may_refer=self._may_refer(), is_disk_low=is_disk_low)
-        return FileNeeds(wants_snapshot, self._upkeep.next_verification())
+        return FileNeeds(self._upkeep.wants_snapshot(log_bytes), self._upkeep.next_verification())
+
+    def _geraft_upkeep_room(self) -> UpkeepRoom:
+        return self._upkeep.room()
 
     def _geraft_has_files(self) -> bool:
         return bool(self._databases) or self._files.has_data_files
@@ -441,6 +445,7 @@ class DatabasesApp(TimedAppAdapter):
             return lambda: self._snapshots.save_reference(
                 snapshot_index, pending, self._snapshots.measure_pages(pending), encode_start(state, make_structures())
             )
+        self._upkeep.note_full_snapshot()
         return lambda: self._snapshots.save_full(
             snapshot_index, chain(encode_start(state, make_structures()), encode_pages(versions))
         )
@@ -483,3 +488,4 @@ class DatabasesApp(TimedAppAdapter):
         )
         self._read_entry = None
         self._databases = snapshot.databases
+        wait_for_disk(self._upkeep.plan)  # the replay of the log cleans before the first regular turn

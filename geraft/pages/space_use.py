@@ -16,6 +16,9 @@ from geraft.pages.state import DatabaseState
 from geraft.replicated.space_needs import ADDS, CHANGES, REMOVES, SpaceNeed
 
 COUNTS = struct.Struct(">28xI4xI")
+SHRUNK_SHARE = 3 / 4
+"""A transaction that shrinks its database to this share frees more than it takes, as a drop or a VACUUM does. It may
+use the room for upkeep."""
 ADDING_METHODS = frozenset(
     [
         "change_and_put",
@@ -97,7 +100,8 @@ class SpaceUse:
         before = self._state_of(name).head.page_count
         if page_count > before:
             return ADDS
-        return REMOVES if page_count < before or free_pages > self._free_pages.get(name, 0) else CHANGES
+        need = REMOVES if page_count < before or free_pages > self._free_pages.get(name, 0) else CHANGES
+        return need._replace(needs_upkeep=page_count > before * SHRUNK_SHARE)
 
 
 def _counts(command: bytes, at: int) -> tuple[int, ...] | None:

@@ -1,24 +1,28 @@
-"""FileUpkeep: the regular care for the files of a node's databases. It finds damage, and space that snapshots hold."""
+"""FileUpkeep: the care for the files of a node's databases. It finds damage, and decides when to free space."""
 
 from __future__ import annotations
 
+import math
+import os
 import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 
 from geraft.errors import StorageError
-from geraft.files import disk_space, wait_for_disk
-from geraft.pages.deltas import PAGE_BYTES
+from geraft.files import DiskSpace, disk_space, wait_for_disk
+from geraft.pages.deltas import HEAD, PAGE_BYTES
 from geraft.pages.directory import PageStores
+from geraft.pages.files.cleaning import CleaningBudget
 from geraft.pages.files.version import Version
+from geraft.pages.room import SNAPSHOTS_KEPT, room_for_cleaning, room_for_snapshots, snapshot_sizes
 from geraft.pages.snapshots.kept import KeptSnapshots
 from geraft.pages.snapshots.references import sizes_by_path
+from geraft.replicated.space_needs import UpkeepRoom
 
 PASS_TURNS_MIN = 3600
 """Each turn verifies 1 MiB of pages. A pass over all pages begins at most once in so many turns."""
 DEAD_BYTES_MIN = 64 * 2**20
-DEAD_BYTES_MIN_ON_LOW_DISK = 8 * 2**20
 DEAD_SHARE_MAX = 0.25
 """A snapshot is due when the kept ones hold this share of the data, and DEAD_BYTES_MIN, in files that nothing else
 needs. The minimum keeps the history of a small database as long as its log allows."""
@@ -27,12 +31,85 @@ FULL_COPIES = 4
 
 
 class FileUpkeep:
-    """The node calls these methods once a second, on the applier's thread."""
+    """The node calls these methods once a second, on the applier's thread.
 
-    def __init__(self, files: PageStores, snapshots: KeptSnapshots) -> None:
+    snapshots_path: the directory of the snapshots; "" if they are not beside the log.
+    """
+
+    def __init__(self, files: PageStores, snapshots: KeptSnapshots, snapshots_path: str) -> None:
         self._files = files
         self._snapshots = snapshots
+        self._snapshots_path = snapshots_path
         self._turn = int(time.time())  # so a restarted node continues its pass
+        self._may_refer = True
+        self._space = DiskSpace()
+        """The last measurement of the disk, with the default reserve."""
+        self._budget = CleaningBudget()
+        self._plain_snapshots = 0
+        """The number of full snapshots in a row that have no staged pages. Those of earlier runs do not count."""
+
+    def room(self) -> UpkeepRoom:
+        """Return the free space that cleaning and snapshots need. Any thread."""
+        stores = self._files.stores.copy().values()
+        if not stores:
+            return UpkeepRoom()
+        cleaning = room_for_cleaning(stores)
+        snapshot_bytes = self._room_for_snapshots()
+        return UpkeepRoom(cleaning.working_bytes + snapshot_bytes, cleaning.planned_bytes + snapshot_bytes)
+
+    def _room_for_snapshots(self) -> int:
+        if not self._snapshots_path:
+            return 0
+        sizes = snapshot_sizes(self._snapshots_path)
+        size_bytes = self._snapshot_bytes()
+        if not self._may_refer:  # the last snapshot also has the structures
+            size_bytes = max([size_bytes, *sizes[:SNAPSHOTS_KEPT][-1:]])
+        return room_for_snapshots(size_bytes, sizes, self._space.reserve_bytes)
+
+    def _snapshot_bytes(self) -> int:
+        """Return the size of the next reference, or of the pages in the next full snapshot."""
+        if self._may_refer:
+            return self._snapshots.own_bytes
+        stores = self._files.stores.copy().values()
+        return sum(store.future_page_count for store in stores) * (HEAD.size + PAGE_BYTES)
+
+    def plan(self, *, may_refer: bool = True, reserve_bytes: int = 0) -> None:
+        """Renew the budget of cleaning: the space that no write needs, or else one file of each store at a time.
+
+        may_refer: whether the next snapshot would be a reference.
+        reserve_bytes: Config.disk_reserve_bytes.
+        """
+        self._may_refer = may_refer
+        budget = self._budget
+        stores = self._files.stores.values()
+        for store in stores:
+            store.budget = budget
+        with suppress(OSError):
+            self._space = disk_space(self._files.path) if stores else DiskSpace()
+        borrowed_bytes = max(budget.taken_bytes, self._pinned_bytes())
+        if not any(store.is_cleaning for store in stores):
+            budget.taken_bytes = 0
+
+        free_bytes = self._space.free_bytes if self._space.reserve_bytes else math.inf
+        cleaning = room_for_cleaning(stores)
+        snapshot_bytes = self._room_for_snapshots()
+        reserves_bytes = self._space.reserve_bytes + max(reserve_bytes, self._space.reserve_bytes)
+        spare_bytes = free_bytes - reserves_bytes - cleaning.planned_bytes - snapshot_bytes
+        budget.is_tight = spare_bytes < 2 * cleaning.working_bytes
+        budget.left_bytes = max(spare_bytes, cleaning.working_bytes - borrowed_bytes)
+        if may_refer:  # only new snapshots release the emptied files
+            budget.left_bytes = min(budget.left_bytes, free_bytes - snapshot_bytes)
+
+    def _pinned_bytes(self) -> int:
+        """Return the size of the files that only snapshots need, also those that are being sent."""
+        size_bytes = 0
+        for path in self._snapshots.needed_paths() - self._paths_in_use():
+            with suppress(OSError):
+                size_bytes += os.path.getsize(path)
+        return size_bytes
+
+    def _paths_in_use(self) -> set[str]:
+        return set().union(*(store.paths for store in self._files.stores.values()))
 
     def tidy(self) -> None:
         """Delete the files that only deleted snapshots needed, repair root files, and go on with cleaning that has
@@ -72,23 +149,41 @@ class FileUpkeep:
     def _data_bytes(self) -> int:
         return sum(store.head.page_count for store in self._files.stores.values()) * PAGE_BYTES
 
-    def wants_snapshot(self, *, may_refer: bool, is_disk_low: bool) -> bool:
-        """Return whether a new snapshot frees much space, or gives a small cluster its second copy of the pages.
+    def wants_snapshot(self, log_bytes: float) -> bool:
+        """Return whether a new snapshot frees enough space, or gives a small cluster its second copy of the pages.
 
-        may_refer: whether that snapshot would be a reference.
+        log_bytes: the size of the log after the older of the kept snapshots.
         """
-        if not may_refer:
+        if self._budget.is_tight and self._is_history_too_large(log_bytes):
+            return True
+        if not self._may_refer:
             return self._has_reference()
         kept = self._snapshots.newest_two()
         data_bytes = self._data_bytes()
-        least_bytes = DEAD_BYTES_MIN_ON_LOW_DISK if is_disk_low else max(DEAD_BYTES_MIN, DEAD_SHARE_MAX * data_bytes)
         sizes: dict[str, int] = {}
         for reference in filter(None, kept):
             sizes |= sizes_by_path(self._files.path, reference.roots)
-        in_use = set().union(*(store.paths for store in self._files.stores.values()))
+        in_use = self._paths_in_use()
         dead_bytes = sum(size for path, size in sizes.items() if path not in in_use) * PAGE_BYTES
         dead_bytes += kept.count(None) * data_bytes
-        return dead_bytes >= max(least_bytes, self._snapshots.own_bytes)
+        if self._budget.is_tight:
+            return dead_bytes > 0
+        return dead_bytes >= max(DEAD_BYTES_MIN, DEAD_SHARE_MAX * data_bytes, self._snapshots.own_bytes)
+
+    def note_full_snapshot(self) -> None:
+        self._plain_snapshots = 0 if self._has_staged_pages() else self._plain_snapshots + 1
+
+    def _has_staged_pages(self) -> bool:
+        return any(store.has_staged_pages for store in self._files.stores.values())
+
+    def _is_history_too_large(self, log_bytes: float) -> bool:
+        """Return whether the log or the full snapshots exceed their share of a tight disk, and a new snapshot fits."""
+        size_bytes = self._snapshot_bytes()
+        is_log_long = log_bytes >= (self._space.reserve_bytes + size_bytes) / 8
+        if self._may_refer or not self._snapshots_path:
+            return is_log_long
+        has_outdated_pages = self._plain_snapshots < SNAPSHOTS_KEPT and not self._has_staged_pages()
+        return (is_log_long or has_outdated_pages) and self._space.has_room(size_bytes)
 
 
 def _verify(version: Version, index: int) -> None:

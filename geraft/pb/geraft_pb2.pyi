@@ -1414,6 +1414,8 @@ class HeartbeatRep(_message.Message):
     DISK_FREE_BYTES_FIELD_NUMBER: _builtins.int
     DISK_RESERVE_BYTES_FIELD_NUMBER: _builtins.int
     LEASE_ASKED_US_FIELD_NUMBER: _builtins.int
+    DISK_WORKING_BYTES_FIELD_NUMBER: _builtins.int
+    DISK_PLANNED_BYTES_FIELD_NUMBER: _builtins.int
     round: _builtins.int
     """Copied from the request."""
     last_applied: _builtins.int
@@ -1439,12 +1441,15 @@ class HeartbeatRep(_message.Message):
     cannot_call: _builtins.bool
     """The sender can't connect to the receiver to forward calls, but it can connect to a quorum of the other members."""
     disk_free_bytes: _builtins.int
-    """As in StatusRep."""
+    """The free space on the sender's disk, and its reserve without the room for upkeep. Both are 0 if they are unknown."""
     disk_reserve_bytes: _builtins.int
     lease_asked_us: _builtins.int
     """A request for a read lease: the time of the sender's monotonic clock from which the lease counts, in microseconds.
     0 if the sender wants no read lease, and holds none.
     """
+    disk_working_bytes: _builtins.int
+    """The room for the upkeep of databases: the part that their changes must leave, and all that growth must leave."""
+    disk_planned_bytes: _builtins.int
     @_builtins.property
     def header(self) -> Global___Header: ...
     @_builtins.property
@@ -1469,10 +1474,12 @@ class HeartbeatRep(_message.Message):
         disk_free_bytes: _builtins.int = ...,
         disk_reserve_bytes: _builtins.int = ...,
         lease_asked_us: _builtins.int = ...,
+        disk_working_bytes: _builtins.int = ...,
+        disk_planned_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cannot_call", b"cannot_call", "disk_free_bytes", b"disk_free_bytes", "disk_reserve_bytes", b"disk_reserve_bytes", "elapsed_us", b"elapsed_us", "header", b"header", "lacks", b"lacks", "last_applied", b"last_applied", "lease_asked_us", b"lease_asked_us", "priority", b"priority", "round", b"round", "silent_seconds", b"silent_seconds", "starved", b"starved", "state_hashes", b"state_hashes", "state_wanted_from", b"state_wanted_from", "wall_us", b"wall_us"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cannot_call", b"cannot_call", "disk_free_bytes", b"disk_free_bytes", "disk_planned_bytes", b"disk_planned_bytes", "disk_reserve_bytes", b"disk_reserve_bytes", "disk_working_bytes", b"disk_working_bytes", "elapsed_us", b"elapsed_us", "header", b"header", "lacks", b"lacks", "last_applied", b"last_applied", "lease_asked_us", b"lease_asked_us", "priority", b"priority", "round", b"round", "silent_seconds", b"silent_seconds", "starved", b"starved", "state_hashes", b"state_hashes", "state_wanted_from", b"state_wanted_from", "wall_us", b"wall_us"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

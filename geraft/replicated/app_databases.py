@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, Protocol
 
 from geraft.errors import StorageCorrupt
+from geraft.replicated.space_needs import UpkeepRoom
 
 
 class PagesDamaged(StorageCorrupt):
@@ -59,8 +60,15 @@ class AppDatabases(Protocol):
     def _geraft_abandon_files(self) -> None:
         """Delete no further file, as another process may take over the node before the applier ends. Any thread."""
 
-    def _geraft_look_after_files(self, *, is_disk_low: bool) -> FileNeeds:
-        """Look for damage, and free space. Called once a second. Raises PagesDamaged and StorageFailed."""
+    def _geraft_look_after_files(self, *, reserve_bytes: int, log_bytes: float) -> FileNeeds:
+        """Look for damage, and free space. Called once a second. Raises PagesDamaged and StorageFailed.
+
+        reserve_bytes: Config.disk_reserve_bytes.
+        log_bytes: the size of the log after the older of the kept snapshots.
+        """
+
+    def _geraft_upkeep_room(self) -> UpkeepRoom:
+        """Return the free space that the files need. Any thread that may wait for the disk."""
 
     def _geraft_may_change_databases(self, command: bytes) -> bool:
         """Return False if the command of a log entry, of any kind, certainly changes no database. Any thread."""

@@ -16,10 +16,24 @@ class SpaceNeed(NamedTuple):
 
     reserve_share: the part of the reserve that must stay free.
     size_bytes: the size of the whole transaction, if the command only begins it.
+    needs_upkeep: whether only cleaning and snapshots free its space again, so that it must leave their room.
     """
 
     reserve_share: float
     size_bytes: int = 0
+    needs_upkeep: bool = False
+
+
+class UpkeepRoom(NamedTuple):
+    """The free space that the databases of a node need beyond the reserve (pages/room.py).
+
+    working_bytes: the room without which the node can free no space. Each change of a database must leave it.
+    planned_bytes: the room with which the present data can be changed for ever. Each growth must leave it. It includes
+    the working room.
+    """
+
+    working_bytes: int = 0
+    planned_bytes: int = 0
 
 
 ADDS = SpaceNeed(1.0)

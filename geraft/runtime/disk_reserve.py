@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 from contextlib import suppress
+from typing import NamedTuple
 
 from geraft.calls.requests import Call, CallKind
 from geraft.common.logs import Logger
@@ -16,7 +17,7 @@ from geraft.core.raft import Raft
 from geraft.errors import DiskFull
 from geraft.files import DiskSpace, disk_space
 from geraft.replicated.app_extras import AppExtras
-from geraft.replicated.space_needs import REMOVES
+from geraft.replicated.space_needs import ADDS, REMOVES, SpaceNeed, UpkeepRoom
 from geraft.threads.waiters import fail
 
 log = Logger(__name__)
@@ -24,12 +25,45 @@ log = Logger(__name__)
 MEASURE_SECONDS = 1.0
 MEASURE_BYTES = 128 * 1024
 """The free space is measured once in MEASURE_SECONDS, and whenever the log has grown by this size."""
+MEASURE_BYTES_ON_LOW_DISK = 16 * 1024
+"""The changes of pages take up to 50 times as much space in a page store as in the log."""
 COPIES = 2
 """How often a node stores the bytes of a command: in the log, and in its state."""
 SLACK_SHARE = 1 / 16
 """The part of the reserve that the last writes may use. So small writes fail only once the status shows why."""
+EMPTY_ENTRY = SpaceNeed(1 / 32)
+"""For the entries that let the nodes replace their snapshots. Cleaning leaves twice as much."""
 SMALL_BYTES = 64 * 1024
 """Size up to which a command can't begin a large transaction."""
+
+
+class DiskReport(NamedTuple):
+    """What a node reports to the leader: the fields of DiskSpace and of UpkeepRoom. All are 0 if they are unknown."""
+
+    free_bytes: int = 0
+    reserve_bytes: int = 0
+    working_bytes: int = 0
+    planned_bytes: int = 0
+
+    @property
+    def space(self) -> DiskSpace:
+        """The free space, with all that new data must leave of it as the reserve."""
+        return DiskSpace(self.free_bytes, self.reserve_bytes + self.planned_bytes)
+
+    @property
+    def is_using_reserve(self) -> bool:
+        """Whether the log is in danger, and not only the room for upkeep."""
+        return self.free_bytes < self.reserve_bytes
+
+    def has_room(self, need: SpaceNeed, wanted_bytes: int = 0) -> bool:
+        """Return whether a command may take so much space."""
+        kept_bytes = need.reserve_share * self.reserve_bytes
+        if need.reserve_share == ADDS.reserve_share:
+            kept_bytes += self.planned_bytes
+        elif need.needs_upkeep:
+            kept_bytes += self.working_bytes
+        taken_bytes = max(wanted_bytes - self.reserve_bytes * SLACK_SHARE, 0)
+        return not self.reserve_bytes or self.free_bytes >= kept_bytes + taken_bytes
 
 
 class DiskReserve:
@@ -37,22 +71,27 @@ class DiskReserve:
 
     path: the location of the log store; "" if it has none.
     wanted_bytes: Config.disk_reserve_bytes.
-    space: the last measurement. Any thread may read it.
+    report: the last measurement. Any thread may read it.
     """
 
     def __init__(self, extras: AppExtras, path: str, wanted_bytes: int, label: str) -> None:
         self._directory = path and os.path.dirname(os.path.abspath(path))
         self._need_of = extras.space_need
+        self._databases = extras.databases
         self._label = label
         self.wanted_bytes = wanted_bytes
-        self.space = DiskSpace()
+        self.report = DiskReport()
         self.is_low = False
         self.has_removed = False
         """Whether the app has removed data since the disk became low, and since the last snapshot for that reason."""
-        self.has_refused = False
-        """Whether this leader has refused a write, although the disks had room for an entry of its own."""
+        self.has_met_shortage = False
+        """Whether this leader has got a write while a voter lacked room for growth, but not for an empty entry."""
         self._written_bytes = 0
         self._measure_at = 0.0
+
+    @property
+    def space(self) -> DiskSpace:
+        return self.report.space
 
     def is_due(self, now_seconds: float) -> bool:
         """Return True once in each interval, after which the node loop lets the log writer call `measure`."""
@@ -66,7 +105,7 @@ class DiskReserve:
 
     def written(self, size_bytes: int) -> None:
         self._written_bytes += size_bytes
-        if self._written_bytes >= MEASURE_BYTES:
+        if self._written_bytes >= (MEASURE_BYTES_ON_LOW_DISK if self.is_low else MEASURE_BYTES):
             self.measure()
 
     def measure(self) -> None:
@@ -74,42 +113,54 @@ class DiskReserve:
         self._written_bytes, was_low = 0, self.is_low
         with suppress(OSError):  # the store reports a missing directory
             if self._directory:
-                self.space = disk_space(self._directory, self.wanted_bytes)
+                self.report = self._measure()
         self.is_low = self.space.is_low
         if self.is_low and not was_low:
             log.error("%s: the disk is nearly full: %s", self._label, self.space)
         elif was_low and not self.is_low:
             log.warning("%s: the disk has space again: %s", self._label, self.space)
 
+    def _measure(self) -> DiskReport:
+        """A reserve below the default is the operator's way to use all space, so it leaves no room for upkeep."""
+        free_bytes, default_bytes = disk_space(self._directory)
+        if not default_bytes:
+            return DiskReport()
+        reserve_bytes = self.wanted_bytes or default_bytes
+        room = UpkeepRoom()
+        if self._databases is not None and reserve_bytes >= default_bytes:
+            room = self._databases._geraft_upkeep_room()
+        return DiskReport(free_bytes, reserve_bytes, *room)
+
     def fitting(self, raft: Raft, calls: list[Call]) -> list[Call]:
         """Return the writes for which the cluster has room, and fail the others. For a leader's node loop."""
         assert raft.leadership is not None, "only a leader appends"
         followers = raft.leadership.progress
-        spaces = {id: followers[id].disk_space for id in raft.peers.connected if id in followers} | {
-            raft.id: self.space
-        }
+        figures = {id: followers[id].disk_space for id in raft.peers.connected if id in followers}
+        figures[raft.id] = self.report
         pending_bytes = raft.uncommitted_bytes + raft.app.pending_bytes
         size_bytes = sum([len(call.message) for call in calls])
         wanted_bytes = COPIES * (pending_bytes + size_bytes)
         if size_bytes <= SMALL_BYTES and all(
-            free >= reserve + wanted_bytes or not reserve for free, reserve in spaces.values()
+            free >= reserve + planned + wanted_bytes or not reserve for free, reserve, _, planned in figures.values()
         ):
             return calls
+        reports = {id: DiskReport(*figures[id]) for id in figures.keys() & raft.configuration.voter_ids}
+
+        def lacking(need: SpaceNeed, wanted_bytes: int = 0) -> list[str]:
+            """Return the voters without room; none if the others are a majority."""
+            full = {id for id, report in reports.items() if not report.has_room(need, wanted_bytes)}
+            return [] if is_quorum(reports.keys() - full, raft.configuration.quorum_groups) else sorted(full)
+
         fitting = []
         for call in calls:
             need = self._need_of(call.message) if call.kind in (CallKind.APPLY, CallKind.COMMIT) else REMOVES
-            wanted_bytes = COPIES * (pending_bytes + max(need.size_bytes, len(call.message)))
-            full = {
-                id
-                for id, (free, reserve) in spaces.items()
-                if reserve and free < need.reserve_share * reserve + max(wanted_bytes - reserve * SLACK_SHARE, 0)
-            } & raft.configuration.voter_ids
-            if full and not is_quorum(spaces.keys() - full, raft.configuration.quorum_groups):
-                self.has_refused = all(free >= REMOVES.reserve_share * reserve for free, reserve in spaces.values())
-                where = "; ".join(f"on {id}, {DiskSpace(*spaces[id])}" for id in sorted(full))
+            if full := lacking(need, COPIES * (pending_bytes + max(need.size_bytes, len(call.message)))):
+                where = "; ".join(f"on {id}, {reports[id].space}" for id in full)
                 large = f" for a transaction of {need.size_bytes / 1e6:.0f} MB" if need.size_bytes else ""
                 fail([call], DiskFull(f"database or disk is full{large}: {where}. Delete data, or add space"))
             else:
                 fitting.append(call)
                 pending_bytes += len(call.message)
+        if len(fitting) < len(calls) or any(report.space.is_low for report in reports.values()):
+            self.has_met_shortage = not lacking(EMPTY_ENTRY)
         return fitting

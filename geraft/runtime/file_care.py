@@ -47,7 +47,9 @@ class FileCare:
         if not applier.last_whole_index:
             return  # the state is about to be replaced
         try:
-            needs = self._databases._geraft_look_after_files(is_disk_low=self._disk.is_low)
+            needs = self._databases._geraft_look_after_files(
+                reserve_bytes=self._disk.wanted_bytes, log_bytes=manager.kept_log_bytes
+            )
         except StorageError as error:
             self._handle(error)
             return

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from geraft.files import DiskSpace
 from geraft.replicated.app_extras import AppExtras
-from geraft.runtime.disk_reserve import DiskReserve
+from geraft.runtime.disk_reserve import EMPTY_ENTRY, DiskReserve
 from geraft.runtime.snapshots.snapshot_manager import SnapshotManager
 
 FREE_SECONDS = 10.0
 """The shortest time between two attempts to free space."""
+EMPTY_ENTRIES = 120
+"""Number of empty entries that follow a write on a low disk, one a second. A node makes a snapshot only at a new entry,
+and needs two snapshots for each file that it has emptied."""
 
 
 class SpaceReclaimer:
@@ -34,23 +38,28 @@ class SpaceReclaimer:
         self._propose_nothing = propose_nothing
         self._clock = clock
         self._tried_at = 0.0
+        self._entries_left = 0
 
     def free_space(self) -> None:
         """Try to free space if it is short. Call this with each measurement of the disk."""
         disk = self._disk
         manager = self._snapshot_manager
-        now = self._clock()
-        is_short = disk.is_low or disk.has_refused
-        if not is_short or now < self._tried_at + FREE_SECONDS:
-            return
-        self._tried_at = now
         if not manager.is_automatic:
             return
+        if disk.has_met_shortage:
+            disk.has_met_shortage = False
+            self._entries_left = EMPTY_ENTRIES
+        if self._entries_left and disk.report.has_room(EMPTY_ENTRY):
+            self._entries_left -= 1
+            self._propose_nothing()
+        now = self._clock()
+        if not disk.is_low or now < self._tried_at + FREE_SECONDS:
+            return
+        self._tried_at = now
         if disk.has_removed and self._would_snapshot_free_space():
             disk.has_removed = False
             manager.make()
-        if disk.has_refused or manager.has_oversized_spare:
-            disk.has_refused = False
+        if manager.has_oversized_spare:
             self._propose_nothing()  # a node replaces its spare snapshot only at a further entry
 
     def _would_snapshot_free_space(self) -> bool:
@@ -59,4 +68,5 @@ class SpaceReclaimer:
         page_bytes = sum(database.size_bytes for database in self._extras.database_statuses())
         if newest is None or page_bytes >= newest.size_bytes:
             return False
-        return self._disk.space.has_room(max(page_bytes - self._extras.shared_bytes(newest.index), 0))
+        space = DiskSpace(self._disk.report.free_bytes, self._disk.report.reserve_bytes)
+        return space.has_room(max(page_bytes - self._extras.shared_bytes(newest.index), 0))

@@ -62,6 +62,7 @@ def test_cleaning_copies_no_pages_into_a_full_disk_and_goes_on_when_there_is_roo
         return {one.path for one in found if (one.name, one.kind) == (name, FileKind.DATA)}
 
     monkeypatch.setattr("geraft.pages.files.appender.FILE_BLOCKS_MIN", 64)
+    monkeypatch.setattr("geraft.pages.files.cleaning.SMALL_DEAD_BLOCKS_MAX", 0)
     monkeypatch.setattr("geraft.pages.files.store.disk_space", lambda path: DiskSpace(4 * 2**20, 64 * 2**20))
     connection = connect()
     for _ in range(4):  # each commit fills one file

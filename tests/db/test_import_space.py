@@ -51,6 +51,7 @@ def disks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Disks:
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "temporary"))
     monkeypatch.setattr(import_space, "disk_space", disks.measure)
     monkeypatch.setattr(disk_reserve, "disk_space", disks.measure)
+    monkeypatch.setattr("geraft.pages.upkeep.disk_space", disks.measure)
     monkeypatch.setattr(disk_reserve, "MEASURE_SECONDS", 0.02)
     return disks
 
@@ -106,7 +107,11 @@ def test_import_needs_the_reserve_and_four_times_the_file_on_one_disk(store: Any
         " where 84 MB are free. Add space, make the file smaller with VACUUM, or set TMPDIR to another disk"
     )
     assert store.node.status().databases == () and list((tmp_path / "temporary").iterdir()) == []
-    disks.free["n1"] = 85
+    disks.set_free(store, 85)
+    assert refusal(store, file) == ""
+    with pytest.raises(Full, match="on n1, 85 MB are free"):  # a single voter also keeps room for its snapshots
+        import_file(store, file)
+    disks.set_free(store, 130)
     assert import_file(store, file) == file.stat().st_size
 
 

@@ -43,6 +43,7 @@ def small_limits(seed: int, file_blocks: int) -> Iterator[None]:
     limits = {
         "appender.FILE_BLOCKS_MIN": file_blocks,
         "building.UNSYNCED_WRITES_MAX": 2,
+        "cleaning.SMALL_DEAD_BLOCKS_MAX": 0,
         "cleaning.STEP_BLOCKS": step_blocks,
         "store.STEP_BLOCKS": step_blocks,
         "store.BATCH_COMMITS_MAX": random.choice((3, 16)),
@@ -139,7 +140,7 @@ class ModelNode:
         return has_work
 
     def look_after_files(self) -> None:
-        needs = self.app._geraft_look_after_files(is_disk_low=False)
+        needs = self.app._geraft_look_after_files(reserve_bytes=0, log_bytes=0)
         self._released.clear()
         if needs.verify is not None:
             needs.verify()

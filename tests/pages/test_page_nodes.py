@@ -150,7 +150,7 @@ def test_restart_keeps_the_page_store(one: OpenedNodes, has_snapshot: bool) -> N
         one["n1"].node.take_snapshot()
     write(one, "INSERT INTO t VALUES (2)")
     files = data_files(one.directory / "n1")
-    with patch("geraft.pages.files.store.file_to_clean", return_value=0):  # cleaning would merge the small file
+    with patch("geraft.pages.files.store.files_to_clean", return_value=[]):  # cleaning would merge the small file
         one.restart("n1")
         assert (values(one), data_files(one.directory / "n1")) == (["first value", 2], files)
     write(one, "INSERT INTO t VALUES (3)")

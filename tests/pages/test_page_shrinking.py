@@ -34,7 +34,7 @@ needs_proc = pytest.mark.skipif(not os.path.isdir("/proc/self/fd"), reason="only
 def test_replay_after_a_vacuum_asks_for_the_snapshot_and_the_files_shrink() -> None:
     with single_app() as node:
         node.commit_pages(dict.fromkeys(range(1, 1201), page("a")))
-        with patch("geraft.pages.files.store.file_to_clean", return_value=0):  # as if the node was killed before that
+        with patch("geraft.pages.files.store.files_to_clean", return_value=[]):  # as if the node was killed before that
             assert node.commit("b", 1, "w") and node.commit("c", 2, "b")
         node.restart(replays=False)
         requests = [node.app.process_write(command, index)[1] for index, command in enumerate(node.log, 1)]
@@ -45,11 +45,37 @@ def test_replay_after_a_vacuum_asks_for_the_snapshot_and_the_files_shrink() -> N
         assert size_bytes(node) < 10**5 and node.pages == {1: page("c"), 2: page("a")}
 
 
+@pytest.mark.parametrize(("reserve_bytes", "is_kept"), [(0, True), (2**60, False)])
+def test_small_database_keeps_a_half_dead_file_unless_the_disk_is_tight(reserve_bytes: int, is_kept: bool) -> None:
+    with single_app() as node:
+        node.commit_pages(dict.fromkeys(range(1, 1025), page("a")))
+        (first,) = data_files(node.directory)
+        node.commit_pages(dict.fromkeys(range(1, 513), page("b")))
+        for _ in range(4):
+            node.look_after_files(reserve_bytes=reserve_bytes)
+        assert first.exists() == is_kept
+
+
+def test_cleaning_without_writes_makes_no_file_that_is_too_large_to_copy() -> None:
+    with single_app() as node, patch("geraft.pages.files.appender.FILE_BLOCKS_MIN", 16):
+        with patch("geraft.pages.files.store.files_to_clean", return_value=[]):
+            for first in range(1, 801, 40):
+                for _ in range(5):
+                    node.commit_pages(dict.fromkeys(range(first, first + 40), page("a")))
+                    node.commit_pages(dict.fromkeys(range(1, 21), page("a")))
+        before = data_files(node.directory)
+        node.look_after_files(reserve_bytes=2**60)
+        node.app._files.stores["default"].budget.left_bytes = 10**9
+        while node.app._files.write_behind():
+            pass
+        assert max(path.stat().st_size for path in data_files(node.directory) - before) < 200 * PAGE_BYTES
+
+
 def test_cleaning_waits_until_the_disk_has_room_for_the_live_pages() -> None:
     with single_app() as node:
         node.commit_pages(dict.fromkeys(range(1, 1201), page("a")))
         (large,) = data_files(node.directory)
-        with patch("geraft.pages.files.store.disk_space", return_value=DiskSpace(99 + 9 * PAGE_BYTES, 300)):
+        with patch("geraft.pages.files.store.disk_space", return_value=DiskSpace(17 + 9 * PAGE_BYTES, 300)):
             node.commit_pages({1: page("d")}, page_count=10)  # this leaves nine pages in the large file
             node.look_after_files()
             assert large.exists()
@@ -58,18 +84,18 @@ def test_cleaning_waits_until_the_disk_has_room_for_the_live_pages() -> None:
         assert (large.exists(), node.pages) == (False, dict.fromkeys(range(2, 11), page("a")) | {1: page("d")})
 
 
-@pytest.mark.parametrize(("is_disk_low", "is_wanted"), [(False, False), (True, True)])
-def test_snapshot_is_wanted_when_the_kept_ones_hold_enough_dead_space(is_disk_low: bool, is_wanted: bool) -> None:
-    with single_app(refers=True) as node, patch("geraft.pages.upkeep.DEAD_BYTES_MIN_ON_LOW_DISK", 2**20):
+@pytest.mark.parametrize(("reserve_bytes", "is_wanted"), [(0, False), (2**60, True)])
+def test_snapshot_is_wanted_when_the_kept_ones_hold_enough_dead_space(reserve_bytes: int, is_wanted: bool) -> None:
+    with single_app(refers=True) as node:
         node.commit_pages(dict.fromkeys(range(1, 1025), page("a")))
         node.take_snapshot()
-        assert not node.look_after_files(is_disk_low=is_disk_low).wants_snapshot
+        assert not node.look_after_files(reserve_bytes=reserve_bytes).wants_snapshot
         node.commit_pages({1: page("b")}, page_count=1)
         for _ in range(2):  # both kept snapshots have to be newer
-            assert node.look_after_files(is_disk_low=is_disk_low).wants_snapshot == is_wanted
+            assert node.look_after_files(reserve_bytes=reserve_bytes).wants_snapshot == is_wanted
             node.commit_pages({1: page("c")})
             node.take_snapshot()
-        assert not node.look_after_files(is_disk_low=is_disk_low).wants_snapshot
+        assert not node.look_after_files(reserve_bytes=reserve_bytes).wants_snapshot
 
 
 @pytest.mark.parametrize(("free_pages", "has_room"), [(399, False), (400, True)])

@@ -22,7 +22,9 @@ from geraft.doctor.faults import faults_in
 from geraft.errors import DiskFull, OutcomeUnknown, StorageFailed
 from geraft.files import DiskSpace
 from geraft.kv import KeyValueApp
+from geraft.replicated.space_needs import UpkeepRoom
 from geraft.runtime import disk_reserve, space_reclaimer
+from geraft.runtime.disk_reserve import DiskReport
 from geraft.runtime.reports.report import explain_disk
 from geraft.sql import Database
 from geraft.storage import snapshot_repositories
@@ -44,7 +46,7 @@ def measure_often(monkeypatch: pytest.MonkeyPatch) -> None:
 def set_reserve(node: Any, directory: Path, factor: float) -> None:
     size_bytes = int(factor * shutil.disk_usage(directory).free) or 1
     node.raft_node.tune(disk_reserve_bytes=size_bytes)
-    wait_until("it is measured", lambda: node.status().disk_reserve_bytes == size_bytes)
+    wait_until("it is measured", lambda: node.raft_node._runtime.parts.disk.report.reserve_bytes == size_bytes)
 
 
 @pytest.fixture
@@ -157,6 +159,42 @@ def test_rule_31_one_full_disk_of_three_refuses_nothing_and_applies_all(tmp_path
 
 
 @pytest.mark.slow
+def test_rule_36_leader_keeps_the_room_of_its_followers_and_gives_them_entries(tmp_path: Path) -> None:
+    def is_refused(sql: str) -> bool:
+        try:
+            connection.execute(sql)
+        except geraft.db.Full:
+            connection.rollback()
+            return True
+        return False
+
+    def set_room(room: UpkeepRoom) -> None:
+        for follower in stores.values():
+            follower.node.raft_node._runtime.parts.app._geraft_upkeep_room = lambda: room
+
+    grow, change = "INSERT INTO t VALUES (0, zeroblob(9000))", "UPDATE t SET number = number + 1 WHERE rowid = 1"
+    members = dict(zip(("n1", "n2", "n3"), free_addresses(3), strict=True))
+    with ExitStack() as stack:
+        stores = {
+            id: stack.enter_context(geraft.open(tmp_path / id, Structures, id=id, members=members)) for id in members
+        }
+        leader = stores.pop(stores["n1"].node.wait_for_leader(30))
+        connection = stack.enter_context(closing(geraft.db.connect(leader, isolation_level=None)))
+        connection.execute("CREATE TABLE t AS SELECT 2 AS number, '' AS data")
+        set_room(UpkeepRoom(0, 2**60))
+        wait_until("growth is refused", lambda: is_refused(grow))
+        assert not is_refused(change)
+        set_room(UpkeepRoom(2**60, 2**60))
+        wait_until("changes are refused", lambda: is_refused(change))
+        leader.cache("pages").set("key", 1)
+        index = leader.node.status().commit_index
+        wait_until("empty entries follow", lambda: leader.node.status().commit_index > index + 8)
+        for follower in stores.values():
+            set_reserve(follower.node, tmp_path, 0)
+        wait_until("a small reserve gives the room up", lambda: not is_refused(grow))
+
+
+@pytest.mark.slow
 def test_low_node_replaces_both_snapshots_after_its_keys_were_deleted(tmp_path: Path) -> None:
     def sizes() -> list[int]:
         with suppress(FileNotFoundError):
@@ -183,10 +221,10 @@ def test_rule_31_refusal_after_an_attempt_with_an_unknown_outcome_is_unknown() -
 
 
 def test_status_warns_while_the_next_snapshot_still_fits() -> None:
-    assert explain_disk(DiskSpace(), 10**9) == explain_disk(DiskSpace(24 * 10**8, 10**8), 10**9) == ""
-    assert explain_disk(DiskSpace(13 * 10**8, 10**8), 10**9, refers_to_files=True) == ""
-    assert explain_disk(DiskSpace(12 * 10**8, 10**8), 10**9, refers_to_files=True).startswith("the disk is filling up")
-    assert explain_disk(DiskSpace(22 * 10**8, 10**8), 10**9).startswith("the disk is filling up: 2200 MB are free")
+    assert explain_disk(DiskReport(), 10**9) == explain_disk(DiskReport(24 * 10**8, 10**8), 10**9) == ""
+    assert explain_disk(DiskReport(13 * 10**8, 10**8), 10**9, refers_to_files=True) == ""
+    assert explain_disk(DiskReport(12 * 10**8, 10**8), 10**9, refers_to_files=True).startswith("the disk is filling up")
+    assert explain_disk(DiskReport(22 * 10**8, 10**8), 10**9).startswith("the disk is filling up: 2200 MB are free")
 
 
 def test_snapshot_leaves_the_rest_of_the_disk_to_the_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

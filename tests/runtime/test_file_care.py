@@ -16,12 +16,12 @@ def looks_with_a_snapshot(look_count: int, **of_manager: Any) -> list[int]:
     started: list[int] = []
     number = 0
     databases: Any = SimpleNamespace(
-        _geraft_has_files=lambda: True, _geraft_look_after_files=lambda is_disk_low: FileNeeds(True, None)
+        _geraft_has_files=lambda: True, _geraft_look_after_files=lambda **_: FileNeeds(True, None)
     )
     applier: Any = SimpleNamespace(queue=SimpleNamespace(put=lambda run: run()), last_whole_index=9, applied_index=9)
     usual = {"is_automatic": True, "is_storing": False, "failures": 0, "catalogue": SimpleNamespace(newest_index=8)}
-    manager: Any = SimpleNamespace(make=lambda: started.append(number), **usual | of_manager)
-    disk: Any = SimpleNamespace(is_low=False)
+    manager: Any = SimpleNamespace(make=lambda: started.append(number), kept_log_bytes=0, **usual | of_manager)
+    disk: Any = SimpleNamespace(wanted_bytes=0)
     care = FileCare(databases, applier, manager, disk, "n1")
     while (number := number + 1) <= look_count:
         care.look_soon()

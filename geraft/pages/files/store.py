@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from itertools import chain
@@ -10,9 +11,9 @@ from typing import Any
 
 from geraft.errors import StorageError
 from geraft.files import disk_space, wait_for_disk
-from geraft.pages.deltas import EMPTY_PAGE, PAGE_BYTES, WHOLE, Delta
+from geraft.pages.deltas import EMPTY_PAGE, WHOLE, Delta
 from geraft.pages.files.appender import Appender
-from geraft.pages.files.cleaning import STEP_BLOCKS, Cleaning, clean_step, file_to_clean
+from geraft.pages.files.cleaning import STEP_BLOCKS, Cleaning, CleaningBudget, clean_step, cost_bytes, files_to_clean
 from geraft.pages.files.names import data_path
 from geraft.pages.files.open_files import NO_ENTRY, OpenFiles, storage_errors
 from geraft.pages.files.page_map import EMPTY_MAP, CountedMap
@@ -26,7 +27,7 @@ ENTRIES_AT_ONCE = 16384
 """Number of entries of the map that a large commit changes in one write. This bounds the memory."""
 CLEANED_PER_APPENDED = 6
 """Number of blocks that a write may move for each block that it has appended. Moving four blocks frees at least one, so
-cleaning keeps up with any load."""
+cleaning keeps up with any load, unless its budget is short."""
 
 
 class PageStore:
@@ -35,6 +36,7 @@ class PageStore:
 
     version: the version with which the store begins. The constructor reads its map.
     lineage: as in RootRecord.
+    budget: the space for cleaning, which the stores of a node share.
     head: the version that the files hold. It lags while commits are postponed.
     has_unused_files: whether the store has stopped using a file. The caller deletes such files, and resets this.
     """
@@ -43,9 +45,11 @@ class PageStore:
         self.prefix = version.files.prefix
         self.head = version.head
         self.has_unused_files = False
+        self.budget = CleaningBudget()
         self._lineage = lineage
         self._pages = wait_for_disk(version.pages.count)
         self._staged = wait_for_disk(version.staged.count)
+        self._staged_last = 0
         with storage_errors(self.prefix):
             files = OpenFiles(self.prefix, version.root.sizes, version.files)
             # Dead blocks may follow those of the root.
@@ -64,6 +68,25 @@ class PageStore:
     def paths(self) -> set[str]:
         """The data files that the store uses."""
         return {data_path(self.prefix, file) for file in self._appender.sizes}
+
+    @property
+    def live(self) -> Counter[int]:
+        """The number of live blocks in each file, with those of staged pages. Any thread."""
+        return self._pages.live + self._staged.live if self._staged.live else self._pages.live
+
+    @property
+    def stored_blocks(self) -> int:
+        """The number of blocks in the files that the store uses. Any thread."""
+        return sum(self._appender.sizes.copy().values())
+
+    @property
+    def has_staged_pages(self) -> bool:
+        return bool(self._staged.live)
+
+    @property
+    def future_page_count(self) -> int:
+        """The page count with the pages that this process has staged. Any thread."""
+        return max(self.head.page_count, self._staged_last if self._staged.live else 0)
 
     def version(self) -> Version:
         """Return the version that the files hold, with the staged pages. It reads its map from the disk."""
@@ -132,6 +155,7 @@ class PageStore:
 
     def _stage(self, deltas: Sequence[Delta]) -> int:
         self._staged = self._appender.append(self._staged, pages=self._changed_pages(deltas))
+        self._staged_last = deltas[-1].number
         return len(deltas)
 
     def _commit(self, head: Head, deltas: Sequence[Delta], has_staged: bool) -> int:
@@ -198,9 +222,10 @@ class PageStore:
     def _next_cleaning(self, cleaning: Cleaning | None) -> Cleaning | None:
         """Return the position of the next step; None if there is no file to empty.
 
-        Only then does cleaning itself end the active file. So without writes, the other files only become fewer, and
-        cleaning ends even if it replaces more nodes of a sparse map than it frees blocks.
+        Until then, the size of a complete file follows the page count and not the live blocks. So emptying a file that
+        cleaning has filled frees more blocks than it replaces nodes, and cleaning ends even if the map is sparse.
         """
+        self._appender.end_file_if_complete(max(self.head.page_count, self.live.total()))
         self._close_unused()
         if cleaning is not None and cleaning.file in self._appender.sizes:
             return cleaning
@@ -211,8 +236,13 @@ class PageStore:
         return cleaning
 
     def _choose_file(self) -> Cleaning | None:
-        live = self._pages.live + self._staged.live if self._staged.live else self._pages.live
-        file = file_to_clean(self._appender, live)
-        if file and disk_space(os.path.dirname(self.prefix)).has_room(live[file] * PAGE_BYTES):
-            return Cleaning(file)
+        live = self.live
+        for file in files_to_clean(self._appender, live, is_tight=self.budget.is_tight):
+            size_bytes = cost_bytes(live[file], live.total())
+            if size_bytes <= self.budget.left_bytes and self._has_room(size_bytes):
+                self.budget.take(size_bytes)
+                return Cleaning(file)
         return None
+
+    def _has_room(self, size_bytes: int) -> bool:
+        return disk_space(os.path.dirname(self.prefix)).has_room(size_bytes, frees_more=True)

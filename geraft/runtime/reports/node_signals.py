@@ -263,14 +263,14 @@ class ConditionMonitor:
     def _check_process(self) -> None:
         """Report stalls, free space, the need for a lease and an unreachable leader to the core, if they have
         changed."""
-        stalls, space = self._stalls.is_starved(self._driver.clock()), self._disk.space
+        stalls, disk = self._stalls.is_starved(self._driver.clock()), self._disk.report
         works = self.lease_requested or self._dispatcher.has_receivers(signals.leader_confirmed, signals.leader_lost)
         known, unreachable = self._health, self._readiness.leader_to_replace
         health = ProcessHealth(
-            starved=stalls or space.is_low,
+            starved=stalls or disk.is_using_reserve,
             needs_exclusive_lease=works,
             unreachable_leader=unreachable,
-            disk_space=space,
+            disk_space=disk,
         )
         if health != known:
             if unreachable and unreachable != known.unreachable_leader:

@@ -17,9 +17,9 @@ from geraft.core.entries import INDEX_MAX
 from geraft.core.membership import Birth, Configuration, advice_after_data_loss, initial_configuration, is_founded_by
 from geraft.core.progress import ReplicationState
 from geraft.core.raft import Raft
-from geraft.files import DiskSpace
 from geraft.names import printable
 from geraft.replicated.user_class import UserClassApp
+from geraft.runtime.disk_reserve import DiskReport
 from geraft.runtime.reports.measurements import Measurements, Timings, failed_calls
 from geraft.runtime.reports.status import (
     ClusterInfo,
@@ -211,7 +211,7 @@ class StatusReporter:
         space = parts.disk.space
         state_bytes = max(sum(one.size_bytes for one in databases), newest.size_bytes if newest is not None else 0)
         refers_to_files = newest is not None and parts.extras.shared_bytes(newest.index) > 0
-        if disk_warning := explain_disk(space, state_bytes, refers_to_files=refers_to_files):
+        if disk_warning := explain_disk(parts.disk.report, state_bytes, refers_to_files=refers_to_files):
             explanation += f"; {disk_warning}"
         if parts.user_class is not None and (variables_warning := parts.user_class.describe_variables()):
             explanation += f"; {variables_warning}"
@@ -355,14 +355,15 @@ def membership_of(raft: Raft) -> str:
     return "learner" if raft.id in raft.configuration.members else "none"
 
 
-def explain_disk(space: DiskSpace, state_bytes: int, *, refers_to_files: bool = False) -> str:
+def explain_disk(disk: DiskReport, state_bytes: int, *, refers_to_files: bool = False) -> str:
     """Return a warning if the disk lacks room for three reserves, the next snapshot and the log until then; else "".
 
     refers_to_files: whether snapshots refer to the files of databases. The room is then needed to fetch one.
     """
-    needed_bytes = state_bytes if refers_to_files else 2 * state_bytes
-    if not space.reserve_bytes or space.free_bytes >= 3 * space.reserve_bytes + needed_bytes:
+    needed_bytes = max(state_bytes if refers_to_files else 2 * state_bytes, disk.planned_bytes + state_bytes // 2)
+    if not disk.reserve_bytes or disk.free_bytes >= 3 * disk.reserve_bytes + needed_bytes:
         return ""
+    space = disk.space
     return f"the disk {'has no room for new data' if space.is_low else 'is filling up'}: {space}"
 
 

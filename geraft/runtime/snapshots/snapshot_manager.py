@@ -189,6 +189,8 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
         self._failures = 0  # since the last success, FAILURES_MAX at most
         self._log_bytes_min = 0
         self._grown_bytes = 0  # growth of the log since the last snapshot was started; the applier's thread only
+        self._applied_bytes = 0  # growth of the log since the start
+        self._copied_at_bytes = -math.inf, 0.0  # its values at the last two copies; the log of earlier runs is unknown
         self._due_bytes = math.inf  # growth that starts the next one
         self.has_oversized_spare = False  # whether the state has shrunk, so that another snapshot frees much space
         self._has_background_request = False  # whether a snapshot for which no caller waits has no index yet
@@ -231,6 +233,11 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
         """Why the newest snapshot is unreadable or the last attempt failed; "" if there is no error."""
         return "; ".join(filter(None, [self.catalogue.error, self._failure]))
 
+    @property
+    def kept_log_bytes(self) -> float:
+        """The growth of the log since the older of the last two copies of the state; infinite if it is unknown."""
+        return self._applied_bytes - self._copied_at_bytes[0]
+
     def tune(self, compaction_log_bytes: int) -> None:
         """Apply Config.compaction_log_bytes. With 0, the growth of the log causes no snapshots."""
         self._log_bytes_min = compaction_log_bytes
@@ -249,6 +256,7 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
     def log_grew(self, size_bytes: int) -> None:
         """Add the size of a batch to the log's growth, and start a snapshot if one is due. On the applier's thread."""
         self._grown_bytes += size_bytes + BATCH_BYTES
+        self._applied_bytes += size_bytes + BATCH_BYTES
         if self._grown_bytes >= self._due_bytes or self.has_oversized_spare:
             by_growth = not self.has_oversized_spare
             self.has_oversized_spare = False
@@ -258,6 +266,7 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
         """Queue a copy of the state to be stored and recorded. The app may have stored it already. On the applier's
         thread."""
         self._grown_bytes = 0
+        self._copied_at_bytes = self._copied_at_bytes[1], self._applied_bytes
         with self._guard:
             outdated = self._copy
             if outdated is not None:
@@ -276,6 +285,7 @@ class SnapshotManager(WorkerThread, SnapshotMaker):
         If the app does not support snapshots, that counts as an error only if a snapshot was explicitly requested.
         """
         self._failures = min(self._failures + 1, FAILURES_MAX)
+        self._copied_at_bytes = -math.inf, -math.inf
         self._set_due()
         if by_growth and isinstance(error, NotImplementedError):
             log.log(
